@@ -55,8 +55,8 @@ defaults
 listen web
     bind 127.0.0.1:{port}
     balance roundrobin
-{{% for instance in service('web') %}}
-    server {{{{ instance.id }}}} 127.0.0.1:{{{{ instance.port }}}}
+{{% for s in service('web') %}}
+    server web-{{{{ md5sum(s.node ~ '/' ~ s.id)[:8] }}}} 127.0.0.1:{{{{ s.port }}}}
 {{% endfor %}}
 """
 

@@ -1,6 +1,6 @@
 """Measure how quickly pyconsul-template follows changes: ``make bench-tools``.
 
-One Go template lists every service of a ``-dev`` agent. At each rate, the benchmark
+One Go or Jinja2 template lists every service of a ``-dev`` agent. At each rate, this
 changes the port of one instance after another, and measures the time from sending the
 registration until the file contains the port. The tool has default settings.
 
@@ -36,6 +36,10 @@ TEMPLATE = (
     "{{ range services }}backend {{ .Name }}\n{{ range service .Name }}"
     "server {{ .ID }} {{ .Address }}:{{ .Port }}\n{{ end }}{{ end }}"
 )
+JINJA_TEMPLATE = (
+    "{% for s in services() %}backend {{ s.name }}\n{% for i in service(s.name) %}"
+    "server {{ i.id }} {{ i.address }}:{{ i.port }}\n{% endfor %}{% endfor %}"
+)
 SECONDS_BY_RATE = {1: 7.0, 10: 4.0, 50: 3.0}
 INSTANCES, NODES = 3, 100
 RAISED_LIMIT = 12_000
@@ -52,6 +56,7 @@ class Tool:
     name: str
     source: Path
     directory: Path
+    template: str = "all.ctmpl"
 
     @property
     def output(self) -> Path:
@@ -67,7 +72,7 @@ class Tool:
         command = [
             *(sys.executable, "-c", "from pyconsul_template.cli import main; main()"),
             f"-consul-addr=127.0.0.1:{server.http_port}",
-            f"-template={self.directory}/all.ctmpl:{self.output}",
+            f"-template={self.directory}/{self.template}:{self.output}",
         ]
         return subprocess.Popen([*command, *flags], env=environment)
 
@@ -190,6 +195,7 @@ def follow(tool: Tool, server: Agent, label: str, services: int, scale: float) -
             )
         cells.append(f"{connections(process.pid, server.http_port):,}")
         cells.append(f"{rss_mb(process.pid):.0f} MiB")
+        cells.append(f"{cpu_s(process.pid):.2f} s")
         print(f"| {' | '.join(cells)} |", flush=True)
     finally:
         process.kill()
@@ -226,20 +232,23 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
     raised, smallest = min(RAISED_LIMIT, files - 100), min(arguments.lookups)
     print("Change to file in ms, median / p99, at each rate of changes.\n")
-    print("| Agent | Lookups | Tool | 1/s | 10/s | 50/s | Connections | Memory |")
-    print("|---|--:|---|--:|--:|--:|--:|--:|", flush=True)
+    print("| Agent | Lookups | Tool | 1/s | 10/s | 50/s | Connections | Memory | CPU |")
+    print("|---|--:|---|--:|--:|--:|--:|--:|--:|", flush=True)
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         (directory / "all.ctmpl").write_text(TEMPLATE)
-        current = Tool("current", ROOT, directory)
+        (directory / "all.j2").write_text(JINJA_TEMPLATE)
+        current = Tool("Go", ROOT, directory)
+        jinja = Tool("Jinja2", ROOT, directory, "all.j2")
         found = (baseline(commit, directory) for commit in arguments.baseline)
         earlier = [tool for tool in found if tool is not None]
         summary = ""
         for size in arguments.lookups:
             with seeded_agent(directory, size, None) as server:
                 if size == smallest:
-                    summary = once([current, *earlier], server)
-                follow(current, server, "pyconsul", size, arguments.scale)
+                    summary = once([current, jinja, *earlier], server)
+                for tool in (current, jinja):
+                    follow(tool, server, "pyconsul", size, arguments.scale)
             for tool in earlier:
                 with seeded_agent(directory, size, raised) as server:
                     follow(

@@ -365,4 +365,4 @@ def test_a_file_stands_for_the_agent(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     assert "timeout server 20s" in done.stdout
     assert " 10.0.0.1:80 weight 50" in done.stdout
-    assert "web-2" not in done.stdout
+    assert "10.0.0.2" not in done.stdout

@@ -11,7 +11,8 @@ from template_fakes import FakeViews, entry, pair
 from pyconsul_client.queries import Queries
 from pyconsul_template.data.source import Source, instances
 from pyconsul_template.errors import TemplateError
-from pyconsul_template.functions.formats import ipaddr, parse_csv
+from pyconsul_template.functions.ansible.addresses import ipaddr
+from pyconsul_template.functions.formats import parse_csv
 from pyconsul_template.functions.grouping import HelperError
 from pyconsul_template.functions.helpers import HELPERS
 from pyconsul_template.jinja.template import Template
@@ -82,18 +83,18 @@ def test_csv_in_both_languages() -> None:
         ("{{ ('{\"a\": 5}' | from_json).a + 1 }}", "6"),
         ("{{ ('a: [1, 2]' | from_yaml).a | sum }}", "3"),
         ("{{ {'b': 1, 'a': '<é>'} | to_nice_json }}",
-         '{\n    "a": "<é>",\n    "b": 1\n}'),
+         '{\n    "a": "<\\u00e9>",\n    "b": 1\n}'),
         ("{{ {'a': [1]} | to_nice_json(indent=1) }}", '{\n "a": [\n  1\n ]\n}'),
-        ("{{ {'a': {'b': 1}} | to_nice_yaml }}", "a:\n  b: 1\n"),
+        ("{{ {'a': {'b': 1}} | to_nice_yaml }}", "a:\n    b: 1\n"),
         (r"{{ 'foobar' | regex_replace('^f(o+)(.*)$', '\\2-\\1') }}", "bar-oo"),
         ("{{ 'aAa' | regex_replace('a', 'x', ignorecase=true, count=2) }}", "xxa"),
         ("{{ 'server1/80' | regex_search('[0-9]+') }}", "1"),
         (r"{{ 's1/80' | regex_search('(\\d)/(?P<p>\\d+)', '\\1', '\\g<p>') | join }}",
          "180"),
-        ("{{ 'x' | regex_search('y') }}", "None"),
+        ("{{ 'x' | regex_search('y') }}", ""),
         ("{{ 'a1\nb2' | regex_findall('^[a-z]', multiline=true) | join(',') }}", "a,b"),
         ("{{ 'hi' | b64encode }} {{ 'aGk=' | b64decode }}", "aGk= hi"),
-        ("{{ 'x' | ipaddr }} {{ '10.0.0.1' | ipaddr }}", "None 10.0.0.1"),
+        ("{{ 'x' | ipaddr }} {{ '10.0.0.1' | ipaddr }}", "False 10.0.0.1"),
     ],
 )  # fmt: skip
 def test_filters_as_ansible_has_them(text: str, expected: str) -> None:
@@ -116,16 +117,16 @@ def test_filters_as_ansible_has_them(text: str, expected: str) -> None:
         ("192.168.1.0/24", "net", "192.168.1.0/24"),
         ("192.168.1.0/24", 1, "192.168.1.1/24"),
         ("192.168.1.0/24", -1, "192.168.1.255/24"),
-        ("192.168.1.0/30", 9, None),
+        ("192.168.1.0/30", 9, False),
         ("10.0.0.1", "int", 167772161),
         ("::1", "version", 6),
-        ("::1", "ipv4", None),
+        ("fd00::1", "ipv4", False),
         ("::1", "ipv6", "::1"),
         ("10.0.0.1", "private", "10.0.0.1"),
         ("10.0.0.1", "public", None),
         ("10.0.0.1", "10.0.0.0/8", "10.0.0.1"),
         ("10.0.0.1", "192.168.0.0/16", None),
-        (["a", "10.0.0.1", "::1"], "ipv4", ["10.0.0.1"]),
+        (["a", "10.0.0.1", "fd00::1"], "ipv4", ["10.0.0.1"]),
     ],
 )
 def test_ipaddr(value: Any, query: str | int, expected: Any) -> None:
@@ -135,20 +136,20 @@ def test_ipaddr(value: Any, query: str | int, expected: Any) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("{{ 'x' | ipaddr('nonsense') }}", "None"),
+        ("{{ 'x' | ipaddr('nonsense') }}", "False"),
         (
             "{{ '::1' | ipaddr('nonsense') }}",
             "'nonsense' is neither a query nor a network",
         ),
         ("{{ 'x' | regex_replace('(', '') }}", "regex_replace: "),
         ("{{ 'x' | regex_search('x', '\\\\9') }}", "regex_search: no such group"),
-        ("{{ '!' | b64decode }}", "base64_decode: "),
+        ("{{ '!' | b64decode }}", "b64decode: "),
         ("{{ '{' | fromjson }}", "parse_json: "),
         ("{{ {} | to_nice_json(indent=99) }}", "indent 99"),
     ],
 )
 def test_a_wrong_value_is_an_error_that_names_the_filter(text: str, words: str) -> None:
-    if words == "None":
+    if words == "False":
         assert jinja(text) == words
         return
     with pytest.raises(TemplateError, match=r"^t:1: ") as caught:

@@ -92,3 +92,53 @@ def test_what_is_wrong_is_named(
     assert run(["-data=data.yaml", "-template=t.ctmpl:out"]) == status
     assert words in capfd.readouterr().err
     assert not Path("out").exists()
+
+
+@pytest.mark.parametrize(
+    ("data", "text", "wanted"),
+    [
+        (
+            "services: {a: [{id: 07, tags: [1.10], meta: {port: 1.10, on: yes}}]}",
+            '{{ range service "a" }}{{ .ID }}{{ .Tags }}{{ .ServiceMeta }}{{ end }}',
+            "07[1.10]map[on:yes port:1.10]",
+        ),
+        (
+            "secrets: {s: {a: 1.10, b: 0123}}\nnomad: {variables: {v: {c: 010}}}",
+            '{{ (secret "s").Data }}{{ (nomadVar "v").c }}',
+            "map[a:1.10 b:0123]010",
+        ),
+        (
+            "services: {a: [{node: m}, {node: n}, {node: n}]}",
+            '{{ range service "a" }}{{ .ID }} {{ end }}',
+            "a a a-3 ",
+        ),
+        (
+            '[{"key": "a/b", "flags": 7, "value": "eA=="}]',
+            '{{ range tree "a" }}{{ .Key }}{{ .Flags }}{{ .Value }}{{ end }}',
+            "b7x",
+        ),
+    ],
+)
+@pytest.mark.usefixtures("folder")
+def test_the_data_is_what_a_cluster_would_return(data, text, wanted):
+    Path("data.yaml").write_text(data)
+    assert rendered(text) == wanted
+
+
+@pytest.mark.parametrize(
+    ("flags", "wanted"),
+    [
+        ([], "map[n:0 p:REDACTED] REDACTED"),
+        (["-record-secrets"], "map[n:1.10 p:hush] hush"),
+    ],
+)
+@pytest.mark.usefixtures("folder")
+def test_secrets_are_recorded_only_on_request(flags, wanted):
+    Path("in.yaml").write_text(
+        "secrets: {s: {p: hush, n: 1.10}}\nnomad: {variables: {v: {p: hush}}}"
+    )
+    text = '{{ (secret "s" "password=hush").Data }} {{ (nomadVar "v").p }}'
+    Path("t.ctmpl").write_text(text)
+    assert run(["-data=in.yaml", "-template=t.ctmpl", "-record=data.yaml", *flags]) == 0
+    assert ("hush" in Path("data.yaml").read_text()) == bool(flags)
+    assert rendered(text) == wanted

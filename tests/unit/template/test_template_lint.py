@@ -81,7 +81,8 @@ def test_what_stays_right(text: str, expected: str, views: FakeViews) -> None:
 
 def test_no_address_in_memory_is_written(views: FakeViews) -> None:
     text = "{{ service('web') | map(attribute='id') }}"
-    assert "add | list" in error_of(text, views)
+    template = open_single(TemplateSource(contents=text), Source(views))
+    assert template.render().content == b"['w1']"
     assert "cannot print a Scratch" in error_of("{{ scratch }}", views)
 
 
@@ -159,3 +160,52 @@ def test_a_jinja2_template_taken_for_go_is_recognized(text: str) -> None:
     with pytest.raises(TemplateError) as caught:
         problems("{{ nope }}", "gotemplate")
     assert "Jinja2" not in str(caught.value)
+
+
+def with_files(tmp_path, views, main, other):
+    (tmp_path / "main.j2").write_text(main)
+    (tmp_path / "other.j2").write_text(other)
+    return open_single(TemplateSource(path=tmp_path / "main.j2"), Source(views))
+
+
+@pytest.mark.parametrize(
+    ("main", "other"),
+    [
+        ("{% if key('a') %}{% set w = 1 %}{% endif %}{{ w }}", ""),
+        ("{% if x is defined %}{{ x.y }}{% endif %}{{ z.a | default(1) }}", ""),
+        ("{% macro m(a) %}{{ a | d(1) }}{% endmacro %}{{ m(nope) if m }}", ""),
+        ("{% macro m() %}{{ env }}{% endmacro %}{% set env = 1 %}{{ m() }}", ""),
+        ("{% for s in service('web') if s.x is defined %}{{ s.x }}{% endfor %}", ""),
+        ("{% if 'nope' is filter %}{{ 1 | nope }}{% endif %}", ""),
+        ("{% include 'no.j2' ignore missing %}{% include ['no.j2', 'other.j2'] %}", ""),
+        ("{% for node in [1] %}{% include 'other.j2' %}{% endfor %}", "{{ node }}"),
+        (
+            "{% extends 'other.j2' %}{% block b %}{{ x }}{% endblock %}",
+            "{% set x = 1 %}{% block b %}{% endblock %}",
+        ),
+    ],
+)
+def test_check_accepts_what_renders(tmp_path, views, main, other):
+    template = with_files(tmp_path, views, main, other)
+    assert template.render().outcome.complete
+    assert template.lint() == []
+
+
+@pytest.mark.parametrize(
+    ("branch", "other", "problem"),
+    [
+        ("{% include 'no.j2' %}", "", "main.j2:1: cannot find the template 'no.j2' in"),
+        ("{% include 'other.j2' if 1 else 'no.j2' %}", "", "main.j2:1: cannot find"),
+        ("{% include 'other.j2' %}", "\n{% import 'no' as n %}", "other.j2:2: cannot"),
+        ("{% include 'other.j2' %}", "{{ 1 + }}", "other.j2:1: unexpected"),
+        ("{% include 'other.j2' %}", "{{ typo }}", "other.j2:1: 'typo' is undefined"),
+        ("{{ 1 | uper }}", "", "No filter named 'uper' (did you mean upper?)"),
+        ("{{ [] | map('nope') }}", "", "No filter named 'nope'"),
+        ("{{ [] | selectattr('a', 'nope') }}", "", "No test named 'nope'"),
+        ("{% for s in [] %}{% endfor %}{{ s }}", "", "'s' is undefined"),
+    ],
+)
+def test_check_reads_every_branch_and_file(tmp_path, views, branch, other, problem):
+    main = f"{{% if key('a') == 'x' %}}{branch}{{% endif %}}"
+    [error] = with_files(tmp_path, views, main, other).lint()
+    assert problem in str(error)

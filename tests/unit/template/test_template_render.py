@@ -142,7 +142,8 @@ def test_pending_data_absorbs_every_operation() -> None:
     text = (
         "{{ service('web')[0].Checks[1].x + 3 * 2 - 1 }}{{ key('a') | parseInt }}"
         "{% for x in ls('k') %}{{ x }}{% endfor %}{{ (key('b') | parseJSON).m.n() }}"
-        "{% if key('a') > 3 or node('n').Node.Address == 'x' %}{% endif %}"
+        "{% if key('a') > 3 or key('c') %}{% else %}{{ key('d') }}{% endif %}"
+        "{% if node('n').Node.Address == 'x' %}{% endif %}"
     )
     outcome = template(FakeViews(), text).render().outcome
     assert not outcome.complete

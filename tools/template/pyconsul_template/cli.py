@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import logging
 import os
 import sys
 from collections.abc import Coroutine, Sequence
 from typing import Any
+
+import msgspec
 
 from pyconsul_client.commandline import exit_process
 from pyconsul_client.commandline import run as run_command
@@ -136,19 +139,21 @@ def _render(call: ToolArguments) -> int:
 
 def _status(call: ToolArguments) -> int:
     from pyconsul_template.status.report import Status, overview
-    from pyconsul_toolkit.status import format_status
+    from pyconsul_toolkit.status import fetch_status
 
     address = settings_of(call, needs_template=False).status_addr
     if not address:
         raise ConfigError("no status address: set -status-addr or status_addr")
-    as_json = call.text("format") == "json"
-    print(
-        format_status(
-            address, Status, overview, "a pyconsul-template", as_json=as_json
-        ),
-        end="",
-    )
-    return OK
+    document = fetch_status(address)
+    try:
+        status = msgspec.convert(document, Status)
+    except msgspec.ValidationError as error:
+        raise ToolError(FAILED, f"{address}: not a pyconsul-template") from error
+    if call.text("format") == "json":
+        print(json.dumps(document, indent=2))
+    else:
+        print(overview(status), end="")
+    return FAILED if any(t.has_failed for t in status.templates) else OK
 
 
 def _run_loop(work: Coroutine[Any, Any, int]) -> int:

@@ -79,6 +79,19 @@ async def serve(
         return FAILED
 
 
+async def _record(runner: Runner, path: Path) -> None:
+    """Render once and save the data, which can also reproduce a template's error."""
+    from pyconsul_template.output.recording import record
+
+    has_secrets = runner.settings.records_secrets
+    try:
+        await runner.run()
+    except TemplateError:
+        record(path, runner.engine.wanted(), has_secrets=has_secrets)
+        raise
+    record(path, runner.engine.wanted(), has_secrets=has_secrets)
+
+
 class Service:
     """Runs the tool for the life of the process, across configuration reloads."""
 
@@ -465,6 +478,9 @@ class Service:
                         await runner.run()
                 print(explanation(status_of(runner, self._started_at)), end="")
                 return OK if runner.engine.all_rendered() else FAILED
+            if settings.record is not None:
+                await _record(runner, settings.record)
+                return OK
             side = [] if settings.once else [runner.watch_files()]
             if settings.telemetry is not None and settings.telemetry.statsd_address:
                 side.append(report_metrics(settings.telemetry, self.status))

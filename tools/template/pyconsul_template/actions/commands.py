@@ -84,6 +84,10 @@ class Commands:
         self._once = settings.once
         self._due: dict[Command, _ScheduledCommand] = {}
         self._retries: dict[Command, _Retry] = {}
+        self._unapplied: dict[Command, dict[Path, Change]] = {}
+        """For each command, the oldest change of each file that it has not applied."""
+        self._rolled_back: dict[Command, set[str]] = {}
+        """The destinations that are out of date because of each command's rollback."""
         self.gate = HealthGate(settings.options)
         """Blocks commands until the service that was last reloaded is healthy."""
         self._haproxies: dict[str, Haproxy] = {}
@@ -94,16 +98,33 @@ class Commands:
         self.ran_at: dict[Command, float] = {}
         """The wall-clock time at which each command last succeeded."""
 
-    def add(self, change: Change) -> None:
-        """Record a file change and schedule its template's command."""
+    def add(self, change: Change, error: str = "") -> None:
+        """Schedule the command for a file change; ``error`` is its earlier failure."""
         plan = change.plan
         if plan.command is None:
             return
+        if error:
+            self.errors[plan.command] = error
+        self._unapplied.setdefault(plan.command, {}).setdefault(
+            change.target.path, change
+        )
         due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
         due.changes.append(change)
         due.is_fatal |= plan.command_error_fatal
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
+
+    def unapplied(self) -> list[Change]:
+        """Return the changes whose command is due, has failed or was interrupted."""
+        return [change for own in self._unapplied.values() for change in own.values()]
+
+    def forget_rollback(self, plan: TemplatePlan) -> None:
+        """Record that a template's files match its data, so a rollback has ended."""
+        command = plan.command
+        if command is not None and (outdated := self._rolled_back.get(command)):
+            outdated.discard(plan.destination)
+            if not outdated and not self.is_pending(command):
+                self.errors.pop(command, None)
 
     def haproxy(self, address: str) -> Haproxy:
         """Return the shared client for the HAProxy stats socket at ``address``."""
@@ -136,11 +157,14 @@ class Commands:
             if not await self._may_run(at_end):
                 break
             pending = self._due.pop(command)
-            paths = [change.target.path for change in pending.changes]
+            paths = list(self._unapplied[command])
             environment = self._environment_of(pending.plan, paths)
             error = await self._run(command, environment, pending)
             if error is not None and pending.rolls_back:
                 await self._roll_back(command, pending, environment)
+                del self._unapplied[command]
+                outdated = self._rolled_back.setdefault(command, set())
+                outdated.update(change.plan.destination for change in pending.changes)
             if error is not None and (pending.is_fatal or self._once):
                 failed.append(str(error))
         if failed:
@@ -191,6 +215,8 @@ class Commands:
             log.error("command %s; retrying in %gs", error, delay)
             return error
         self._retries.pop(command, None)
+        self._unapplied.pop(command, None)
+        self._rolled_back.pop(command, None)
         self.errors.pop(command, None)
         self.ran_at[command] = time.time()
         log.info("ran %s", command)

@@ -18,6 +18,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from pyconsul_template.ctmpl.calls import Function
+from pyconsul_template.ctmpl.effects import Effects
 from pyconsul_template.ctmpl.lexer import line_starts
 from pyconsul_template.ctmpl.loop_cache import (
     cache_output,
@@ -47,6 +48,7 @@ from pyconsul_template.ctmpl.nodes import (
 )
 from pyconsul_template.ctmpl.pieces import Piece, pieces
 from pyconsul_template.ctmpl.values import (
+    PENDING_ITEMS,
     FieldGetters,
     action_text,
     eq,
@@ -56,6 +58,8 @@ from pyconsul_template.ctmpl.values import (
     lt,
     ne,
 )
+from pyconsul_template.data.modifications import SPRIG_MODIFIER
+from pyconsul_template.data.pending import PENDING
 
 FILENAME = "<go template {}>"
 GROUP_MAX = 64
@@ -99,6 +103,7 @@ class Program(Struct, frozen=True):
     """Template positions by the code object's synthetic filename and line number."""
     loops: tuple[str, ...]
     """Names of the dictionaries in which loops cache their output."""
+    modifies_maps: bool
 
     def position(self, traceback: TracebackType | None) -> Position | None:
         """Return the position of the innermost template operation in a traceback."""
@@ -137,6 +142,8 @@ class _Compiler:
         self._constants: dict[str, Any] = {
             "P": action_text,
             "E": eq,
+            "U": PENDING,
+            "UI": PENDING_ITEMS,
             "K": cache_output,
         } | {name.upper(): function for name, function in _COMPARISONS.items()}
         self._calls: dict[str, tuple[str, int]] = {}
@@ -146,6 +153,9 @@ class _Compiler:
         self._count = 0
         self._extend = "x"
         self._loops: list[str] = []
+        self._ranges: list[Branch] = []
+        self._has_modifier = bool(SPRIG_MODIFIER.search(tree.text))
+        self._defined = Effects(n for body in tree.definitions.values() for n in body)
 
     def program(self) -> Program:
         bodies: dict[str, str] = {}
@@ -162,6 +172,7 @@ class _Compiler:
             bodies,
             self._places,
             tuple(self._loops),
+            self._has_modifier or "MapSet" in self._tree.text,
         )
 
     @contextmanager
@@ -301,7 +312,7 @@ class _Compiler:
             if node.kind == "range":
                 self._range(node, dot)
             else:
-                self._condition(node, dot, "if")
+                self._condition(node, dot, "if", self._skip(node))
         elif isinstance(node, Jump):
             self._emit(node.kind)
         elif isinstance(node, Call):
@@ -310,21 +321,38 @@ class _Compiler:
             value = self._pipe(node.pipe, dot) if node.pipe else "None"
             self._emit(f"T({self._constant(node.name)}, {value}, o, x)")
 
-    def _condition(self, node: Branch, dot: str, word: str) -> None:
+    def _skip(self, node: Branch) -> str:
+        """Return the code that replaces a block whose data has not arrived.
+
+        It marks the block's output and all its other effects as unknown.
+        """
+        jumps = jumps_of([node]) if self._ranges else ()
+        effects = Effects([self._ranges[-1] if jumps else node])
+        if effects.calls_template:
+            effects.scratch_keys |= self._defined.scratch_keys
+            effects.modifies_any |= self._defined.modifies_any
+        code = [f"{self._extend}((U,))", *["UA()"] * effects.modifies_any]
+        code += [f"US({self._constant(key)})" for key in effects.scratch_keys]
+        code += [f"UV(v{slot})" for slot in effects.modified]
+        code += [f"v{slot} = U" for slot in effects.assigned]
+        if jumps:
+            code.append("break" if "break" in jumps else "continue")
+        return "; ".join(code)
+
+    def _condition(self, node: Branch, dot: str, word: str, skip: str) -> None:
         value = self._pipe(node.pipe, dot)
-        inner = dot
-        if node.kind == "with":
-            inner = self._new("d")
-            value = f"({inner} := {value})"
+        tested = self._new("d") if node.kind == "with" else "c"
+        inner = tested if node.kind == "with" else dot
         # The mark precedes the value, not the keyword: elif follows its block.
         mark = self._mark(node.at, node.pipe.commands[0].text)
-        self._emit(f"{word} ({mark}\n{value}):")
+        self._emit(f"{word} ({mark}\n{tested} := {value}) is U: {skip}")
+        self._emit(f"elif {tested}:")
         self._indented(node.body, inner)
         match node.otherwise:
             case None:
                 pass
             case [Branch(kind="if" | "with") as chained] if chained.chained:
-                self._condition(chained, dot, "elif")
+                self._condition(chained, dot, "elif", skip)
             case otherwise:
                 self._emit("else:")
                 self._indented(otherwise, dot)
@@ -350,7 +378,9 @@ class _Compiler:
             self._depth += 1
             self._emit(f"{declared[-1]} = {inner}")
             self._depth -= 1
+        self._ranges.append(node)
         self._indented(node.body, inner)
+        self._ranges.pop()
         self._range_else(node, items, dot)
 
     def _range_else(self, node: Branch, items: str, dot: str) -> None:
@@ -358,9 +388,10 @@ class _Compiler:
 
         The branch runs if the Python variable named ``items`` is empty.
         """
+        self._emit(f"if {items} is UI: {self._skip(node)}")
         if node.otherwise is None:
             return
-        self._emit(f"if not {items}:")
+        self._emit(f"elif not {items}:")
         if jumps_of(node.otherwise) != {"break"}:
             self._indented(node.otherwise, dot)
             return
@@ -400,7 +431,7 @@ class _Compiler:
             for n, argument in enumerate(args)
         ]
         key = words[0] if len(words) == 1 else f"({''.join(f'{w}, ' for w in words)})"
-        self._emit(f"{known} = {cache}.get({key})")
+        self._emit(f"{known} = None if {items} is UI else {cache}.get({key})")
         has_inner_loop = has_loop(node.body)
         self._emit(f"if {known} is not None and {known}[0] is {items}:")
         self._emit(f" o({known}[1])")
@@ -417,7 +448,9 @@ class _Compiler:
         self._depth += 1
         for variable in node.pipe.declared:
             self._emit(f"v{variable.slot} = {inner}")
+        self._ranges.append(node)
         self._block(node.body, inner)
+        self._ranges.pop()
         self._depth -= 1
         self._extend = outside
         self._emit(f"o(K({cache}, {key}, {items}, {parts}, {count} - {iterations}))")
@@ -485,9 +518,9 @@ class _Compiler:
             case Nil():
                 return "None"
             case Dot():
-                return dot
+                return self._known(dot)
             case Variable():
-                return f"v{node.slot}" if node.slot else "d0"
+                return self._known(f"v{node.slot}" if node.slot else "d0")
             case FunctionNode():
                 own = self._mark(node.at, node.name)
                 return self._call(node.name, [], None, dot, own)
@@ -497,11 +530,15 @@ class _Compiler:
                 if isinstance(base, Dot | Variable):
                     name = base.name if isinstance(base, Variable) else ""
                     mark = self._mark(node.at, ".".join((name, *node.fields)))
-                return self._fields(base, node.fields, dot, mark)
+                return self._known(self._fields(base, node.fields, dot, mark))
             case Pipe():
                 return self._pipe(node, dot)
             case _:
                 raise AssertionError(type(node))
+
+    def _known(self, value: str) -> str:
+        """Return code for a value, which is pending if a skipped block modifies it."""
+        return f"V({value})" if self._has_modifier else value
 
     def _fields(self, base: Node, fields: list[str], dot: str, mark: str) -> str:
         value = self._value(base, dot, mark)
@@ -554,16 +591,17 @@ class _Compiler:
             else:
                 args.append(self._value(node, dot, mark))
         if name in ("and", "or"):
+            decides = "c" if name == "or" else "not c"
+            last = args.pop() if final is None else self._new("t")
+            value = "".join(f"c if (c := {a}) is U or {decides} else " for a in args)
             if final is None:
-                return f"({f' {name} '.join(args)})"
+                return f"({value}{last})"
             # The piped value is evaluated before any argument.
-            given_last = self._new("t")
-            args.append(given_last)
-            return f"({given_last} := {final}, {f' {name} '.join(args)})[1]"
+            return f"({last} := {final}, {value}{last})[1]"
         if final is not None:
             args.append(final)
         if name == "not":
-            return f"(not {args[0]})"
+            return f"(c if (c := {args[0]}) is U else not c)"
         python = "E" if name == "eq" else name.upper()
         if name not in INLINE:
             python = self._called(name, count)

@@ -21,7 +21,7 @@ from pyconsul_template.ctmpl.values import (
     struct_values,
     type_name,
 )
-from pyconsul_template.data.records import NO_MAP
+from pyconsul_template.data.records import NO_MAP, NullMap
 from pyconsul_template.data.vault_records import Number
 from pyconsul_template.errors import GoExecError
 from pyconsul_template.functions import gotime
@@ -35,7 +35,8 @@ def plain(value: Any, depth: int = 0) -> Any:
     """Convert a template value to plain lists, scalars and dicts (also for records)."""
     if depth > DEPTH_MAX:
         raise GoExecError(f"nested deeper than {DEPTH_MAX}")
-    if value is NO_MAP or value is NIL_POINTER or value is NIL_STRINGS:
+    is_null_map = value is NO_MAP or (value.__class__ is NullMap and not value)
+    if is_null_map or value is NIL_POINTER or value is NIL_STRINGS:
         return None
     if isinstance(value, dict):
         mapping = cast("dict[Any, Any]", value)

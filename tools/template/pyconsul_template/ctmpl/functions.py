@@ -18,6 +18,7 @@ from pyconsul_template.ctmpl.methods import Scratch
 from pyconsul_template.ctmpl.printf import printf
 from pyconsul_template.ctmpl.values import print_values, printed, println_values
 from pyconsul_template.ctmpl.writes import parse_write
+from pyconsul_template.data.modifications import Modifications, copied
 from pyconsul_template.data.result import Write
 from pyconsul_template.errors import GoExecError, UnavailableFunction
 from pyconsul_template.functions import helpers as shared
@@ -46,13 +47,15 @@ class Environment:
         denied: tuple[str, ...],
         file_root: Path | None,
         execute: Callable[[str, Any], str],
+        modifications: Modifications | None = None,
     ) -> None:
         self.lookups = lookups
         self.denied = denied
         self.execute = execute
         self._file_root = file_root
         self.generated = GeneratedValues()
-        self._scratch = Scratch()
+        self.modifications = modifications or Modifications()
+        self._scratch = Scratch(self.modifications)
         self.writes: list[Write] = []
 
     def begin(self) -> None:
@@ -85,7 +88,7 @@ def plugin(name: str, *args: Any) -> Any:
     runs without a shell, and whitespace around its output is stripped.
     """
     if (own := _entry_point(name)) is not None:
-        return own(*args)
+        return own(*copied(args))
     texts = [text for arg in args if (text := printed(arg).strip())]
     output, errors = Tail(PLUGIN_BYTES_MAX), Tail(PLUGIN_ERROR_BYTES)
     outcome = run_blocking(

@@ -27,6 +27,7 @@ from pyconsul_template.ctmpl.nodes import (
     Text,
     Variable,
 )
+from pyconsul_template.data.pending import PENDING, joined
 
 LIST_LOOKUPS = frozenset(
     ("service", "connect", "services", "nodes", "tree", "safeTree")
@@ -69,8 +70,8 @@ def cache_output(
     and ``items`` is that lookup's result. The text is stored only if ``items`` is a
     list. The iteration count ``iterations`` is stored with the text.
     """
-    text = "".join(parts)
-    if items.__class__ is list:
+    text = joined(parts)
+    if items.__class__ is list and text is not PENDING:
         if len(cache) >= ENTRIES_MAX:
             cache.clear()
         cache[key] = items, text, iterations

@@ -20,13 +20,25 @@ class Scratch(scratch.Scratch):
     def __str__(self) -> str:
         return f"&{{{{{{0 0}} 0 0 0 0}} {printed(self._values)}}}"
 
+    def mark_unknown(self, key: object) -> None:
+        """Record a skipped write to ``key``, or to any key if it is not a string."""
+        if isinstance(key, str):
+            self._values[key] = PENDING
+        else:
+            self._modifications.mark_unknown(self)
+
+    def is_unknown(self, key: str) -> bool:
+        """Return whether the value of ``key`` depends on data that has not arrived."""
+        known = self._modifications.known
+        return known(self) is PENDING or known(self.Get(key)) is PENDING
+
     def MapValues(self, key: str) -> list[Any]:
         """Return the values of the map stored under ``key``, sorted by map key."""
         mapping = self._map(key)
         return [mapping[name] for name in keys_sorted(mapping)]
 
     def _map(self, key: str) -> dict[str, Any]:
-        mapping = self._values.setdefault(key, {})
+        mapping = cast("object", super()._map(key))
         if not isinstance(mapping, dict):
             raise GoExecError(f'scratch: "{key}" is not a map')
         return cast("dict[str, Any]", mapping)
@@ -55,11 +67,15 @@ def call_method(target: Any, name: str, *args: Any) -> Any:
             )
         for key in args[: 2 if count == 3 else 1]:
             if key is PENDING:
-                return ""
+                if name in scratch.SETTERS:
+                    target.mark_unknown(args[0])
+                return key
             if not isinstance(key, str):
                 raise GoExecError(
                     f"wrong type for value; expected string; got {type_name(key)}"
                 )
+        if name != "Set" and target.is_unknown(args[0]):
+            return PENDING
         return method(target, *args)
     if isinstance(target, datetime) and name in gotime.METHODS:
         wanted, apply = gotime.METHODS[name]
@@ -71,6 +87,8 @@ def call_method(target: Any, name: str, *args: Any) -> Any:
         return apply(target, args[0])
     kind = type_name(target)
     if isinstance(target, tuple) and name == "Contains" and len(args) == 1:
+        if args[0] is PENDING:
+            return PENDING
         return args[0] in cast("tuple[Any, ...]", target)
     if isinstance(target, dict):
         raise GoExecError(f"{name} is not a method but has arguments")

@@ -18,6 +18,7 @@ from pyconsul_template.ctmpl.parser import parse
 from pyconsul_template.ctmpl.values import elements, pairs
 from pyconsul_template.data.block_cache import BlockCache
 from pyconsul_template.data.compiled import CompiledTemplate
+from pyconsul_template.data.pending import joined
 from pyconsul_template.data.result import Write
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import GoExecError, TemplateError, UnavailableFunction
@@ -48,6 +49,7 @@ class GoTemplate(CompiledTemplate):
             denied=source.denied,
             file_root=source.file_root or source.destination_root,
             execute=self._execute,
+            modifications=self._modifications,
         )
         functions = self._functions = function_table(self._environment)
         self._program = self._compiled(functions)
@@ -61,7 +63,8 @@ class GoTemplate(CompiledTemplate):
         except GoSyntaxError as error:
             raise TemplateError(self._label, error.line, error.text) from error
 
-    def _static_errors(self) -> list[tuple[int, str]]:
+    def lint(self) -> list[TemplateError]:
+        """Return the template errors that can be found without data."""
         from pyconsul_template.ctmpl.lint import find_errors
 
         unavailable = {
@@ -69,7 +72,8 @@ class GoTemplate(CompiledTemplate):
             for name, function in self._functions.items()
             if isinstance(function.apply, UnavailableFunction)
         }
-        return find_errors(self._parsed(self._text(_decode)), unavailable)
+        errors = find_errors(self._parsed(self._text(_decode)), unavailable)
+        return [TemplateError(self._label, *error) for error in errors]
 
     def _compiled(self, functions: Mapping[str, Function]) -> Program:
         text, source = self._text(_decode), self.source
@@ -96,9 +100,13 @@ class GoTemplate(CompiledTemplate):
         names: dict[str, Any] = {
             **program.constants,
             **{
-                own: checked_call(functions[name], count)
+                own: self._callable(functions[name], count)
                 for own, (name, count) in calls
             },
+            "V": self._modifications.known,
+            "UV": self._modifications.mark_unknown,
+            "UA": self._modifications.mark_all_unknown,
+            "US": self._environment.scratch().mark_unknown,
             "T": self._call,
             "M": call_method,
             "X": _fail,
@@ -117,6 +125,14 @@ class GoTemplate(CompiledTemplate):
             exec(code, names)
         return {name: names[python] for name, python in program.bodies.items()}
 
+    def _callable(self, function: Function, count: int) -> Callable[..., Any]:
+        call = checked_call(function, count)
+        if not self._program.modifies_maps:
+            return call
+        if getattr(function.apply, "__self__", None) is self._lookups:
+            return self._modifications.lookup(call)
+        return self._modifications.sprig(function.name, call)
+
     def _evaluate(self, variables: Mapping[str, Any]) -> str:
         self._iterations = self._calls = 0
         self._blocks.begin()
@@ -124,7 +140,7 @@ class GoTemplate(CompiledTemplate):
         self._environment.generated.begin(variables.get("item"))
         pieces: list[str] = []
         self._bodies[""](variables.get("item"), pieces.append, pieces.extend)
-        return "".join(pieces)
+        return joined(pieces)
 
     def _queued_writes(self) -> list[Write]:
         return self._environment.writes
@@ -169,7 +185,7 @@ class GoTemplate(CompiledTemplate):
         """Render a ``define`` block to a string, for ``executeTemplate``."""
         pieces: list[str] = []
         self._call(name, value, pieces.append, pieces.extend)
-        return "".join(pieces)
+        return joined(pieces)
 
     def _count_iterations(self, iterations: int) -> None:
         self._iterations += iterations

@@ -30,11 +30,11 @@ from pyconsul_client.records import (
 from pyconsul_template.data.nomad_records import Item, Items, TimeText, VariableMetadata
 from pyconsul_template.data.pending import PENDING, Pending
 from pyconsul_template.data.records import (
-    NO_MAP,
     Instance,
     NodeDetail,
     NodeRecord,
     NodeService,
+    NullMap,
     Pair,
     ServiceName,
     did_you_mean,
@@ -176,6 +176,7 @@ _TYPES: dict[type, str] = {
     bool: "bool",
     list: "[]interface {}",
     dict: "map[string]interface {}",
+    NullMap: "map[string]interface {}",
     tuple: "dependency.ServiceTags",
     Strings: "[]string",
     StringMap: "map[string]string",
@@ -276,7 +277,7 @@ _SPECIAL_GETTERS: dict[tuple[type, str], Getter] = {
     (SecretRecord, "WrapInfo"): lambda secret: secret.wrap_info or NIL_POINTER,
     (SecretAuth, "Policies"): lambda auth: auth.policies or NIL_STRINGS,
     (SecretAuth, "Metadata"): lambda auth: (
-        NO_MAP if auth.metadata is None else StringMap(auth.metadata)
+        NullMap() if auth.metadata is None else StringMap(auth.metadata)
     ),
 }
 
@@ -412,7 +413,7 @@ def eq(first: Any, *others: Any) -> bool:
                 return True
             continue
         if first is PENDING or other is PENDING:
-            return cast("Any", PENDING)
+            return PENDING
         try:
             if _equal(first, other):
                 return True
@@ -424,7 +425,7 @@ def eq(first: Any, *others: Any) -> bool:
 def ne(a: Any, b: Any) -> bool:
     """Return whether two values differ."""
     if a is PENDING or b is PENDING:
-        return cast("Any", PENDING)
+        return PENDING
     try:
         return not _equal(a, b)
     except GoExecError as error:
@@ -467,6 +468,9 @@ def go_text(raw: bytes) -> str:
 
 # Ranges
 
+PENDING_ITEMS: Sequence[Any] = range(0)
+"""The elements of a value that has not arrived. Compiled code tests its identity."""
+
 
 def elements(value: Any) -> Sequence[Any]:
     """Return the elements of ``value`` that a Go template's ``range`` iterates over.
@@ -483,7 +487,7 @@ def elements(value: Any) -> Sequence[Any]:
     if kind is Loop:
         return value.numbers
     if value is None or value is PENDING:
-        return ()
+        return () if value is None else PENDING_ITEMS
     if isinstance(value, int) and kind is not bool:
         return range(value)
     raise GoExecError(f"range can't iterate over {printed(value)}")
@@ -504,7 +508,7 @@ def pairs(value: Any) -> Sequence[tuple[Any, Any]]:
             f"can't use {printed(value)} to iterate over more than one variable"
         )
     if value is None or value is PENDING:
-        return ()
+        return () if value is None else PENDING_ITEMS
     raise GoExecError(f"range can't iterate over {printed(value)}")
 
 
@@ -599,6 +603,8 @@ def action_text(value: Any) -> str:
     """
     if value is None:
         return "<no value>"
+    if value is PENDING:
+        return value
     if isinstance(value, Loop):
         raise GoExecError(f"can't print a value of type {type_name(value)}")
     text = printed(value)

@@ -42,7 +42,7 @@ class _Block(Struct, frozen=True):
         )
 
 
-_Loops = dict[tuple[int, int], tuple[Sequence[Any], dict[int, _Block]]]
+_Loops = dict[tuple[object, int], tuple[Sequence[Any], dict[int, _Block]]]
 """Maps a loop and the ``id`` of a list to that list and its blocks by position."""
 
 
@@ -56,8 +56,8 @@ class BlockCache:
     def __init__(
         self,
         tracker: QueryTracker,
-        iterations: Callable[[], int],
-        count: Callable[[int], None],
+        iterations: Callable[[], int] = int,
+        count: Callable[[int], None] = lambda _: None,
     ) -> None:
         self._tracker = tracker
         self._iterations = iterations
@@ -70,9 +70,9 @@ class BlockCache:
         self._previous, self._current = self._current, {}
 
     def stale_items(
-        self, loop: int, items: Sequence[Any], output: list[str]
+        self, loop: object, items: Sequence[Any], output: list[str]
     ) -> Iterable[Any]:
-        """Return the items for which the body of loop number ``loop`` must run.
+        """Return the items for which the body of ``loop`` must run.
 
         The body appends its text to ``output``. While the result is iterated, the text
         of the other items is appended in their place, and their queries count as used.

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_template.data.lookups import Lookups
+from pyconsul_template.data.modifications import CopiesNeeded, Modifications
+from pyconsul_template.data.pending import PENDING, NotReady
 from pyconsul_template.data.result import (
     NO_VARIABLES,
     OUTPUT_BYTES_MAX,
@@ -30,6 +32,7 @@ class CompiledTemplate(ABC):
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = lookups
+        self._modifications = Modifications()
         lookups.tool_environment = dict(source.tool_environment)
 
     def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> Rendered:
@@ -40,21 +43,17 @@ class CompiledTemplate(ABC):
         """
         lookups = self._lookups
         lookups.begin()
-        try:
-            text = self._evaluate(variables)
-        except Exception as error:
-            self._raise_unless_waiting(error)
-            text = ""
-        content = text.encode("utf-8", "surrogateescape")
+        text = self._run(self._evaluate, variables)
+        content = b"" if text is PENDING else text.encode("utf-8", "surrogateescape")
         if len(content) > OUTPUT_BYTES_MAX:
             raise TemplateError(self._label, None, f"over {OUTPUT_BYTES_MAX} bytes")
         skips_writes = lookups.is_incomplete() or self.source.is_dry
         writes = () if skips_writes else tuple(self._queued_writes())
         return Rendered(content, lookups.outcome(), writes)
 
+    @abstractmethod
     def lint(self) -> list[TemplateError]:
         """Return the template errors that can be found without data."""
-        return [TemplateError(self._label, *error) for error in self._static_errors()]
 
     def failed_outcome(self) -> Outcome[Entry]:
         """Return the queries that the last render used before it raised an error."""
@@ -85,9 +84,23 @@ class CompiledTemplate(ABC):
         except ValueError as error:
             raise TemplateError(str(path), None, str(error)) from error
 
-    def _raise_unless_waiting(self, error: Exception) -> None:
-        if not self._lookups.is_incomplete():
+    def _run(
+        self, evaluate: Callable[[Mapping[str, Any]], Any], variables: Mapping[str, Any]
+    ) -> Any:
+        """Return the result of template code, or ``PENDING`` if it lacks data."""
+        try:
+            return evaluate(self._modifications.private(variables))
+        except CopiesNeeded:
+            pass
+        except NotReady:
+            return PENDING
+        except Exception as error:
+            if self._lookups.is_incomplete():
+                return PENDING
             raise self._template_error(error) from error
+        finally:
+            self._modifications.reset()
+        return self._run(evaluate, variables)
 
     @abstractmethod
     def _evaluate(self, variables: Mapping[str, Any]) -> str:
@@ -96,10 +109,6 @@ class CompiledTemplate(ABC):
     @abstractmethod
     def _queued_writes(self) -> Iterable[Write]:
         """Return the ``writeToFile`` calls of the last render."""
-
-    @abstractmethod
-    def _static_errors(self) -> Iterable[tuple[int | None, str]]:
-        """Return the line and message of each error that needs no data to find."""
 
     @abstractmethod
     def _template_error(self, error: Exception) -> TemplateError:

@@ -16,7 +16,6 @@ from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_template.data.lookups import (
     AGENT_SELF,
     BadLookupError,
-    empty_result,
     is_nameless,
 )
 from pyconsul_template.data.nomad_lookups import NomadLookups
@@ -92,7 +91,7 @@ class AllLookups(VaultLookups, NomadLookups):
     ) -> Any:
         """Return the mesh-capable instances of a service."""
         if is_nameless(name):
-            return empty_result(name, [])
+            return []
         status = status or ",".join(filters)
         if peer:
             name = f"{name}?peer={peer}"
@@ -109,7 +108,7 @@ class AllLookups(VaultLookups, NomadLookups):
     def ca_leaf(self, service: str) -> Any:
         """Return a service's leaf certificate (``CertPEM`` and ``PrivateKeyPEM``)."""
         if not service:
-            return empty_result(service, None)
+            return None
         return self._fetch(Query(f"/v1/agent/connect/ca/leaf/{service}"), or_empty_list)
 
     def peerings(self, *_where: str) -> Any:
@@ -131,8 +130,6 @@ class AllLookups(VaultLookups, NomadLookups):
     def _read_partition(
         self, path: str, convert: Callable[[Any], Any], partition: str
     ) -> Any:
-        if partition is PENDING:
-            return PENDING
         given = (("partition", "" if partition == "default" else partition),)
         return self._read_path(path, convert, "", given, is_polled=True)
 
@@ -142,7 +139,7 @@ class AllLookups(VaultLookups, NomadLookups):
         Prepared queries cannot block, so the query is polled.
         """
         if not name:
-            return empty_result(name, [])
+            return []
         given = (("near", near), ("limit", str(limit or "")))
         return self._read_path(
             f"/v1/query/{name}/execute", _query_instances, dc, given, True
@@ -168,13 +165,13 @@ class AllLookups(VaultLookups, NomadLookups):
     def event(self, name: str | None = None) -> Any:
         """Return the recent user events, oldest first, optionally filtered by name."""
         if name is not None and not name:
-            return empty_result(name, [])
+            return []
         return self._fetch(self._queries.events(name or ""), or_empty_list)
 
     def session(self, session_id: str, *, dc: str = "") -> Any:
         """Return a session, or ``None`` if it does not exist."""
         if not session_id:
-            return empty_result(session_id, None)
+            return None
         return self._read_path(f"/v1/session/info/{session_id}", _first, dc)
 
     def coordinate(self, node: str | None = None, *, dc: str = "") -> Any:
@@ -183,7 +180,7 @@ class AllLookups(VaultLookups, NomadLookups):
         Without ``node``, the coordinates of all nodes are returned.
         """
         if node is not None and not node:
-            return empty_result(node, [])
+            return []
         path = f"/v1/coordinate/node/{node}" if node else "/v1/coordinate/nodes"
         return self._read_path(path, or_empty_list, dc)
 
@@ -201,7 +198,7 @@ class AllLookups(VaultLookups, NomadLookups):
     def config_entries(self, kind: str, *, dc: str = "") -> Any:
         """Return the config entries of a kind."""
         if not kind:
-            return empty_result(kind, [])
+            return []
         return self._read_path(f"/v1/config/{kind}", or_empty_list, dc)
 
     def http_json(self, url: str, interval: str | float = "30s") -> Any:
@@ -210,7 +207,7 @@ class AllLookups(VaultLookups, NomadLookups):
         ``interval`` is a Go duration or a number of seconds, and is at least 1 second.
         """
         if not url:
-            return empty_result(url, None)
+            return None
         from pyconsul_template.data.http_json import INTERVAL, check_url
 
         if reason := check_url(url):

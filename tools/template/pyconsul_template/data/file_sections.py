@@ -35,7 +35,7 @@ class _NomadInstance(msgspec.Struct, forbid_unknown_fields=True):
 class NomadData(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Nomad's variables and services, which are the same in every namespace."""
 
-    variables: dict[str, dict[str, str | int]] = {}
+    variables: dict[str, dict[str, str]] = {}
     services: dict[str, list[_NomadInstance]] = {}
 
     def result(self, query: NomadQuery) -> Any:
@@ -70,7 +70,7 @@ class NomadData(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ]
 
     def _variable(self, path: str) -> dict[str, Any]:
-        items = {key: str(value) for key, value in self.variables[path].items()}
+        items = self.variables[path]
         zeros = ("CreateIndex", "ModifyIndex", "CreateTime", "ModifyTime")
         fields = {"Namespace": "default", "Path": path, "Items": items}
         return {**fields, **dict.fromkeys(zeros, 0)}

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 
+from pyconsul_client.errors import ProtocolError
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
     AgentService,
@@ -16,7 +18,9 @@ from pyconsul_client.records import (
     HealthCheck,
     KVPair,
     NodeServices,
+    ServiceAddress,
     ServiceEntry,
+    Weights,
 )
 from pyconsul_support.formats.kv_maps import (
     SourceScalar,
@@ -29,18 +33,27 @@ from pyconsul_support.system.text_file import read_text
 from pyconsul_template.data.file_sections import NomadData, secret_result
 from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.nomad_lookups import NomadQuery
+from pyconsul_template.data.responses import decode_response, response_names
 from pyconsul_template.data.source import QueryResult, StoredResult
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.errors import ConfigError
 
 NODE = "node"
 """The default node name for instances, if the file defines no ``nodes``."""
+_NOT_TEXT = re.compile(
+    r"/(kv_metadata|responses"
+    r"|(nomad/)?services/[^/]*/(port|weights|tagged_addresses|checks))"
+)
+"""Matches the fields in which a number is a number. Elsewhere it keeps its spelling."""
+_JSON_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?")
 
 
 class _Node(msgspec.Struct, forbid_unknown_fields=True):
     address: str = ""
     id: str = ""
-    meta: dict[str, str] = {}
+    datacenter: str | None = None
+    meta: dict[str, str] | None = {}
+    tagged_addresses: dict[str, str] | None = None
 
 
 class _Instance(msgspec.Struct, forbid_unknown_fields=True):
@@ -48,13 +61,31 @@ class _Instance(msgspec.Struct, forbid_unknown_fields=True):
     node: str = ""
     address: str = ""
     port: int = 0
-    tags: list[str] = []
-    meta: dict[str, str | int | float] = {}
-    status: str = "passing"
+    tags: list[str] | None = []
+    meta: dict[str, str] | None = {}
+    status: str = ""
+    weights: Weights | None = None
+    tagged_addresses: dict[str, ServiceAddress] | None = None
+    checks: list[HealthCheck] | None = None
+
+
+class _KeyMetadata(msgspec.Struct, forbid_unknown_fields=True):
+    flags: int = 0
+    session: str = ""
+    create_index: int = 1
+    modify_index: int = 1
+    lock_index: int = 0
+
+
+class _ExportedKey(msgspec.Struct):
+    key: str
+    flags: int = 0
+    value: bytes | None = None
 
 
 class _DataFile(msgspec.Struct, forbid_unknown_fields=True):
-    kv: dict[str, Any] = {}
+    kv_metadata: dict[str, _KeyMetadata] = {}
+    responses: dict[str, Any] = {}
     services: dict[str, list[_Instance]] = {}
     nodes: dict[str, _Node | None] = {}
     datacenters: tuple[str, ...] = ("dc1",)
@@ -64,26 +95,56 @@ class _DataFile(msgspec.Struct, forbid_unknown_fields=True):
 
 def load_data_file(path: Path) -> FileData:
     """Load a data file; raise ``ConfigError`` if it is invalid."""
-    text = read_text(path)
+    return parse_data(read_text(path), str(path))
+
+
+def parse_data(text: str, path: str) -> FileData:
+    """Parse the text of the data file ``path``; raises ``ConfigError``."""
     try:
-        if text.lstrip().startswith("{"):
+        if text.lstrip().startswith(("{", "[")):
             data = json.loads(text, parse_int=_number(int), parse_float=_number(float))
         else:
             data = parse_yaml(text, source_scalar)
     except (YamlError, ValueError) as error:
         raise ConfigError(f"{path}: {error}") from error
     kv: object = None
-    if isinstance(data, dict):
-        values = cast("dict[str, object]", data)
-        kv = values.get("kv")
-        data = {name: value for name, value in values.items() if name != "kv"}
-    if kv is not None and not isinstance(kv, dict):
-        raise ConfigError(f"{path}: kv: expected keys with values")
+    if isinstance(data, list):
+        kv, data = cast("object", data), {}
+    elif isinstance(data, dict):
+        kv = cast("dict[str, object]", data).pop("kv", None)
     try:
-        given = msgspec.convert(plain(data), _DataFile)
+        given = msgspec.convert(_spelled(cast("object", data), ""), _DataFile)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path}: {error}") from error
-    return FileData(given, dict(flatten_keys(cast("object", kv))) if kv else {})
+    if kv is None or isinstance(kv, dict):
+        return FileData(given, dict(flatten_keys(cast("object", kv or {}))))
+    try:
+        exported = msgspec.convert(plain(kv), list[_ExportedKey])
+    except msgspec.ValidationError as error:
+        expected = "expected keys with values, or the output of kv export"
+        raise ConfigError(f"{path}: kv: {expected}: {error}") from error
+    for pair in exported:
+        given.kv_metadata.setdefault(pair.key, _KeyMetadata(flags=pair.flags))
+    return FileData(given, {pair.key: pair.value or b"" for pair in exported})
+
+
+def _spelled(value: object, where: str) -> object:
+    """Replace the scalars at the field ``where`` and below it with their text."""
+    if _NOT_TEXT.fullmatch(where):
+        return plain(value)
+    if isinstance(value, dict):
+        items = cast("dict[str, object]", value).items()
+        return {k: _spelled(v, f"{where}/{k.replace('/', '')}") for k, v in items}
+    if isinstance(value, list):
+        return [_spelled(item, where) for item in cast("list[object]", value)]
+    is_json = where.startswith("/secrets/")
+    if isinstance(value, bool) and not is_json:
+        return str(value).lower()
+    if not isinstance(value, SourceScalar):
+        return value
+    if is_json and _JSON_NUMBER.fullmatch(value.text):
+        return msgspec.Raw(value.text.encode())
+    return value.value if is_json and isinstance(value.value, bool) else value.text
 
 
 def _number(read: Callable[[str], object]) -> Callable[[str], SourceScalar]:
@@ -101,9 +162,14 @@ class FileData:
         """
         self._secrets = {path.strip("/"): data for path, data in given.secrets.items()}
         self._nomad = given.nomad
+        self._responses = given.responses
         self._datacenters = given.datacenters
         self._pairs = {
-            key: KVPair(key=key, value=value or None, create_index=1, modify_index=1)
+            key: KVPair(
+                key=key,
+                value=value or None,
+                **msgspec.structs.asdict(given.kv_metadata.get(key, _KeyMetadata())),
+            )
             for key, value in sorted(kv.items())
         }
         self._own = next(iter(given.nodes), NODE)
@@ -112,7 +178,7 @@ class FileData:
         nodes = {**named, **given.nodes}
         self._nodes = {name: self._node(name, node) for name, node in nodes.items()}
         self._services = {
-            name: [self._entry(name, number, item) for number, item in enumerate(group)]
+            name: list(self._entries(name, group))
             for name, group in given.services.items()
         }
 
@@ -122,25 +188,43 @@ class FileData:
             id=given.id,
             node=name,
             address=given.address or "127.0.0.1",
-            datacenter=self._datacenters[0] if self._datacenters else "",
+            datacenter=next(iter(self._datacenters), "")
+            if given.datacenter is None
+            else given.datacenter,
+            tagged_addresses=given.tagged_addresses,
             meta=given.meta,
         )
 
-    def _entry(self, name: str, number: int, given: _Instance) -> ServiceEntry:
+    def _entries(self, name: str, group: list[_Instance]) -> Iterator[ServiceEntry]:
+        # As in a cluster, the default ID is the name, and is unique only on its node.
+        nodes = {given.node or self._own for given in group if given.id == name}
+        for number, given in enumerate(group, 1):
+            node = given.node or self._own
+            default = f"{name}-{number}" if node in nodes else name
+            nodes.add(node)
+            yield self._entry(name, given.id or default, given)
+
+    def _entry(self, name: str, service_id: str, given: _Instance) -> ServiceEntry:
         node = self._nodes[given.node or self._own]
         service = AgentService(
-            id=given.id or (f"{name}-{number + 1}" if number else name),
+            id=service_id,
             service=name,
             address=given.address,
             port=given.port,
             tags=given.tags,
-            meta={key: str(value) for key, value in given.meta.items()},
+            meta=given.meta,
+            weights=given.weights,
+            tagged_addresses=given.tagged_addresses,
         )
+        if given.checks is not None:
+            entry = ServiceEntry(node=node, service=service, checks=given.checks)
+            if given.status in ("", entry.status):  # An edited status takes precedence.
+                return entry
         check = HealthCheck(
             node=node.node,
             check_id=f"service:{service.id}",
             name=f"Service '{name}' check",
-            status=given.status,
+            status=given.status or "passing",
             service_id=service.id,
             service_name=name,
             service_tags=given.tags,
@@ -154,7 +238,16 @@ class FileData:
     def keep(self, queries: set[Query]) -> None:
         """Do nothing, because static data has no running queries to stop."""
 
+    def has_response(self, query: Query) -> bool:
+        """Return whether the ``responses`` section has the result of a query."""
+        return any(name in self._responses for name in response_names(query))
+
     def _resolve(self, query: Query) -> Any:
+        for name in filter(self._responses.__contains__, response_names(query)):
+            try:
+                return decode_response(query, self._responses[name])
+            except (ProtocolError, msgspec.MsgspecError) as error:
+                raise BadLookupError(f"-data: responses: {name}: {error}") from error
         if isinstance(query, VaultQuery):
             return secret_result(self._secrets, query.request)
         if isinstance(query, NomadQuery):
@@ -200,7 +293,8 @@ class FileData:
     ) -> Iterator[ServiceEntry]:
         if "filter" in query_params:
             raise BadLookupError(
-                "service: filter needs an agent and does not work with -data"
+                "service: filter needs an agent and does not work with -data, "
+                "unless -record has saved its result"
             )
         for item in self._services.get(name, ()):
             has_tag = "tag" not in query_params or query_params["tag"] in (

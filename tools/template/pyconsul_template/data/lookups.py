@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jinja2 import UndefinedError
+from jinja2 import Undefined, UndefinedError
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -85,16 +85,6 @@ class BadLookupError(Exception):
 def strip_scope(text: str) -> str:
     """Remove ``?name=value&...`` from a lookup argument."""
     return _SCOPE.sub("", text, count=1)
-
-
-def empty_result(name: Any, value: Any) -> Any:
-    """Return the result of a template lookup whose key or service name is empty.
-
-    The result is normally ``value``, such as ``[]`` for a service lookup. However,
-    ``name`` can come from another lookup whose data has not arrived yet. ``name`` is
-    then the placeholder ``PENDING``, and so is the result.
-    """
-    return name if name is PENDING else value
 
 
 def is_nameless(service: str) -> bool:
@@ -226,19 +216,21 @@ class Lookups(QueryTracker):
         dc: str = "",
         required: bool = False,
         timeout: str | float = 0,
+        _is_optional: bool = False,
     ) -> Any:
         """Return the value of a KV key.
 
         If the key is missing and no ``default`` is given, the template is not written
         until the key exists. With ``required``, a missing key is an immediate error.
         With ``timeout`` (a Go duration or seconds), it is an error after that time. As
-        in consul-template, the default also replaces an empty value.
+        in consul-template, the default also replaces an empty value. The Jinja2
+        compiler passes ``_is_optional`` if the template handles an undefined value.
         """
         entry = self._key_entry(path, dc)
         if entry is None:
-            if required and path is not PENDING:
+            if required:
                 raise BadLookupError("key: the name is empty")
-            return empty_result(path, "" if default is PENDING else default)
+            return "" if default is PENDING else default
         if timeout:
             is_text = isinstance(timeout, str)
             self.key_timeouts[entry] = (
@@ -251,6 +243,8 @@ class Lookups(QueryTracker):
             raise BadLookupError(f"key: {path} does not exist")
         if default is not PENDING:
             return value or default
+        if value is None and _is_optional:
+            return Undefined()
         return self._absent(entry) if value is None else value
 
     def key_or_default(self, path: str, default: Any, *, dc: str = "") -> Any:
@@ -261,7 +255,7 @@ class Lookups(QueryTracker):
         """Return whether a key exists, even if its value is empty."""
         entry = self._key_entry(path, dc)
         if entry is None:
-            return empty_result(path, False)
+            return False
         if not self._is_ready(entry):
             return PENDING
         return entry.view.data is not None
@@ -270,7 +264,7 @@ class Lookups(QueryTracker):
         """Return a key's full KV pair; a missing key blocks rendering."""
         entry = self._key_entry(path, dc)
         if entry is None:
-            return empty_result(path, None)
+            return None
         if not self._is_ready(entry):
             return PENDING
         if entry.view.data is None:
@@ -317,7 +311,7 @@ class Lookups(QueryTracker):
         scope = () if dc else self._scope("prefix", prefix)
         key_prefix, dc = self._split_datacenter("prefix", prefix, dc)
         if not key_prefix and not (prefix and prefix[0] == "/"):
-            return empty_result(prefix, [])
+            return []
         if key_prefix and not raw and not key_prefix.endswith("/"):
             key_prefix += "/"
         query = _scoped(self._queries.kv_prefix(key_prefix, dc), scope)
@@ -354,7 +348,7 @@ class Lookups(QueryTracker):
         use = self._services.get(call_args)
         if use is None or not use.entry.is_live:
             if is_nameless(name):
-                return empty_result(name, [])
+                return []
             if len(self._services) >= USES_MAX:
                 self._services.clear()
             use = self._services[call_args] = self._service_use(*call_args)
@@ -459,7 +453,7 @@ class Lookups(QueryTracker):
         If no service is given, return all checks that have the status ``state``.
         """
         if not (state if service is None else service):
-            return empty_result(service, [])
+            return []
         query = self._queries.checks(state, service or "", dc, peer=peer)
         return self._fetch(query, check_list)
 
@@ -510,7 +504,7 @@ class Lookups(QueryTracker):
     def datacenter_reachable(self, name: str) -> Any:
         """Return whether a datacenter is known and responds."""
         reachable = self.datacenters(ignore_unreachable=True)
-        return PENDING if PENDING is reachable or PENDING is name else name in reachable
+        return PENDING if PENDING is reachable else name in reachable
 
     # Lookups outside Consul
 
@@ -533,7 +527,7 @@ class Lookups(QueryTracker):
     def file(self, name: str) -> str:
         """Return a file's text; the template is rendered again when it changes."""
         if not name:
-            return empty_result(name, "")
+            return ""
         path = Path(os.path.realpath(name))
         root = self._file_root
         if root is not None and not path.is_relative_to(os.path.realpath(root)):

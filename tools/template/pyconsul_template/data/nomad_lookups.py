@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyconsul_client.queries import Query
-from pyconsul_template.data.lookups import BadLookupError, Lookups, empty_result
+from pyconsul_template.data.lookups import BadLookupError, Lookups
 from pyconsul_template.data.nomad_records import (
     Items,
     service_instances,
@@ -69,8 +69,6 @@ class NomadLookups(Lookups):
 
     def nomad_services(self, region: str = "") -> Any:
         """Return the names and tags of Nomad's services."""
-        if region is PENDING:
-            return PENDING
         parts = _parse("nomadServices", region)
         entry = self._nomad_entry("nomadServices", "/v1/services", parts)
         return PENDING if entry is None else entry.converted(service_names)
@@ -81,8 +79,6 @@ class NomadLookups(Lookups):
         The arguments are either ``NAME`` or ``COUNT KEY NAME``. In the second form,
         Nomad selects ``COUNT`` instances by hashing ``KEY``.
         """
-        if any(value is PENDING for value in arguments):
-            return PENDING
         if len(arguments) not in (1, 3):
             raise NomadCallError("nomadService: expected NAME, or COUNT KEY NAME")
         choose = _choice(*arguments[:2]) if len(arguments) == 3 else ""
@@ -100,7 +96,7 @@ class NomadLookups(Lookups):
         """Return a Nomad variable's items; a missing variable blocks rendering."""
         self.reads_secrets = True
         if not path:
-            return empty_result(path, None)
+            return None
         entry = self._variable_entry(path)
         if entry is None:
             return PENDING
@@ -111,7 +107,7 @@ class NomadLookups(Lookups):
     def nomad_var_exists(self, path: str) -> Any:
         """Return whether a variable exists."""
         if not path:
-            return empty_result(path, False)
+            return False
         entry = self._variable_entry(path)
         return PENDING if entry is None else entry.view.data is not None
 
@@ -121,8 +117,6 @@ class NomadLookups(Lookups):
         If ``safe`` is true, the template is not written until at least one such
         variable exists.
         """
-        if prefix is PENDING:
-            return PENDING
         parts = _parse("nomadVarList", prefix)
         entry = self._nomad_entry(
             "nomadVarList", "/v1/vars", parts, prefix=parts["name"]

@@ -1,12 +1,14 @@
 """The placeholder value of a lookup whose data is not available yet.
 
-Operations on it return the placeholder again, so templates need no guards. A render
-that encounters it is incomplete, and its output is discarded.
+Fields, arithmetic and functions return the placeholder again. It has no text, truth
+value or items, because a query could be built from such a guess. Both compilers skip a
+statement that needs them, and continue, so that one pass starts all independent
+queries. A render that encounters it is incomplete, and its output is discarded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from jinja2 import Undefined
@@ -14,11 +16,12 @@ from jinja2 import Undefined
 from pyconsul_template.errors import CallError
 
 
-class Pending(Undefined):
-    """A placeholder for missing data that tolerates any access, call or arithmetic.
+class NotReady(BaseException):
+    """A statement needs pending data. No handler of template errors catches this."""
 
-    Like any ``Undefined``, it is false, empty, and prints as nothing.
-    """
+
+class Pending(Undefined):
+    """A placeholder for missing data."""
 
     __slots__ = ()
 
@@ -36,19 +39,26 @@ class Pending(Undefined):
     __truediv__ = __rtruediv__ = __floordiv__ = __rfloordiv__ = _again
     __mod__ = __rmod__ = __pow__ = __rpow__ = __neg__ = __pos__ = _again
 
-    def _never(self, _other: object) -> Any:
-        return False
+    def _skip(self, *_args: Any, **_kwargs: Any) -> Any:
+        raise NotReady
 
-    __lt__ = __le__ = __gt__ = __ge__ = _never
-
-    def __int__(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return 0
-
-    def __float__(self) -> float:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return 0.0
+    __lt__ = __le__ = __gt__ = __ge__ = __eq__ = __ne__ = __hash__ = _skip
+    __str__ = __repr__ = __format__ = __int__ = __float__ = __index__ = _skip
+    __bool__ = __len__ = __iter__ = __contains__ = _skip
 
 
-PENDING = Pending(name="pending data")
+PENDING: Any = Pending(name="pending data")
+
+
+def joined(parts: Iterable[str]) -> str:
+    """Join a template's output, which is ``PENDING`` if one of its parts is."""
+    parts = parts if isinstance(parts, list) else list(parts)
+    try:
+        return "".join(parts)
+    except TypeError:
+        if any(part is PENDING for part in parts):
+            return PENDING
+        raise
 
 
 def propagate_pending(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable
-from typing import Protocol, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 from pyconsul_client.queries import Query
 from pyconsul_template.data.source import QueryResult, ViewsLike
 from pyconsul_template.settings.plans import Settings
+
+if TYPE_CHECKING:
+    from pyconsul_template.data.from_file import FileData
 
 PROVIDERS = {
     "http": "pyconsul_template.data.http_json:UrlProvider",
@@ -101,7 +104,9 @@ class Providers:
         """Return the holder of a query's latest result; start the query if new."""
         assert self._consul is not None
         scheme = query.path.partition(":")[0]
-        is_in_file = self._settings.data is not None and scheme in IN_DATA_FILE
+        is_in_file = self._settings.data is not None and (
+            scheme in IN_DATA_FILE or cast("FileData", self._consul).has_response(query)
+        )
         if scheme in PROVIDERS and not is_in_file:
             return self._provider(scheme).get(query)
         return self._consul.get(query)

@@ -15,6 +15,13 @@ import msgspec
 
 from pyconsul_client.records import HealthCheck
 
+
+class NullMap(dict[str, Any]):
+    """A template's own copy of ``NO_MAP``."""
+
+    __slots__ = ()
+
+
 NO_MAP: Mapping[str, Any] = {}
 """Stands for a map that Consul returns as null. It is empty, and Go's JSON encodes it
 as null.

@@ -16,7 +16,7 @@ _WITHOUT_VALUES = re.compile(
     r"|(wrong type for value|invalid value); expected [\w*.\[\]{}; ]+"
     r"|incompatible types for comparison: [\w*.\[\]{} ]+"
     r"|wrong number of args for \w+: [\w ]+"
-    r"|'\w+' is undefined"
+    r"|'\w+' is undefined(; [\w ,.|'(){}%=]+)?"
     r"|\w+ is denied by function_denylist"
     r"|writeToFile: \S+ is outside sandbox_path or destination_root .+"
     r"|writeToFile: \S+ is a symbolic link"

@@ -111,6 +111,11 @@ class Entry:
     def __repr__(self) -> str:
         return f"<Entry {describe(self.query)}>"
 
+    @property
+    def converters(self) -> set[Callable[[Any], Any]]:
+        """The functions through which templates have read the data."""
+        return set(self._cache)
+
     def converted(self, convert: Callable[[Any], T]) -> T:
         """Return the data converted by ``convert``, cached until the data changes."""
         data = self.view.data

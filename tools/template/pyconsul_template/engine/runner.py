@@ -212,6 +212,7 @@ class Runner:
             self.delivery.keep_running()
         self.delivery.child_action = last.delivery.child_action
         self.delivery.variables.inherit(last.delivery.variables)
+        self.delivery.inherit_commands(last.delivery)
 
     def _wake_up(self) -> None:
         self._wake.set()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
+
+from pyconsul_template.data.modifications import copied
 
 RESULTS_MAX = 50_000
 """The maximum cached results per template; the least recently used is dropped."""
@@ -36,13 +39,17 @@ class GeneratedValues:
     def stable(self, name: str, generate: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap the random function ``generate`` so later renders repeat its results."""
 
-        def call(*args: Any) -> Any:
-            text = repr((str(self._item), name, args))
+        def call(*args: Any, **kwargs: Any) -> Any:
+            # The arguments can be a long list, so the cache keeps only their digest.
+            call_text = ascii((str(self._item), name, args, kwargs))
+            text = hashlib.sha256(call_text.encode()).hexdigest()
             self._calls[text] += 1
             key, results = (text, self._calls[text]), self._results
-            results[key] = results.pop(key) if key in results else generate(*args)
+            results[key] = (
+                results.pop(key) if key in results else generate(*args, **kwargs)
+            )
             if len(results) > RESULTS_MAX:
                 del results[next(iter(results))]
-            return results[key]
+            return copied(results[key])
 
         return call

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from pyconsul_template.data.modifications import Modifications
+
+SETTERS = frozenset(("Set", "SetX", "MapSet", "MapSetX"))
+
 
 class Scratch:
     """The ``scratch`` store, in which a template keeps values during one render.
@@ -12,9 +16,10 @@ class Scratch:
     output.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, modifications: Modifications) -> None:
         """Create an empty store."""
         self._values: dict[str, Any] = {}
+        self._modifications = modifications
 
     def forget(self) -> None:
         """Clear the store for a new render."""
@@ -54,4 +59,7 @@ class Scratch:
         return [entries[name] for name in sorted(entries)]
 
     def _map(self, key: str) -> dict[str, Any]:
-        return self._values.setdefault(key, {})
+        if key not in self._values:
+            self._values[key] = self._modifications.created({})
+        self._modifications.before_change(self._values[key])
+        return self._values[key]

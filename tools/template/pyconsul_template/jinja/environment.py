@@ -1,72 +1,47 @@
-"""The sandboxed Jinja2 environment, with a fast path for record fields.
-
-A large template reads one or two fields on each of thousands of lines. A field read
-therefore compiles to a direct attribute access on known record types, and falls back to
-the sandbox for other values. Record fields are plain data, so they need no sandbox
-check.
-"""
+"""The sandboxed Jinja2 environment, on which the compiled templates run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from types import BuiltinMethodType
 from typing import Any, cast
 
-from jinja2 import StrictUndefined, TemplateRuntimeError, Undefined, UndefinedError
+from jinja2 import (
+    StrictUndefined,
+    TemplateRuntimeError,
+    TemplateSyntaxError,
+    Undefined,
+    UndefinedError,
+    nodes,
+)
 from jinja2.bccache import Bucket, BytecodeCache
-from jinja2.compiler import CodeGenerator, Frame
-from jinja2.nodes import Call, Expr, For, Getattr, Name, Node, Output, TemplateData
+from jinja2.environment import TemplateModule
 from jinja2.runtime import Context, Macro
 from jinja2.sandbox import SandboxedEnvironment
+from jinja2.utils import missing
 from msgspec import Struct
 
-from pyconsul_client.records import HealthCheck
+from pyconsul_template.data.block_cache import BlockCache
 from pyconsul_template.data.lookup_types import RecordType
-from pyconsul_template.data.nomad_records import NOMAD_RECORDS
-from pyconsul_template.data.pending import Pending
-from pyconsul_template.data.records import (
-    Instance,
-    NodeDetail,
-    NodeRecord,
-    NodeService,
-    Pair,
-    ServiceName,
-    spellings,
-)
-from pyconsul_template.data.vault_records import VAULT_RECORDS
-from pyconsul_template.jinja.functions import CallRequired, Functions, not_called_error
-from pyconsul_template.jinja.loop_cache import LoopCache, cacheable_lookup
+from pyconsul_template.data.lookups import QueryTracker
+from pyconsul_template.data.modifications import Modifications
+from pyconsul_template.data.pending import PENDING, NotReady, Pending, joined
+from pyconsul_template.data.records import spellings
+from pyconsul_template.jinja import builtins, header
+from pyconsul_template.jinja.compiler import FIELDS, RECORDS, TemplateCompiler
+from pyconsul_template.jinja.effects import MODIFYING_METHODS, walk
+from pyconsul_template.jinja.functions import CallRequired, Table, not_called_error
+from pyconsul_template.jinja.hints import variable_hint
+from pyconsul_template.jinja.loop_cache import LoopCache
 
-RECORDS: tuple[type[Struct], ...] = (
-    *(Instance, ServiceName, Pair, NodeRecord, NodeService, NodeDetail),
-    HealthCheck,
-    *VAULT_RECORDS,
-    *NOMAD_RECORDS,
-)
 COMPILED_MAX = 64
 """Maximum number of compiled templates in the cache, which is keyed by their text."""
-_PRINTABLE_TYPES = frozenset(
-    (*RECORDS, Pending, str, int, float, bool, type(None), list, dict)
-)
+_PRINTABLE_TYPES = frozenset((*RECORDS, Pending, str, int, float, bool))
 """Common types that are safe to print; values of other types go through
 ``printable``.
 """
 
 
-def _fields() -> dict[str, tuple[str, frozenset[type[Struct]]]]:
-    """Map each field name that templates can use to the attribute that stores it.
-
-    Each entry also holds the record types that have this field.
-    """
-    by_name: dict[str, tuple[str, set[type[Struct]]]] = {}
-    for kind in RECORDS:
-        for name, field in spellings(kind).items():
-            entry = by_name.setdefault(name, (field, set()))
-            if entry[0] == field:
-                entry[1].add(kind)
-    return {name: (field, frozenset(kinds)) for name, (field, kinds) in by_name.items()}
-
-
-_FIELDS = _fields()
 _SPELLINGS = {kind: spellings(kind) for kind in RECORDS}
 
 
@@ -74,6 +49,12 @@ class Missing(StrictUndefined):
     """Jinja2's undefined value for a missing name or key; using it raises an error."""
 
     __slots__ = ()
+
+    @property
+    def _undefined_message(self) -> str:
+        is_variable = self._undefined_obj is missing and not self._undefined_hint
+        hint = variable_hint(str(self._undefined_name)) if is_variable else ""
+        return super()._undefined_message + hint
 
     @property
     def is_denied(self) -> bool:
@@ -94,137 +75,39 @@ class Missing(StrictUndefined):
         )
 
 
-class _Generator(CodeGenerator):
-    """A Jinja2 code generator with fast paths for fields, calls, output and loops."""
-
-    _loops = 0
-
-    def visit_For(self, node: For, frame: Frame) -> None:
-        called = cacheable_lookup(node)
-        if called is None or frame.buffer is not None or frame.require_output_check:
-            super().visit_For(node, frame)
-            return
-        self._loops += 1
-        self.writeline("_l = ", node)
-        self.visit(called, frame)
-        self.writeline(f"_k = ({f'{self.name}:{self._loops}'!r}, ")
-        for argument in called.args:
-            self.visit(argument, frame)
-            self.write(", ")
-        self.write(")")
-        self.writeline("_t = environment.loop_cache.get(_k)")
-        self.writeline("if _t is not None and _t[0] is _l:")
-        self.indent()
-        self.writeline("yield _t[1]")
-        self.outdent()
-        self.writeline("else:")
-        self.indent()
-        inner = frame.inner()
-        inner.loop_frame = True
-        inner.symbols.analyze_node(node, for_branch="body")
-        inner.buffer = "_w"
-        self.writeline("_w = []")
-        self.writeline("for ", node)
-        self.visit(node.target, inner)
-        self.write(" in _l:")
-        self.indent()
-        self.enter_frame(inner)
-        self.blockvisit(node.body, inner)
-        self.outdent()
-        self.leave_frame(inner)
-        self.writeline("yield environment.loop_cache.keep(_k, _l, _w)")
-        self.outdent()
-
-    def visit_Getattr(self, node: Getattr, frame: Frame) -> None:
-        known = _FIELDS.get(node.attr)
-        if known is None or self.environment.is_async:
-            super().visit_Getattr(node, frame)
-            return
-        # Nested reads can share ``_r``, because the inner read finishes first.
-        self.write(f"(_r.{known[0]} if type(_r := ")
-        self.visit(node.node, frame)
-        self.write(f") in environment.kinds_of_{node.attr} else ")
-        self.write(f"environment.getattr(_r, {node.attr!r}))")
-
-    def visit_Call(
-        self, node: Call, frame: Frame, forward_caller: bool = False
-    ) -> None:
-        # Call the tool's functions directly. The arguments are emitted twice, so calls
-        # with nested calls, which would be emitted four times, take the normal path.
-        is_plain = (
-            isinstance(node.node, Name)
-            and not (forward_caller or node.kwargs or node.dyn_args or node.dyn_kwargs)
-            and not any(_has_call(argument) for argument in node.args)
-        )
-        if not is_plain:
-            super().visit_Call(node, frame, forward_caller=forward_caller)
-            return
-        self.write("(_f(")
-        for argument in node.args:
-            self.visit(argument, frame)
-            self.write(", ")
-        self.write(") if id(_f := ")
-        self.visit(node.node, frame)
-        self.write(") in environment.own else environment.call(context, _f")
-        self.signature(node, frame)
-        self.write("))")
-
-    def visit_Output(self, node: Output, frame: Frame) -> None:
-        # Yield one string for all child nodes, where Jinja2 yields one per node.
-        if frame.buffer is not None or frame.require_output_check:
-            super().visit_Output(node, frame)
-            return
-        data: list[str] = []
-        children: list[Expr] = []
-        for child in node.nodes:
-            if isinstance(child, TemplateData):
-                data.append(child.data.replace("%", "%%"))
-            else:
-                data.append("%s")
-                children.append(child)
-        text = "".join(data)
-        if not children:
-            self.writeline(f"yield {text.replace('%%', '%')!r}", node)
-            return
-        self.writeline(f"yield {text!r} % (", node)
-        self.indent()
-        for child in children:
-            # Use a separate line so that an error maps to the right template line.
-            self.newline(child)
-            if isinstance(child, Getattr) and child.attr in _FIELDS:
-                self.visit(child, frame)
-                self.write(",")
-                continue
-            self.write("_v if type(_v := ")
-            self.visit(child, frame)
-            self.write(") in environment.texts else environment.printable(_v),")
-        self.outdent()
-        self.writeline(")")
+def _below(value: Undefined) -> Undefined:
+    """Return an attribute of an undefined value, which ``default`` can replace."""
+    if value is PENDING or type(value) is Missing:
+        return value
+    return Missing(value._undefined_message)  # pyright: ignore[reportPrivateUsage]
 
 
-def _has_call(node: Node) -> bool:
-    return isinstance(node, Call) or node.find(Call) is not None
+def _add(left: Any, right: Any) -> Any:
+    """Add two values. Tags are tuples, which Python does not add to lists."""
+    if {left.__class__, right.__class__} == {list, tuple}:
+        return [*left, *right]
+    return left + right
 
 
 class _MemoryBytecodeCache(BytecodeCache):
     """An in-memory bytecode cache, so validation and rendering compile only once."""
 
-    def __init__(self, delimiters: tuple[str, str]) -> None:
-        self._delimiters = delimiters
+    def __init__(self, options: str) -> None:
+        self._options = options
 
     def load_bytecode(self, bucket: Bucket) -> None:
         """Load the cached code for identical template text, if there is any."""
-        bucket.code = _compiled.get((*self._delimiters, bucket.key, bucket.checksum))
+        bucket.code = _compiled.get((self._options, bucket.key, bucket.checksum))
 
     def dump_bytecode(self, bucket: Bucket) -> None:
         """Cache the code, evicting the oldest entry if the cache is full."""
         while len(_compiled) >= COMPILED_MAX:
             del _compiled[next(iter(_compiled))]
         assert bucket.code is not None
-        _compiled[*self._delimiters, bucket.key, bucket.checksum] = bucket.code
+        _compiled[self._options, bucket.key, bucket.checksum] = bucket.code
 
 
-_compiled: dict[tuple[str, str, str, str], Any] = {}
+_compiled: dict[tuple[str, str, str], Any] = {}
 
 
 class TemplateEnvironment(SandboxedEnvironment):
@@ -234,22 +117,37 @@ class TemplateEnvironment(SandboxedEnvironment):
     instead of raising an error.
     """
 
-    code_generator_class = _Generator
+    code_generator_class = TemplateCompiler
+    intercepted_binops = frozenset("+")
+    concat = staticmethod(joined)  # pyright: ignore[reportAssignmentType]
+    pending = PENDING
     is_lenient = True
     texts = _PRINTABLE_TYPES
 
-    def __init__(self, left: str, right: str, **options: Any) -> None:
-        """Create the environment; ``left`` and ``right`` are the expression delimiters.
-
-        ``options`` are passed to Jinja2.
-        """
+    def __init__(
+        self,
+        tracker: QueryTracker,
+        modifications: Modifications,
+        modifies_outer_values: Callable[[], bool],
+        **options: Any,
+    ) -> None:
+        """Create the environment; ``options`` are passed to Jinja2."""
         super().__init__(
-            variable_start_string=left,
-            variable_end_string=right,
             undefined=Missing,
-            bytecode_cache=_MemoryBytecodeCache((left, right)),
+            bytecode_cache=_MemoryBytecodeCache(repr(options)),
+            # The optimizer would run a lookup such as `'a' | key` at compile time.
+            optimized=False,
+            auto_reload=False,
+            extensions=["jinja2.ext.do", "jinja2.ext.loopcontrols"],
             **options,
         )
+        self.filters.update(builtins.FILTERS)
+        self.tests.update(builtins.TESTS)
+        self.binop_table["+"] = _add
+        self._tracker = tracker
+        self._modifies_outer_values = modifies_outer_values
+        self.modifications = modifications
+        self.blocks = BlockCache(tracker)
         self.loop_cache = LoopCache()
         """The cached output of loops over lookups."""
         self.own: frozenset[int] = frozenset()
@@ -257,20 +155,64 @@ class TemplateEnvironment(SandboxedEnvironment):
         check.
         """
 
-    def add(self, functions: Functions) -> None:
+    def add(self, functions: Table) -> None:
         """Register trusted functions, which templates call without sandbox checks."""
-        self.globals.update(functions.table)
-        self.own |= functions.ids
+        # A replaced function would be freed, and another object could get its ID.
+        new = {
+            n: f
+            for n, f in functions.items()
+            if id(self.globals.get(n)) not in self.own
+        }
+        self.globals.update(new)
+        self.own |= set(map(id, new.values()))
 
-    def printable(self, value: Any) -> Any:
-        """Check that a value can be written to the template's output, and return it.
+    def begin(self) -> None:
+        """Start a render, in which each imported file runs again."""
+        self.blocks.begin()
+        for template in self.cache.values() if self.cache else ():
+            template._module = None  # pyright: ignore[reportPrivateUsage]
 
-        Raises ``TemplateRuntimeError`` for iterators, functions and plain objects,
-        which would print as a memory address.
-        """
+    def _parse(
+        self, source: str, name: str | None, filename: str | None
+    ) -> nodes.Template:
+        if not source.startswith(header.PREFIX):
+            return super()._parse(source, name, filename)
+        try:
+            tree = super()._parse(source.partition("\n")[2], name, filename)
+        except TemplateSyntaxError as error:
+            error.lineno += 1
+            raise
+        for node in walk([tree]):
+            node.lineno = (node.lineno or 0) + 1
+        return tree
+
+    def skipped_errors(self) -> tuple[type[BaseException], ...]:
+        """Return the exceptions with which a statement reports pending data."""
+        # Python's own functions reject the placeholder with a TypeError.
+        return (NotReady, TypeError) if self._tracker.is_incomplete() else ()
+
+    def skip_other_code(self) -> None:
+        """Record that a call of a macro, a block or an included file was skipped."""
+        if self._modifies_outer_values():
+            self.modifications.mark_all_unknown()
+
+    def mark_unknown(self, value: object) -> None:
+        """Record that a statement which can modify a variable's value was skipped."""
+        if isinstance(value, TemplateModule):
+            self.modifications.mark_unknown(*vars(value).values())
+        elif value is not missing:
+            self.modifications.mark_unknown(value)
+
+    def printable(self, value: Any, hides_none: bool) -> str:
+        """Convert a value to the text of the template's output."""
+        self._check_printable(value)
+        return "" if value is None and hides_none else str(value)
+
+    def _check_printable(self, value: Any) -> None:
+        """Reject iterators, functions and objects that print as a memory address."""
         kind = cast("type[Any]", type(value))
         if isinstance(value, Undefined):
-            return value
+            return
         if isinstance(value, Iterator):
             raise TemplateRuntimeError(
                 "cannot print an iterator: add | list, or | join(',')"
@@ -284,8 +226,7 @@ class TemplateEnvironment(SandboxedEnvironment):
             members: Iterable[Any] = value.values() if issubclass(kind, dict) else value
             for item in members:
                 if callable(item) or isinstance(item, Iterator):
-                    self.printable(item)
-        return value
+                    self._check_printable(item)
 
     def call(
         __self,  # pyright: ignore[reportSelfClsParameterName]
@@ -302,6 +243,11 @@ class TemplateEnvironment(SandboxedEnvironment):
         """
         if id(__obj) in __self.own:
             return __obj(*args, **kwargs)
+        if __obj is PENDING:
+            return PENDING
+        kwargs.pop("_is_optional", None)  # The template has its own macro `key`.
+        if type(__obj) is BuiltinMethodType and __obj.__name__ in MODIFYING_METHODS:
+            __self.modifications.before_change(__obj.__self__)
         if _loop_vars is not None:
             kwargs["_loop_vars"] = _loop_vars
         if _block_vars is not None:
@@ -320,9 +266,13 @@ class TemplateEnvironment(SandboxedEnvironment):
                 return getattr(obj, field)
         if isinstance(obj, CallRequired):
             raise not_called_error(obj.__name__)
+        if self.modifications.has_unknown:
+            obj = self.modifications.known(obj)
+        if isinstance(obj, Undefined):
+            return _below(obj)
         value = super().getattr(obj, attribute)
         if type(value) is not Missing:
-            return value
+            return self.modifications.known(value)
         if fields is not None and not value.is_denied:
             return Missing(RecordType(kind, is_list=False).field_error(attribute))
         return self._softened(value)
@@ -331,12 +281,16 @@ class TemplateEnvironment(SandboxedEnvironment):
         """Return an item or attribute, or an undefined value if it is missing."""
         if isinstance(obj, Struct) and isinstance(argument, str):
             return self.getattr(obj, argument)
-        value = super().getitem(obj, argument)
+        if argument is PENDING:
+            return PENDING
+        if isinstance(obj, Undefined):
+            return _below(obj)
+        value = self.modifications.known(super().getitem(obj, argument))
         return self._softened(value) if type(value) is Missing else value
 
-    def _softened(self, missing: Missing) -> Undefined:
-        return missing.softened() if self.is_lenient else missing
+    def _softened(self, value: Missing) -> Undefined:
+        return value.softened() if self.is_lenient else value
 
 
-for _name, (_, _kinds) in _FIELDS.items():
+for _name, (_, _kinds) in FIELDS.items():
     setattr(TemplateEnvironment, f"kinds_of_{_name}", _kinds)

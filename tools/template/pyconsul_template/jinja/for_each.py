@@ -77,35 +77,34 @@ class _Destinations(Template):
         """
         lookups = self._lookups
         lookups.begin()
-        try:
-            items: Any = self._expression()
-            if isinstance(items, Mapping):
-                pairs = cast("Mapping[Any, Any]", items).items()
-                items = [Item(key=key, value=value) for key, value in pairs]
-            # An undefined value would otherwise iterate as an empty list.
-            is_text = isinstance(items, str | bytes | Undefined)
-            is_list = not is_text and isinstance(items, Iterable)
-            if not is_list and items is not PENDING:
-                raise TypeError(
-                    f"for_each: {str(cast('Any', items))!r:.80} is not a list"
-                )
-            items = None if items is PENDING else list(cast("Iterable[Any]", items))
-        except Exception as error:
-            self._raise_unless_waiting(error)
-            items = None
+        items = self._run(self._list_items, NO_VARIABLES)
         if lookups.is_incomplete():
             return None
-        if items is not None and len(items) > ITEMS_MAX:
+        if len(items) > ITEMS_MAX:
             raise TemplateError(self._label, None, f"for_each: over {ITEMS_MAX} items")
         return items
 
+    def _list_items(self, variables: Mapping[str, Any]) -> list[Any]:
+        self._begin(variables)
+        items: Any = self._expression()
+        if isinstance(items, Mapping):
+            pairs = cast("Mapping[Any, Any]", items).items()
+            return [Item(key=key, value=value) for key, value in pairs]
+        if items is PENDING:
+            return items
+        # An undefined value would otherwise iterate as an empty list.
+        if isinstance(items, str | bytes | Undefined) or not isinstance(
+            items, Iterable
+        ):
+            raise TypeError(f"for_each: {str(items)!r:.80} is not a list")
+        return list(cast("Iterable[Any]", items))
+
     def path_of(self, item: Any) -> Path | None:
         """Return an item's destination path, or ``None`` while data is missing."""
-        try:
-            text = with_slashes(self._template.render(item=item))
-        except Exception as error:
-            self._raise_unless_waiting(error)
+        text = self._run(self._evaluate, {"item": item})
+        if text is PENDING:
             return None
+        text = with_slashes(text)
         parts = PurePosixPath(text).parts
         path = Path(text).absolute()
         is_plain = text.isprintable() and ".." not in parts and not text.endswith("/")

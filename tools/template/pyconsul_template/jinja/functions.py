@@ -16,7 +16,6 @@ from typing import Any
 from jinja2 import TemplateRuntimeError
 from jinja2.defaults import DEFAULT_NAMESPACE
 from jinja2.sandbox import safe_range
-from msgspec import Struct
 
 from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.functions.helpers import (
@@ -51,24 +50,13 @@ class CallRequired(partial[Any]):
     __hash__ = object.__hash__
 
 
-class Functions(Struct, frozen=True):
-    """The functions that Jinja2 templates can call.
-
-    ``table`` maps names to functions. ``ids`` holds the ``id()`` of each function, so
-    that an object can be quickly recognized as one of them.
-    """
-
-    table: Table
-    ids: frozenset[int]
-
-
-def require_calls(table: Table) -> Functions:
+def require_calls(table: Table) -> Table:
     """Wrap template functions so that using one without calling it raises an error."""
     wrappers: dict[str, CallRequired] = {}
     for name, function in table.items():
         wrapper = wrappers[name] = CallRequired(function)
         wrapper.__name__ = name
-    return Functions(wrappers, frozenset(map(id, wrappers.values())))
+    return wrappers
 
 
 def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
@@ -88,7 +76,7 @@ def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
 
 
 @lru_cache(16)
-def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
+def shared(denied: tuple[str, ...]) -> tuple[Table, Table]:
     """Return the functions and filters that all Jinja2 templates share.
 
     ``denied`` holds glob patterns. A function or filter whose name matches one of them

@@ -7,10 +7,10 @@ do not exist. It needs no data and covers every branch. It tracks types through 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
-from jinja2 import nodes
+from jinja2 import Environment, nodes
 from msgspec import Struct
 
 from pyconsul_template.data.lookup_types import (
@@ -19,7 +19,15 @@ from pyconsul_template.data.lookup_types import (
     RecordType,
     element_of,
 )
+from pyconsul_template.errors import TemplateError
+from pyconsul_template.jinja.effects import assigned_names, bound_names, walk
+from pyconsul_template.jinja.files import TemplateFiles
 from pyconsul_template.jinja.functions import not_called_error
+from pyconsul_template.jinja.names import (
+    optional_names,
+    undefined_names,
+    unknown_filters,
+)
 
 LIST_FILTERS = frozenset(
     (
@@ -36,6 +44,7 @@ class Function(Struct, frozen=True):
     """The type that the template linter assigns to the name of a function or macro."""
 
     name: str
+    is_macro: bool = False
 
 
 Kind: TypeAlias = RecordType | Function | None
@@ -44,19 +53,39 @@ Scope: TypeAlias = dict[str, Kind]
 
 
 def find_errors(
-    tree: nodes.Template, functions: Iterable[str]
-) -> list[tuple[int, str]]:
-    """Check a Jinja2 template statically, and return each error's line and message.
-
-    It finds functions that are used without being called, and record fields that do not
-    exist.
-    """
-    linter = _Linter(is_go=False)
-    linter.body(tree.body, {name: Function(name) for name in functions})
-    return sorted(linter.errors)
+    files: TemplateFiles, environment: Environment, variables: Iterable[str]
+) -> Iterator[TemplateError]:
+    """Check the files of a template, which gets ``variables`` from the tool."""
+    names = environment.globals
+    functions = {name for name in names if callable(names[name])}
+    optional = optional_names(files.trees.values(), functions)
+    bound = {path: bound_names([tree]) for path, tree in files.trees.items()}
+    has_unknown_parent = any(isinstance(n, nodes.Extends) for n in files.computed)
+    for path, tree in files.trees.items():
+        outer = {name for other in bound if other != path for name in bound[other]}
+        linter = _Linter(tree, optional)
+        linter.body(tree.body, {name: Function(name) for name in functions - outer})
+        errors = {*linter.errors, *unknown_filters(tree, environment)}
+        if not has_unknown_parent:
+            errors.update(
+                undefined_names(tree, {*names, *variables, *outer, *optional})
+            )
+        yield from (TemplateError(path, *error) for error in sorted(errors))
 
 
 class _Linter(Linter):
+    def __init__(self, tree: nodes.Template, optional: set[str]) -> None:
+        super().__init__(is_go=False)
+        self._optional = optional
+        self._late: Scope = {
+            name: None for node in walk([tree]) for name in assigned_names(node)
+        }
+        """The names that can be set after a macro or block is defined."""
+
+    def field(self, at: int, kind: object, name: str) -> RecordType | None:
+        """Return the type of a field, unless the template tests whether it exists."""
+        return None if name in self._optional else super().field(at, kind, name)
+
     def body(self, body: Iterable[nodes.Node], scope: Scope) -> None:
         """Check statements in order; ``scope`` maps names to their types."""
         for node in body:
@@ -66,7 +95,7 @@ class _Linter(Linter):
         match node:
             case nodes.Output():
                 for child in node.nodes:
-                    self._value(child, scope)
+                    self._value(child, scope, is_printed=True)
             case nodes.Assign():
                 self._assign(node.target, self._kind(node.node, scope), scope)
             case nodes.If():
@@ -84,8 +113,11 @@ class _Linter(Linter):
                 self.body(node.body, own)
                 self.body(node.else_, dict(scope))
             case nodes.Macro():
-                scope[node.name] = Function(node.name)
-                self.body(node.body, {**scope, **{a.name: None for a in node.args}})
+                scope[node.name] = Function(node.name, is_macro=True)
+                self.body(
+                    node.body,
+                    {**scope, **self._late, **{a.name: None for a in node.args}},
+                )
             case nodes.CallBlock():
                 self._kind(node.call, scope)
                 self.body(node.body, {**scope, **{a.name: None for a in node.args}})
@@ -102,7 +134,9 @@ class _Linter(Linter):
             case nodes.AssignBlock():
                 self.body(node.body, dict(scope))
                 self._assign(node.target, None, scope)
-            case nodes.Block() | nodes.FilterBlock() | nodes.Scope():
+            case nodes.Block():
+                self.body(node.body, scope | self._late)
+            case nodes.FilterBlock() | nodes.Scope():
                 self.body(node.body, dict(scope))
             case nodes.ExprStmt():
                 self._kind(node.node, scope)
@@ -115,13 +149,19 @@ class _Linter(Linter):
         else:
             scope |= {name.name: None for name in target.find_all(nodes.Name)}
 
-    def _value(self, node: nodes.Node | None, scope: Scope) -> Kind:
+    def _value(
+        self, node: nodes.Node | None, scope: Scope, *, is_printed: bool = False
+    ) -> Kind:
         """Check an expression and return its type.
 
         An error is recorded if the expression is a function that is not called.
         """
         kind = None if node is None else self._kind(node, scope)
-        if node is not None and isinstance(kind, Function):
+        if (
+            node is not None
+            and isinstance(kind, Function)
+            and (is_printed or not kind.is_macro)
+        ):
             self.errors.add((node.lineno, str(not_called_error(kind.name))))
         return kind
 
@@ -132,7 +172,9 @@ class _Linter(Linter):
             case nodes.Call():
                 own = self._kind(node.node, scope)
                 self._arguments(node, scope)
-                return RETURN_TYPES.get(own.name) if isinstance(own, Function) else None
+                if isinstance(own, Function) and not own.is_macro:
+                    return RETURN_TYPES.get(own.name)
+                return None
             case nodes.Filter():
                 if node.name in ("default", "d"):
                     return None
@@ -156,6 +198,11 @@ class _Linter(Linter):
                     return self.field(node.lineno, kind, node.arg.value)
                 return None
             case nodes.Test() if node.name in ("defined", "undefined"):
+                return None
+            case nodes.CondExpr():
+                self._value(node.test, scope)
+                for child in node.iter_child_nodes(exclude=("test",)):
+                    self._kind(child, scope)
                 return None
             case nodes.Test() | nodes.Literal() | nodes.Keyword() | nodes.Pair():
                 for child in node.iter_child_nodes():

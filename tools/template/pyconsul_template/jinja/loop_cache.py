@@ -3,7 +3,7 @@
 A loop can be cached if it iterates over a Consul lookup, such as ``service``, and its
 body reads only the loop's items. Its output is then reused until the lookup's result
 changes. For example, if one of a thousand services changes, only that service's loop
-runs again.
+runs again. A loop whose body also calls lookups is cached by ``BlockCache`` instead.
 """
 
 from __future__ import annotations
@@ -13,22 +13,29 @@ from typing import Any
 
 from jinja2 import nodes
 
+from pyconsul_template.functions.helpers import HELPERS, camel_case
+from pyconsul_template.jinja.effects import READING_METHODS, bound_names, jumps, walk
+
 LISTS = frozenset(
     ("service", "connect", "services", "nodes", "tree", "safe_tree", "safeTree")
 )
 """Lookups that return the same list object while their data is unchanged."""
-FILTERS = frozenset(
-    (
-        *("upper", "lower", "title", "trim", "replace", "join", "length", "sort"),
-        *("default", "first", "last", "int", "float", "string", "list", "unique"),
-        *("indent", "abs", "round", "capitalize", "tojson", "dictsort"),
-    )
+_LOOKUPS = LISTS.union(
+    ("key", "key_exists", "keyExists", "key_or_default", "keyOrDefault", "ls", "node")
 )
-"""Built-in Jinja2 filters whose result depends only on their arguments."""
-PURE: tuple[type[nodes.Node], ...] = (
-    *(nodes.Output, nodes.If, nodes.TemplateData, nodes.Const, nodes.Getattr),
-    *(nodes.Getitem, nodes.Compare, nodes.Operand, nodes.And, nodes.Or, nodes.Not),
-    *(nodes.Concat, nodes.CondExpr, nodes.Add, nodes.Sub, nodes.Mul),
+"""Lookups whose result depends only on their arguments and on recorded queries."""
+_HELPERS = frozenset((*HELPERS, *map(camel_case, HELPERS))) - {"timestamp", "loop"}
+_FILTERS = _HELPERS.union(
+    ("upper", "lower", "title", "replace", "length", "count", "sort", "default", "d"),
+    ("first", "last", "int", "float", "string", "list", "unique", "abs", "round"),
+    ("capitalize", "tojson", "dictsort", "format", "truncate", "min", "max", "bool"),
+    ("ternary", "regex_replace", "regex_search", "ipwrap", "hash", "md5", "quote"),
+)
+"""Filters whose result depends only on their arguments."""
+_PURE: tuple[type[nodes.Node], ...] = (
+    *(nodes.Output, nodes.Literal, nodes.Getattr, nodes.Getitem, nodes.Slice),
+    *(nodes.Compare, nodes.Operand, nodes.BinExpr, nodes.UnaryExpr, nodes.Concat),
+    *(nodes.CondExpr, nodes.Keyword, nodes.Pair, nodes.Break, nodes.Continue),
 )
 ENTRIES_MAX = 16_384
 """Maximum number of entries in one template's cache; a full cache is cleared."""
@@ -45,42 +52,89 @@ class LoopCache(dict[Any, tuple[Any, str]]):
         """Join a loop's output ``parts``, store the text in the cache and return it.
 
         ``key`` identifies the loop and its arguments, and ``items`` is the list that
-        the loop iterated over.
+        the loop iterated over. Nothing is stored if the key is ``None``.
         """
         text = "".join(parts)
-        if items.__class__ is list:
+        if key is not None:
             if len(self) >= ENTRIES_MAX:
                 self.clear()
             self[key] = items, text
         return text
 
 
-def cacheable_lookup(node: nodes.For) -> nodes.Call | None:
-    """Return the Consul lookup call that a ``for`` loop iterates over.
+class CacheableLoop:
+    """What the output of a loop over a lookup depends on."""
 
-    Returns ``None`` if the loop's output cannot be cached.
-    """
-    called, target = node.iter, node.target
-    if node.recursive or node.test is not None or node.else_:
-        return None
-    if not (isinstance(called, nodes.Call) and isinstance(called.node, nodes.Name)):
-        return None
-    if called.node.name not in LISTS or not isinstance(target, nodes.Name):
-        return None
-    if called.kwargs or called.dyn_args is not None or called.dyn_kwargs is not None:
-        return None
-    if any(
-        isinstance(argument, nodes.Call) or argument.find(nodes.Call) is not None
-        for argument in called.args
-    ):
-        return None
-    return called if all(_is_pure(part, target.name) for part in node.body) else None
+    def __init__(self, lookup: str, arguments: list[nodes.Expr]) -> None:
+        self.arguments = arguments
+        self.functions = {lookup}
+        """The functions that the loop calls."""
+        self.has_lookups = False
+        """Whether the loop's body calls lookups."""
+
+    def reads_only(self, parts: Iterable[nodes.Node], names: set[str]) -> bool:
+        """Return whether ``parts`` have no effects, and use only these variables."""
+        own = set(names)
+        return all(self._is_pure(part, own) for part in parts)
+
+    def has_pure_body(self, node: nodes.For, names: set[str]) -> bool:
+        """Return whether a loop has no effects, and uses only its item and names."""
+        own = names | bound_names([node.target])
+        return (
+            not node.recursive
+            and self.reads_only(filter(None, [node.test]), own)
+            and self.reads_only(node.body, own | {"loop"})
+            and self.reads_only(node.else_, names)
+        )
+
+    def _is_pure(self, node: nodes.Node, names: set[str]) -> bool:
+        children = [*node.iter_child_nodes()]
+        match node:
+            case nodes.Name():
+                return node.name in names
+            case nodes.Assign(target=nodes.Name(name=name)):
+                is_pure = self._is_pure(node.node, names)
+                names.add(name)
+                return is_pure
+            case nodes.If():
+                branches = [node.test], node.body, node.elif_, node.else_
+                return all(self.reads_only(branch, names) for branch in branches)
+            case nodes.For():
+                is_pure, children = self.has_pure_body(node, names), [node.iter]
+            case nodes.Call(node=nodes.Name(name=name)):
+                self.functions.add(name)
+                self.has_lookups |= name in _LOOKUPS
+                is_pure, children = name in _LOOKUPS or name in _HELPERS, children[1:]
+            case nodes.Call(node=nodes.Getattr(attr=method)):
+                is_pure = method in READING_METHODS
+            case nodes.Filter():
+                is_pure = node.name in _FILTERS
+            case nodes.Test():
+                is_pure = node.name not in _LOOKUPS
+            case _:
+                is_pure = isinstance(node, _PURE)
+        return is_pure and self.reads_only(children, names)
 
 
-def _is_pure(node: nodes.Node, item: str) -> bool:
+def cacheable_loop(node: nodes.For) -> CacheableLoop | None:
+    """Analyze a ``for`` loop; return ``None`` if its output cannot be cached."""
+    match node.iter:
+        case nodes.Call(node=nodes.Name(name=name), dyn_args=None, dyn_kwargs=None):
+            arguments = [*node.iter.args, *(word.value for word in node.iter.kwargs)]
+        case _:
+            return None
+    loop = CacheableLoop(name, arguments)
+    if name not in LISTS or jumps(node) or not loop.has_pure_body(node, set()):
+        return None
+    if loop.has_lookups:
+        # Blocks are skipped, so an iteration must not depend on the others.
+        return None if node.else_ or any(map(_uses_loop, node.body)) else loop
+    # The arguments are evaluated again for the cache key.
+    return None if any(isinstance(n, nodes.Call) for n in walk(arguments)) else loop
+
+
+def _uses_loop(node: nodes.Node) -> bool:
     if isinstance(node, nodes.Name):
-        return node.name == item and node.ctx == "load"
-    is_known = isinstance(node, PURE)
-    if isinstance(node, nodes.Filter):
-        is_known = node.name in FILTERS
-    return is_known and all(_is_pure(part, item) for part in node.iter_child_nodes())
+        return node.name == "loop"
+    inner = ("body",) if isinstance(node, nodes.For) else ()
+    return any(map(_uses_loop, node.iter_child_nodes(exclude=inner)))

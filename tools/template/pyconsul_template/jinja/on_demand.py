@@ -21,13 +21,6 @@ _FUNCTIONS = {
     **{"sort_by": "sort_by", "sortBy": "sort_by"},
 }
 """Functions that also work as filters; the value is their last argument."""
-_FILTERS = {
-    **{"fromjson": "from_json", "from_json": "from_json", "from_yaml": "from_yaml"},
-    **{name: name for name in ("to_nice_json", "to_nice_yaml", "ipaddr")},
-    **{name: name for name in ("regex_replace", "regex_search", "regex_findall")},
-    **{name: name for name in ("b64encode", "b64decode")},
-}
-"""Filters that are not available as functions; the value is their first argument."""
 Table = dict[str, Callable[..., Any]]
 
 
@@ -42,10 +35,6 @@ def named_in(text: str) -> tuple[Table, Table]:
         for word in words & _FUNCTIONS.keys()
     }
     filters: Table = {name: as_filter(own) for name, own in functions.items()}
-    filters |= {
-        word: propagate_pending(_lazy(_FILTERS[word]))
-        for word in words & _FILTERS.keys()
-    }
     return functions, filters
 
 

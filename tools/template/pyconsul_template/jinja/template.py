@@ -8,15 +8,14 @@ set. Errors have the form ``file:line: text``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import re
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, cast
 
 from jinja2 import (
     BaseLoader,
-    ChoiceLoader,
-    DictLoader,
     Environment,
     TemplateNotFound,
     TemplateSyntaxError,
@@ -28,15 +27,12 @@ from jinja2 import (
     TemplateError as JinjaError,
 )
 from jinja2.loaders import split_template_path
-from jinja2.meta import find_undeclared_variables
-from jinja2.nodes import Filter, Name
 
 from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.lookups import LOOKUP_FILTERS
 from pyconsul_template.data.pending import propagate_pending
-from pyconsul_template.data.records import did_you_mean
 from pyconsul_template.data.result import (
     Write,
 )
@@ -47,37 +43,52 @@ from pyconsul_template.functions.helpers import (
     as_filter,
 )
 from pyconsul_template.functions.scratch import Scratch
+from pyconsul_template.jinja import ansible
+from pyconsul_template.jinja.effects import modifies_outer_values
 from pyconsul_template.jinja.environment import TemplateEnvironment
+from pyconsul_template.jinja.files import TemplateFiles
 from pyconsul_template.jinja.functions import Table, require_calls, shared, with_aliases
 from pyconsul_template.jinja.go_functions import (
     Writes,
 )
-from pyconsul_template.jinja.on_demand import named_in, unsupported_reason
+from pyconsul_template.jinja.header import header_options
+from pyconsul_template.jinja.hints import filter_hint
+from pyconsul_template.jinja.on_demand import named_in
 from pyconsul_template.jinja.sprig import sprigs_in
 from pyconsul_template.settings.plans import TemplateSource
+
+_UNKNOWN = re.compile(r"(?:No (?:filter|test) named|Encountered unknown tag) '(.+?)'")
 
 
 class _Loader(BaseLoader):
     """A template loader that records the files that it reads."""
 
-    def __init__(self, source: TemplateSource, use: Callable[[str], None]) -> None:
+    def __init__(
+        self, source: TemplateSource, label: str, use: Callable[[str], None]
+    ) -> None:
         """Create the loader; ``use`` gets each template's text before compilation."""
         own = [] if source.path is None else [source.path.parent]
         self._directories = [*own, *source.include_path]
         self._source = source
         self.read: set[Path] = set()
+        self._label = label
         self._use = use
 
     def get_source(
         self, environment: Environment, template: str
     ) -> tuple[str, str, Callable[[], bool]]:
+        if self._source.path is None and template == self._label:
+            return self._source.contents, template, lambda: True
         pieces = split_template_path(template)
         candidates = (Path(directory, *pieces) for directory in self._directories)
         path = next(filter(self._source.has_file, candidates), None)
         if path is None:
             own = self._source.path
             is_own = own is not None and own.name == template
-            reason = "a template must be a regular file, not a pipe" if is_own else None
+            reason = "a template must be a regular file, not a pipe"
+            if not is_own:
+                searched = ", ".join(map(str, self._directories)) or "template_path"
+                reason = f"cannot find the template {template!r} in {searched}"
             raise TemplateNotFound(template, reason)
         stamp = _stamp(path)
         text = decoded(self._source.read(path))
@@ -99,28 +110,35 @@ class Template(CompiledTemplate):
     def __init__(self, source: TemplateSource, data: Source) -> None:
         lookups = AllLookups(data, source.file_root, source.destination)
         super().__init__(source, lookups)
-        self._scratch = Scratch()
+        self._scratch = Scratch(self._modifications)
         self._generated = GeneratedValues()
         self._writes = Writes(source.file_root or source.destination_root)
-        self._environment = self._make_environment(lookups.table())
+        self._name = self._label if source.path is None else source.path.name
+        self._has_outer_effects: bool | None = None
+        table = {n: self._modifications.lookup(f) for n, f in lookups.table().items()}
+        self._environment = self._make_environment(table)
         self._template = self._load()
 
     def _make_environment(self, lookups: Table) -> TemplateEnvironment:
         source = self.source
-        files = self._files = _Loader(source, self._use)
-        loader: BaseLoader = files
-        if source.path is None:
-            loader = ChoiceLoader([DictLoader({self._label: source.contents}), files])
-        environment = TemplateEnvironment(
-            source.left_delimiter,
-            source.right_delimiter,
-            trim_blocks=True,
-            lstrip_blocks=True,
-            keep_trailing_newline=True,
-            loader=loader,
-            auto_reload=False,
-            extensions=["jinja2.ext.do", "jinja2.ext.loopcontrols"],
-        )
+        options: dict[str, Any] = {
+            "variable_start_string": source.left_delimiter,
+            "variable_end_string": source.right_delimiter,
+            "trim_blocks": True,
+            "lstrip_blocks": True,
+            "keep_trailing_newline": True,
+        }
+        try:
+            options |= header_options(self._text(decoded))
+            environment = TemplateEnvironment(
+                self._lookups,
+                self._modifications,
+                self._modifies_outer_values,
+                **options,
+            )
+        except (ValueError, AssertionError) as error:  # Jinja2 asserts valid options.
+            raise TemplateError(self._label, 1, str(error)) from error
+        environment.loader = self._files = _Loader(source, self._label, self._use)
         environment.is_lenient = not source.error_on_missing_key
         functions, filters = shared(source.denied)
         environment.add(functions)
@@ -140,46 +158,52 @@ class Template(CompiledTemplate):
 
     def _use(self, text: str) -> None:
         """Register the sprig and other optional functions named in ``text``."""
-        sprigs = sprigs_in(text, self._generated)
+        sprigs = {
+            name: self._modifications.sprig(name, function)
+            for name, function in sprigs_in(text, self._generated).items()
+        }
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
         denied = self.source.denied
         self._environment.add(require_calls(with_aliases(sprigs | functions, denied)))
         self._environment.filters.update(with_aliases(filters, denied))
+        ansible.register(self._environment, text, self._generated, denied)
 
     def _load(self) -> JinjaTemplate:
-        path = self.source.path
-        name = self._label if path is None else path.name
         self._use(self.source.contents + self.source.for_each)
-        self._text(decoded)  # Jinja2 would report an unreadable file less clearly.
         try:
-            return self._environment.get_template(name)
+            return self._environment.get_template(self._name)
         except JinjaError as error:
             raise self._template_error(error) from error
 
     def _evaluate(self, variables: Mapping[str, Any]) -> str:
+        self._begin(variables)
+        return self._template.render(variables)
+
+    def _begin(self, variables: Mapping[str, Any]) -> None:
+        self._environment.begin()
         self._scratch.forget()
         self._generated.begin(variables.get("item"))
         self._writes.forget()
-        return self._template.render(variables)
 
     def _queued_writes(self) -> list[Write]:
         return self._writes.queued
 
-    def _static_errors(self) -> Iterator[tuple[int | None, str]]:
+    def lint(self) -> list[TemplateError]:
+        """Return the errors of the template and its includes that need no data."""
         from pyconsul_template.jinja.lint import find_errors
 
-        names = self._environment.globals
-        tree = self._environment.parse(self._text(decoded))
-        yield from find_errors(tree, (name for name in names if callable(names[name])))
-        for node in (*tree.find_all(Name), *tree.find_all(Filter)):
-            if reason := unsupported_reason(node.name):
-                yield node.lineno, reason
-        known = {*names, *(["item"] * self.source.is_for_each)}
-        for name in sorted(find_undeclared_variables(tree) - known):
-            lines = [node.lineno for node in tree.find_all(Name) if node.name == name]
-            hint = did_you_mean(name, known)
-            yield min(lines, default=None), f"'{name}' is undefined{hint}"
+        files = TemplateFiles(self._environment, self._name)
+        variables = ["item"] * self.source.is_for_each
+        return [*files.errors, *find_errors(files, self._environment, variables)]
+
+    def _modifies_outer_values(self) -> bool:
+        if self._has_outer_effects is None:
+            files = TemplateFiles(self._environment, self._name)
+            self._has_outer_effects = bool(
+                files.computed or files.errors
+            ) or modifies_outer_values(*files.trees.values())
+        return self._has_outer_effects
 
     def source_files(self) -> frozenset[Path]:
         """Return the template's own file and the files that it includes."""
@@ -188,7 +212,9 @@ class Template(CompiledTemplate):
     def _template_error(self, error: Exception) -> TemplateError:
         if isinstance(error, TemplateSyntaxError):
             path = error.filename or self._label
-            return TemplateError(path, error.lineno, error.message or "syntax error")
+            return TemplateError(
+                path, error.lineno, _hinted(error.message or "syntax error")
+            )
         path, line = _template_line(error.__traceback__) or (self._label, None)
         if path == "<template>":
             path = self._label
@@ -198,7 +224,14 @@ class Template(CompiledTemplate):
         text = str(reason) or type(reason).__name__
         if not isinstance(reason, JinjaError):
             text = f"{type(reason).__name__}: {text}"
-        return self._lookups.error(error, path, line, text)
+        return self._lookups.error(error, path, line, _hinted(text))
+
+
+def _hinted(message: str) -> str:
+    """Add what to use instead of an unknown filter, test or tag."""
+    match = _UNKNOWN.match(message)
+    hint = match and filter_hint(match[1])
+    return match[0] + hint if match and hint else message
 
 
 def _template_line(traceback: TracebackType | None) -> tuple[str, int] | None:

@@ -82,6 +82,10 @@ class AtomicDirs:
             retry = WriteRetry(once=settings.once, error_fatal=is_fatal)
             self._sets[swap.name] = _FileSet(swap, members, quiet, {}, retry)
 
+    def plans(self) -> dict[str, TemplatePlan]:
+        """Return the plan with the command of each ``atomic_dir``, by name."""
+        return {name: _as_plan(own) for name, own in self._sets.items() if own.members}
+
     def retries(self) -> list[WriteRetry]:
         """Return the retry schedule of each ``atomic_dir``."""
         return [file_set.retry for file_set in self._sets.values()]

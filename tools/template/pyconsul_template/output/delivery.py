@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import anyio
+from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups
@@ -41,6 +42,7 @@ from pyconsul_template.output.writer import OutputFile, TemplateState, Writer
 from pyconsul_template.settings.plans import (
     NONE,
     Settings,
+    TemplatePlan,
     strongest,
 )
 
@@ -124,6 +126,29 @@ class Delivery:
         for retry in (*self._retries, *self._atomic_dirs.retries()):
             retry.has_output = True
 
+    def inherit_commands(self, last: Delivery) -> None:
+        """Schedule the commands that had not succeeded before a reload.
+
+        Their files are already written, so no render would run them. A change follows
+        its destination, because the reload might have corrected the command.
+        """
+        plans = (*self._settings.templates, *self._atomic_dirs.plans().values())
+        by_destination = {plan.destination: plan for plan in plans}
+        by_command = {plan.command: plan for plan in plans}
+        for change in last.commands.unapplied():
+            old = change.plan
+            plan = by_destination.get(old.destination) or by_command.get(old.command)
+            if plan is None or plan.command is None:
+                continue
+            # The previous file was saved only if the old settings could roll back.
+            plan = replace(plan, rolls_back=plan.rolls_back and old.rolls_back)
+            self.commands.add(replace(change, plan=plan), last.command_error(old))
+
+    def command_error(self, plan: TemplatePlan) -> str:
+        """Return why the command of a template or its ``atomic_dir`` failed, if so."""
+        command = self._atomic_dirs.plans().get(plan.atomic_dir, plan).command
+        return self.commands.errors.get(command, "") if command else ""
+
     async def deliver(
         self,
         index: int,
@@ -164,12 +189,16 @@ class Delivery:
                 self._unwritten[index] = (output, is_first)
             return
         retry.succeeded()
-        for change in changes:
-            await self._changed(index, change)
+        if not changes:
+            self.commands.forget_rollback(plan)
+        try:
+            while changes and await self._update_haproxy(index, changes[0]):
+                del changes[0]
+        finally:  # The files are written, even if a reload interrupts the update.
+            for change in changes:
+                self._changed(change)
 
-    async def _changed(self, index: int, change: Change) -> None:
-        if await self._update_haproxy(index, change):
-            return
+    def _changed(self, change: Change) -> None:
         self._queue_child_action(change)
         if not self._groups.accept(change, anyio.current_time()):
             self.commands.add(change)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
+from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.build import build, parse_template_flag
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.plans import Settings
@@ -73,6 +74,13 @@ FLAGS = [
         FILE,
     ),
     Flag(
+        "record",
+        "Save the data that the templates use in this file, for -data. Implies -once "
+        "and -dry.",
+        FILE,
+    ),
+    Flag("record-secrets", "Include the values of secrets in the -record file.", BOOL),
+    Flag(
         "dry",
         "Print what would be written, without writing files or running commands.",
         BOOL,
@@ -118,7 +126,7 @@ def settings_of(
         values,
         needs_template=needs_template,
         environ=environ,
-        dry=call.switch("dry"),
+        dry=call.switch("dry") or bool(call.text("record")),
         explain=call.switch("explain"),
         error_fatal=call.switch("template-error-fatal") if fatal else None,
     )
@@ -126,6 +134,11 @@ def settings_of(
     settings.warnings = (*skipped, *settings.warnings)
     if data := call.text("data"):
         settings.data = Path(data)
+    settings.records_secrets = call.switch("record-secrets")
+    if record := call.text("record"):
+        settings.record = Path(record)
+    elif settings.records_secrets:
+        raise ConfigError("-record-secrets needs -record=FILE")
     return settings
 
 
@@ -135,8 +148,8 @@ def _flag_values(call: ToolArguments) -> Values:
     values["template"] = [
         schema.check(block, TemplateBlock.keys, "-template") for block in blocks
     ]
-    if call.text("data"):
-        # A data file never changes, so a missing key would block forever.
+    if call.text("data") or call.text("record"):
+        # Both flags use the data of one moment, and must not wait for a missing key.
         values["once"] = values["err_on_failed_lookup"] = True
     if call.switch("command-error-fatal"):
         values["on_command_error"] = "exit"

@@ -304,5 +304,8 @@ class Settings(FileConfig):
     """The paths given with ``-config``."""
     data: Path | None = None
     """The ``-data`` file that replaces the agent, or ``None``."""
+    record: Path | None = None
+    """The file in which ``-record`` saves the data of the render."""
+    records_secrets: bool = False
     warnings: tuple[str, ...]
     """Warnings to log once logging is set up."""

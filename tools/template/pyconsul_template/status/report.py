@@ -68,6 +68,11 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     command_ran_at: float = 0.0
     """When the command last succeeded."""
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last render, check, write or command failed."""
+        return bool(self.error or self.command_error)
+
 
 class DependencyStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one query that templates depend on."""
@@ -167,7 +172,7 @@ def status_of(
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
             error=state.error or state.source_error,
             command=str(plan.command or ""),
-            command_error=commands.errors.get(plan.command, "") if plan.command else "",
+            command_error=runner.delivery.command_error(plan),
             command_ran_at=commands.ran_at.get(plan.command, 0.0)
             if plan.command
             else 0.0,
@@ -221,7 +226,7 @@ def summary(status: Status | None) -> str:
     parts = [f"{sum(t.complete for t in templates)} of {len(templates)} rendered"]
     counts = {
         "waiting": sum(1 for t in templates if t.missing),
-        "failed": sum(1 for t in templates if t.error or t.command_error),
+        "failed": sum(1 for t in templates if t.has_failed),
         "queries failing": status.failing,
     }
     parts += [f"{count} {name}" for name, count in counts.items() if count]
@@ -274,6 +279,8 @@ def explanation(status: Status) -> str:
             lines.append(f"{template.source} waits for {', '.join(template.missing)}")
         elif template.error:
             lines.append(f"{template.source}: {template.error}")
+        if template.command_error:
+            lines.append(f"{template.source}: command {template.command_error}")
     lines += [f"reloads wait for {name}" for name in status.reloads_wait_for]
     lines += [
         f"{dependency.name}: {dependency.error or dependency.warning}"
@@ -289,7 +296,7 @@ def overview(status: Status) -> str:
     rows = [("TEMPLATE", "DESTINATION", "WRITTEN", "STATE")]
     for template in status.templates:
         state = "ok" if template.complete else "waits"
-        if template.error or template.command_error:
+        if template.has_failed:
             state = "failed"
         written = _ago(now - template.written_at) if template.written_at else "never"
         rows.append((template.source, template.destination, written, state))

@@ -1,0 +1,142 @@
+"""HAProxy and nginx accept every example of the README, the manual and the demos."""
+
+import json
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+
+import pytest
+from running_agent import free_port
+from template_process import run, starter, until
+from typed_docs import ROOT, blocks
+
+from pyconsul_template.data.from_file import parse_data
+from pyconsul_template.data.source import Source
+from pyconsul_template.languages import open_template
+from pyconsul_template.settings.plans import TemplateSource
+
+HAPROXY, NGINX = (
+    shutil.which(name) or shutil.which(name, path="/usr/sbin:/usr/local/sbin")
+    for name in ("haproxy", "nginx")
+)
+pytestmark = [
+    pytest.mark.interop,
+    pytest.mark.skipif(not HAPROXY, reason="haproxy is not installed"),
+    pytest.mark.skipif(not NGINX, reason="nginx is not installed"),
+]
+INSTANCES = [
+    {"node": "a", "id": "web", "address": "127.0.0.1", "port": 8001},
+    {"node": "b", "id": "web", "address": "127.0.0.2", "port": 8001},
+    {"node": "c", "id": "web", "address": "::1", "port": 8001},
+    {"node": "d é", "id": "web #1/{'é\";", "address": "127.0.0.3", "port": 8001},
+    {"node": "d é", "id": "web_#1/{'é\";", "address": "127.0.0.3", "port": 8001},
+]
+
+
+def examples():
+    """Yield the name and text of everything that looks like either program's syntax."""
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("demo/*.*")]
+    for path in sorted(pages):
+        texts = [text := path.read_text("utf-8")]
+        if path.suffix == ".md":
+            texts = re.findall(r"^```.*?\n(.*?)^```", text, re.M | re.S)
+        elif path.suffix == ".py":
+            texts = re.findall(r'= """\\\n(.*?)"""', text, re.S)
+        for text in texts:
+            if re.search(r"(^ *|\})server .*\{\{|proxy_pass|^backend ", text, re.M):
+                if path.suffix == ".py":
+                    text = text.format(socket="/run/admin.sock", port=8080)
+                yield path.name, text.split("<<'END'\n")[-1].split("END\n")[0]
+
+
+def unprivileged(text):
+    return re.sub(r" +(user|group) haproxy\n", "", text)
+
+
+def test_the_examples_are_found():
+    assert {name for name, _ in examples()} >= {
+        *("README.md", "tutorial.md", "template.md", "web-ui.md"),
+        *("haproxy.cfg.j2", "rollout.py"),
+    }
+
+
+@pytest.mark.parametrize("instances", [INSTANCES, []], ids=["odd", "none"])
+@pytest.mark.parametrize("text", [pytest.param(t, id=name) for name, t in examples()])
+def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeypatch):
+    monkeypatch.setenv("DEMO_SOCKET", "/run/admin.sock")
+    monkeypatch.setenv("DEMO_PORT", "8080")
+    data = parse_data(json.dumps({"services": {"web": instances}}), "data")
+    template = open_template(TemplateSource(contents=text), Source(data))
+    output, path = template.render().content.decode(), tmp_path / "conf"
+    if output.startswith("location"):
+        output = f"server {{ listen 127.0.0.1:{free_port()}; {output} }}"
+    else:
+        assert output.count(":8001") == len(instances)
+    if output.rstrip().endswith("}"):
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        output += "".join(f"{kind}_temp_path {kind};" for kind in kinds)
+        output = f"pid pid; events {{}} http {{ access_log off; {output} }}"
+        command = [NGINX, "-t", "-e", "stderr", "-p", tmp_path, "-c", path]
+    else:
+        output = unprivileged(output) + "frontend test\n bind 127.0.0.1:8099\n"
+        command = [HAPROXY, "-c", "-f", path]
+    path.write_text(output, "utf-8")
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.fixture
+def start(tmp_path, agent):
+    yield from starter(tmp_path, agent.ports["http"])
+
+
+def test_the_guide_leads_to_a_running_haproxy(agent, start, tmp_path):
+    admin, status = free_port(), free_port()
+
+    def local(text):
+        for old, new in {
+            "/run/haproxy/admin.sock": f"127.0.0.1:{admin}",
+            "/etc/haproxy": str(tmp_path),
+            "bind :80": f"bind 127.0.0.1:{free_port()}",
+            ":8800": f":{status}",
+            "haproxy -c": f"{HAPROXY} -c",
+            "systemctl reload-or-restart haproxy": "touch reloaded",
+        }.items():
+            text = text.replace(old, new)
+        return unprivileged(text)
+
+    def register(node, id, address, port):
+        service = {"ID": id, "Service": "web", "Port": port}
+        agent.put(
+            "/v1/catalog/register",
+            {"Node": node, "Address": address, "Service": service},
+        )
+
+    def servers():
+        with socket.create_connection(("127.0.0.1", admin)) as connection:
+            connection.sendall(b"show servers state web\n")
+            with connection.makefile() as response:
+                return response.read().count(" 8001 ")
+
+    register(**INSTANCES[0])
+    [(_, template), (_, commands)] = blocks(
+        "docs/how-to/tools/template.md", "Example template"
+    )
+    [(_, config)] = blocks("docs/how-to/tools/template.md", "Keep HAProxy up to date")
+    [(_, recording)] = blocks("docs/how-to/tools/template.md", "Test with real data")
+    (tmp_path / "haproxy.cfg.j2").write_text(local(template))
+    (tmp_path / "c.hcl").write_text(local(config))
+    for line in local(commands + recording).splitlines():
+        program, *words = shlex.split(line)
+        step = start(*words, **{"program": (program,)} if program == HAPROXY else {})
+        assert step.process.wait(60) == 0, step.text()
+    start("-db", "-f", "haproxy.cfg", program=(HAPROXY,))
+    until("HAProxy has started", lambda: servers() == 1)
+    start("-config=c.hcl")
+    for instance in INSTANCES:
+        register(**instance)
+    until("HAProxy has all servers", lambda: servers() == len(INSTANCES))
+    assert run(tmp_path, "status", "-config=c.hcl").returncode == 0
+    assert not (tmp_path / "reloaded").exists()

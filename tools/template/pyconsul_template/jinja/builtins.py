@@ -1,0 +1,46 @@
+"""Adapt Jinja2's filters and tests to pending data, and make filters return lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import wraps
+from typing import Any, cast
+
+from jinja2 import filters, tests
+
+from pyconsul_template.data.pending import PENDING, NotReady
+
+_SELECTIONS = frozenset(("select", "reject", "selectattr", "rejectattr"))
+_GENERATORS = _SELECTIONS | {"map", "unique", "reverse", "items", "batch", "slice"}
+
+
+def _adapted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    is_generator = name in _GENERATORS
+
+    @wraps(function)
+    def apply(*args: Any, **kwargs: Any) -> Any:
+        for value in args:
+            if value is PENDING:
+                return value
+        result = function(*args, **kwargs)
+        if not (is_generator and isinstance(result, Iterator)):
+            return result
+        try:
+            # A generator is always true, and is empty in its second loop.
+            return list(cast("Iterator[Any]", result))
+        except NotReady:
+            if name in _SELECTIONS:
+                # Start the queries of all items now, instead of one in each pass.
+                for item in args[1]:
+                    with suppress(NotReady):
+                        list(function(args[0], [item], *args[2:], **kwargs))
+            return PENDING
+
+    return apply
+
+
+FILTERS, TESTS = (
+    {name: _adapted(name, function) for name, function in table.items()}
+    for table in cast("list[dict[str, Any]]", [filters.FILTERS, tests.TESTS])
+)
