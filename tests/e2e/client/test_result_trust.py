@@ -42,9 +42,20 @@ def until(condition):
         time.sleep(0.05)
 
 
-@pytest.fixture(scope="module")
-def address(tmp_path_factory):
-    agent = RunningAgent(tmp_path_factory.mktemp("trust"), "-dev", f"-hcl={ACL}")
+class Consul(RunningAgent):
+    PROGRAM = (os.environ.get("CONSUL_NEW", ""),)
+
+    def __init__(self, folder, *flags):
+        quiet = "-hcl=disable_update_check = true ports { grpc_tls = -1 }"
+        super().__init__(folder, *flags, quiet, "-log-level=err")
+
+
+@pytest.fixture(
+    scope="module",
+    params=[RunningAgent, Consul] if all(Consul.PROGRAM) else [RunningAgent],
+)
+def address(request, tmp_path_factory):
+    agent = request.param(tmp_path_factory.mktemp("trust"), "-dev", f"-hcl={ACL}")
     try:
         yield f"127.0.0.1:{agent.ports['http']}"
     finally:
