@@ -44,7 +44,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image differential lowest mutate lint format docs docs-site \
-	bench bench-production bench-fleet bench-replicas bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-replicas bench-client bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -198,6 +198,10 @@ bench-fleet: $(VENV)/.dev
 # Measures each server's CPU time while reads are spread over read replicas.
 bench-replicas: $(VENV)/.dev
 	$(BIN)/python tests/bench/replicas.py $(ARGS)
+
+# Measures the CPU time of the Python client, compared with py-consul.
+bench-client: $(VENV)/.dev
+	$(BIN)/python tests/bench/python_client.py
 
 bench-cluster: $(VENV)/.dev
 	$(BIN)/python tests/bench/cluster.py $(ARGS)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from generators import cli, config_entries, http_api
+from generators import cli, config_entries, http_api, python_client, sync_client
 from generators.text import DescriptionError
 from pyconsul.agent.dataplane.methods import METHODS as GRPC_METHODS
 from pyconsul.agent.metrics.catalog import SECTIONS
@@ -214,12 +214,14 @@ def _flag_rows() -> Iterator[str]:
 
 
 PAGES = {
+    "../client/pyconsul_client/sync/generated.py": sync_client.module,
     "design/rpc-methods.md": rpc_methods,
     "reference/config-entry-fields.md": config_entries.reference,
     "reference/configuration-keys.md": key_table.table,
     "reference/filters.md": http_api.filters_page,
     "reference/limits.md": limits,
     "reference/metrics.md": metrics,
+    "reference/python-client-api.md": python_client.reference,
 }
 DIRECTORIES = {"reference/cli": cli.pages, "reference/http-api": http_api.pages}
 """The directories that contain only generated pages."""

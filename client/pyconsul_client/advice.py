@@ -42,6 +42,15 @@ CLI_SETTINGS = {
     "cert": "-client-cert and -client-key, or CONSUL_CLIENT_CERT",
     "name": "-tls-server-name or CONSUL_TLS_SERVER_NAME",
 }
+CLIENT_SETTINGS = {
+    "address": "the address argument or CONSUL_HTTP_ADDR",
+    "token": "the token and token_file arguments or CONSUL_HTTP_TOKEN",
+    "token_file": "the token_file argument or CONSUL_HTTP_TOKEN_FILE",
+    "auth": "CONSUL_HTTP_AUTH",
+    "ca": "the ca_file argument or CONSUL_CACERT",
+    "cert": "the client_cert and client_key arguments or CONSUL_CLIENT_CERT",
+    "name": "the server_name argument or CONSUL_TLS_SERVER_NAME",
+}
 
 
 def block_settings(block: str, flag: str) -> dict[str, str]:

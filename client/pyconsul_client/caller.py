@@ -8,12 +8,16 @@ from urllib.parse import quote, unquote, urlencode
 
 import msgspec
 
-from .errors import ProtocolError
+from .advice import is_single_key
+from .arguments import checked_path, duration
+from .blocking.trust import Trust, trust_of
+from .errors import ArgumentError, ProtocolError
 from .http.responses import Response, error_of
 from .options import Options
 from .transport import REQUEST_TIMEOUT, Transport
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 Params = Iterable[tuple[str, str]]
 
@@ -22,11 +26,16 @@ class Found(msgspec.Struct, Generic[T], frozen=True):
     """The result of a read: the decoded ``value`` and the response's ``index``.
 
     Pass ``index`` to ``Read`` to block until the next change. ``index`` is 0 if the
-    response had no index header.
+    response had no index header. ``trust`` shows whether ACLs hid a part or all of it.
     """
 
     value: T
     index: int
+    trust: Trust = Trust.COMPLETE
+
+    def with_value(self, value: U) -> Found[U]:
+        """Return a result with the same index and trust, but another value."""
+        return Found(value, self.index, self.trust)
 
 
 class Page(msgspec.Struct, Generic[T], frozen=True):
@@ -44,7 +53,7 @@ class Read(msgspec.Struct, frozen=True):
     data's index exceeds ``index``, or after ``wait`` seconds. An empty ``dc`` selects
     the client's default datacenter, or the agent's datacenter if the client has no
     default. ``peer`` selects a cluster peer's imported data in a catalog or health
-    read.
+    read, and ``node_meta`` selects the nodes with that metadata.
     """
 
     dc: str = ""
@@ -55,6 +64,7 @@ class Read(msgspec.Struct, frozen=True):
     near: str = ""
     filter: str = ""
     peer: str = ""
+    node_meta: Mapping[str, str] | None = None
 
 
 PLAIN = Read()
@@ -87,10 +97,22 @@ class Caller:
         ``missing`` if that is set. ``how`` holds the read options, such as the
         datacenter and the blocking query index.
         """
+        params = tuple(params)
         response = await self.get(path, params, how)
+        # A key that the token cannot read is denied, not hidden.
+        has_token = bool(self._options.token) or is_single_key(path, params)
+        trust = trust_of(path, response.headers, response.body, has_token=has_token)
         if response.status == 404 and missing is not None:
-            return Found(missing, response.index)
-        return Found(decode(decoder, response), response.index)
+            return Found(missing, response.index, trust)
+        return Found(decode(decoder, response), response.index, trust)
+
+    async def find(
+        self, path: str, decoder: msgspec.json.Decoder[T], how: Read
+    ) -> Found[T | None]:
+        """Read one object; the result's value is ``None`` after a 404."""
+        response = await self.get(path, (), how)
+        value = None if response.status == 404 else decode(decoder, response)
+        return Found(value, response.index)
 
     async def page(
         self,
@@ -110,9 +132,8 @@ class Caller:
 
     async def get(self, path: str, params: Params, how: Read) -> Response:
         """Send a ``GET`` request with read options; return any response."""
-        if how.peer and not path.startswith(("/v1/catalog/", "/v1/health/")):
-            # An agent would answer a KV read with its local data.
-            raise ValueError("peer applies only to catalog and health reads")
+        if how is not PLAIN:
+            _check_read(path, how)
         extra = [*params, *self._read_params(how)]
         within = REQUEST_TIMEOUT
         if how.index:
@@ -132,9 +153,17 @@ class Caller:
         """Send a write and decode the response; raise ApiError unless it is a 200."""
         return decode(decoder, await self.send(method, path, params, body=body, dc=dc))
 
-    async def done(self, path: str, params: Params = (), *, body: bytes = b"") -> None:
-        """Send a ``PUT`` and discard the reply; raise ApiError unless it is a 200."""
-        response = await self.send("PUT", path, params, body=body)
+    async def done(
+        self,
+        path: str,
+        params: Params = (),
+        *,
+        body: bytes = b"",
+        method: str = "PUT",
+        dc: str = "",
+    ) -> None:
+        """Send a write and discard the reply; raise ApiError unless it is a 200."""
+        response = await self.send(method, path, params, body=body, dc=dc)
         if response.status != 200:
             raise error_of(response)
 
@@ -156,7 +185,7 @@ class Caller:
         dc = dc or self._options.datacenter
         if dc:
             pairs.append(("dc", dc))
-        target = quote(path, safe="/-._~!$&'()*+,=:@")
+        target = quote(checked_path(path), safe="/-._~!$&'()*+,=:@")
         if pairs:
             target += "?" + urlencode(pairs, quote_via=quote, errors="surrogateescape")
         return await self._transport.request(method, target, body=body, within=within)
@@ -164,13 +193,39 @@ class Caller:
     def _read_params(self, how: Read) -> list[tuple[str, str]]:
         params = [("near", how.near), ("filter", how.filter), ("peer", how.peer)]
         params = [(name, value) for name, value in params if value]
+        params += [("node-meta", f"{k}:{v}") for k, v in (how.node_meta or {}).items()]
         if how.consistent:
             params.append(("consistent", ""))
         elif how.stale or self._options.stale:
             params.append(("stale", ""))
         if how.index:
-            params += [("index", str(how.index)), ("wait", f"{how.wait:g}s")]
+            # The agent takes a wait of 0 for five minutes.
+            wait = duration(max(how.wait, 0.001))
+            params += [("index", str(how.index)), ("wait", wait)]
         return params
+
+
+def _check_read(path: str, how: Read) -> None:
+    """Reject the read options that the agent would silently ignore."""
+    if isinstance(how.wait, str):
+        raise TypeError(f"wait must be a number of seconds, not {how.wait!r}")
+    if not path.startswith(("/v1/catalog/", "/v1/health/")):
+        for name in ("peer", "node_meta"):
+            if getattr(how, name):
+                raise ArgumentError(f"{name} applies only to catalog and health reads")
+    if how.filter and path.startswith("/v1/kv"):
+        raise ArgumentError(f"filter does not apply to {path}")
+
+
+def given(**values: object) -> list[tuple[str, str]]:
+    """Return query parameters for the values that are not ``None``."""
+    return [(name, str(value)) for name, value in values.items() if value is not None]
+
+
+def merged(fields: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace some fields of a JSON object. Like the agent, this ignores their case."""
+    changed = {name.lower() for name in changes}
+    return {**{k: v for k, v in fields.items() if k.lower() not in changed}, **changes}
 
 
 def decode(
@@ -192,5 +247,5 @@ def decode(
 
 def encode(members: Mapping[str, Any]) -> bytes:
     """Encode a JSON request body, omitting the fields that are ``None``."""
-    given = {name: item for name, item in members.items() if item is not None}
-    return msgspec.json.encode(given)
+    fields = {name: item for name, item in members.items() if item is not None}
+    return msgspec.json.encode(fields)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
+
+import msgspec
 
 from .api.agent import AgentApi
 from .api.catalog import CatalogApi
@@ -16,7 +20,10 @@ from .api.peering import PeeringApi
 from .api.session import SessionApi
 from .api.status import StatusApi
 from .api.txn import TxnApi
-from .caller import Caller
+from .arguments import payload
+from .caller import Caller, decode
+from .errors import ArgumentError, OptionsError
+from .http.responses import error_of
 from .lock_keys import Mutex, Semaphore, holder
 from .locks import Lock, LockRules, Waiters, lead
 from .options import Options, resolve
@@ -26,8 +33,12 @@ from .transport import HttpTransport, Transport
 if TYPE_CHECKING:
     from types import TracebackType
 
+    from .api.acl import ACLApi
+    from .api.config import ConfigApi
+    from .api.query import PreparedQueryApi
     from .mesh.connect import Connect
     from .records import KVPair
+    from .registration import Registration
 
 T = TypeVar("T")
 
@@ -40,10 +51,12 @@ class Client:
     connection arguments and the environment. ``service`` is the identity that
     ``connect`` uses in the service mesh.
 
-    The API is grouped into ``kv``, ``catalog``, ``health``, ``session``, ``agent``,
-    ``event``, ``txn``, ``peering``, ``changes`` and ``status``. Calls raise ApiError
-    for an error response and TransportError if no response arrives. The first call
-    opens the connection.
+    ``address`` is ``host:port``, an ``http://`` or ``https://`` URL, or a ``unix://``
+    path. ``token_file`` is reread when it changes. ``ca_file``, ``client_cert`` and
+    ``client_key`` are PEM files, and ``server_name`` is the name to verify.
+
+    Calls raise ApiError for an error response and TransportError if no response
+    arrives. The first call opens a connection, which belongs to its event loop.
     """
 
     def __init__(
@@ -52,18 +65,43 @@ class Client:
         token: str = "",
         datacenter: str = "",
         *,
+        token_file: str | os.PathLike[str] = "",
+        ca_file: str | os.PathLike[str] = "",
+        client_cert: str | os.PathLike[str] = "",
+        client_key: str | os.PathLike[str] = "",
+        server_name: str = "",
         service: str = "",
         options: Options | None = None,
         transport: Transport | None = None,
         environ: Mapping[str, str] | None = None,
     ) -> None:
-        self.options = options or resolve(
-            environ, address=address, token=token, datacenter=datacenter
-        )
+        if options is None:
+            environ = os.environ if environ is None else environ
+            if token:
+                # A token file would otherwise override the argument.
+                environ = {**environ, "CONSUL_HTTP_TOKEN_FILE": ""}
+            options = resolve(
+                environ,
+                address=address,
+                token=token,
+                datacenter=datacenter,
+                token_file=os.fspath(token_file),
+                ca_file=os.fspath(ca_file),
+                client_cert=os.fspath(client_cert),
+                client_key=os.fspath(client_key),
+                server_name=server_name,
+            )
+            if (
+                ca_file or client_cert or client_key or server_name
+            ) and not options.tls:
+                raise OptionsError(
+                    f"the TLS arguments need an https:// address, not {options.url}"
+                )
+        self.options = options
         self.transport: Transport = transport or HttpTransport(self.options)
-        self.queries = Queries(self.options.datacenter)
+        self.queries = Queries(self.options.datacenter, strict=True)
         """Builds the queries that a ``Views`` can watch."""
-        caller = Caller(self.transport, self.options)
+        caller = self._caller = Caller(self.transport, self.options)
         self.kv = KVApi(caller)
         self.catalog = CatalogApi(caller)
         self.health = HealthApi(caller)
@@ -95,6 +133,29 @@ class Client:
             await self._connect.aclose()
         await self.transport.aclose()
 
+    # These groups are imported on first use, so that the tools start quickly.
+
+    @cached_property
+    def acl(self) -> ACLApi:
+        """The calls for ACLs."""
+        from .api.acl import ACLApi
+
+        return ACLApi(self._caller)
+
+    @cached_property
+    def config(self) -> ConfigApi:
+        """The calls for config entries."""
+        from .api.config import ConfigApi
+
+        return ConfigApi(self._caller)
+
+    @cached_property
+    def prepared_query(self) -> PreparedQueryApi:
+        """The calls for prepared queries."""
+        from .api.query import PreparedQueryApi
+
+        return PreparedQueryApi(self._caller)
+
     @property
     def connect(self) -> Connect:
         """The service mesh API, as in ``async with client.connect.dial("db")``."""
@@ -104,10 +165,67 @@ class Client:
             self._connect = Connect(self, self._service)
         return self._connect
 
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        params: Mapping[str, str | list[str]] | None = None,
+        timeout: float = 60.0,  # noqa: ASYNC109
+    ) -> Any:
+        """Call any other endpoint, such as ``/v1/operator/raft/configuration``.
+
+        ``path`` is not percent-encoded. ``body`` is sent as JSON unless it is bytes or
+        a string. A JSON response is decoded, and any other is returned as bytes.
+        """
+        if not method.isalpha() or not path.startswith("/v1/") or "?" in path:
+            raise ArgumentError(
+                f"invalid request {method!r} {path!r}: the path must begin with /v1/, "
+                "and its query belongs in params"
+            )
+        if not (body is None or isinstance(body, bytes | bytearray | str)):
+            body = msgspec.json.encode(body)
+        pairs = [
+            (name, value)
+            for name, values in (params or {}).items()
+            for value in (values if isinstance(values, list) else [values])
+        ]
+        dc = dict(pairs).get("dc", "")
+        pairs = [pair for pair in pairs if pair[0] != "dc"]
+        response = await self._caller.send(
+            method.upper(),
+            path,
+            pairs,
+            body=payload("body", body),
+            dc=dc,
+            within=timeout,
+        )
+        if response.status not in (200, 204):
+            raise error_of(response)
+        if response.body and "json" in response.headers.get("content-type", ""):
+            return decode(msgspec.json.Decoder(), response)
+        return response.body
+
+    def registration(
+        self, definition: Mapping[str, Any], *, ttl: float | None = 15.0
+    ) -> Registration:
+        """Return a context manager that keeps a service registered with the agent.
+
+        ``definition`` is the same as for ``agent.register_service``. The service is
+        registered again within five seconds if the agent loses it or the token changes.
+
+        A heartbeat check fails ``ttl`` seconds after this process dies, and the agent
+        deregisters the service ten minutes later. ``ttl=None`` omits that check.
+        """
+        from .registration import Registration
+
+        return Registration(self, definition, ttl)
+
     def lock(
         self,
         key: str,
-        value: bytes = b"",
+        value: bytes | str = b"",
         *,
         name: str = "",
         timeout: float | None = None,
@@ -121,7 +239,7 @@ class Client:
 
         To share a lock with ``consul lock PREFIX``, use the key ``PREFIX/.lock``.
         """
-        claim = Mutex(self.kv, key, value)
+        claim = Mutex(self.kv, key, payload("value", value))
         waiters = self._waiters.setdefault((key, 0), Waiters())
         return Lock(
             self.session,
@@ -136,7 +254,7 @@ class Client:
         self,
         prefix: str,
         limit: int,
-        value: bytes = b"",
+        value: bytes | str = b"",
         *,
         name: str = "",
         timeout: float | None = None,
@@ -146,9 +264,9 @@ class Client:
 
         All contenders must use the same ``limit``. The keys under ``prefix`` are
         compatible with ``consul lock -n``. The other parameters are the same as for
-        :meth:`lock`.
+        ``lock``.
         """
-        claim = Semaphore(self.kv, prefix, limit, value)
+        claim = Semaphore(self.kv, prefix, limit, payload("value", value))
         waiters = self._waiters.setdefault((prefix, limit), Waiters())
         return Lock(
             self.session,
@@ -163,7 +281,7 @@ class Client:
         self,
         key: str,
         work: Callable[[Lock], Awaitable[T]],
-        value: bytes = b"",
+        value: bytes | str = b"",
         *,
         name: str = "",
         rules: LockRules | None = None,

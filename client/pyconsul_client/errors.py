@@ -75,6 +75,10 @@ class OptionsError(ClientError):
     """An option, flag or environment variable has an invalid value."""
 
 
+class ArgumentError(ClientError, ValueError):
+    """An argument is invalid or would be misread, so no request was sent."""
+
+
 class FlagError(ClientError):
     """The command line is invalid; the message matches Go's ``flag`` package."""
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from .blocking.trust import Trust
 from .caller import PLAIN, Read
-from .errors import LockConflictError
+from .errors import HiddenError, LockConflictError
 from .records import LOCK_FLAGS as LOCK_FLAGS
 from .records import LOCK_KEY as LOCK_KEY
 from .records import SEMAPHORE_FLAGS as SEMAPHORE_FLAGS
@@ -243,6 +244,8 @@ class Semaphore:
 
     async def _read(self, index: int, wait: float) -> SemaphoreState:
         result = await self._kv.list(self._prefix, _reading(index, wait))
+        if result.trust is Trust.UNKNOWN:
+            raise HiddenError
         live = {pair.session for pair in result.value if pair.session}
         for pair in result.value:
             if pair.key != self._key:
@@ -258,6 +261,9 @@ class Semaphore:
                     f"semaphore limit conflict (lock: {stored.limit}, "
                     f"local: {self._limit})"
                 )
+            if result.trust is not Trust.COMPLETE:
+                # A holder whose key is missing might only be hidden.
+                live.update(stored.holders)
             holders = {
                 session_id: True for session_id in stored.holders if session_id in live
             }

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic
 from urllib.parse import quote
 
 import msgspec
@@ -19,6 +19,7 @@ from msgspec.structs import force_setattr
 from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.limits import Limit
 
+from .arguments import checked_path, key_to_read, name_in, strings
 from .errors import ProtocolError
 from .records import (
     CatalogNode,
@@ -28,6 +29,16 @@ from .records import (
     ServiceEntry,
     UserEvent,
 )
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    # With the default, a plain ``Query`` or ``View`` is a valid annotation.
+    Data = TypeVar("Data", default=Any)
+else:
+    from typing import TypeVar
+
+    Data = TypeVar("Data")
 
 
 class Kind(enum.Enum):
@@ -57,7 +68,7 @@ class Kind(enum.Enum):
     """The result is any JSON value, decoded to plain Python objects."""
 
 
-class Query(msgspec.Struct, frozen=True, cache_hash=True):
+class Query(msgspec.Struct, Generic[Data], frozen=True, cache_hash=True):
     """A read request whose result a live query (a ``View``) can keep up to date.
 
     ``path`` begins with ``/v1/`` and is not percent-encoded. ``params`` must not
@@ -177,33 +188,39 @@ class Queries:
     """Builds ``Query`` objects for common reads, such as a KV key or a service.
 
     Pass the queries to ``Views`` to keep their results up to date. ``datacenter`` is
-    used for queries that do not specify ``dc``.
+    used for queries that do not specify ``dc``. With ``strict``, which
+    ``client.queries`` has, keys and names are checked as in API calls.
     """
 
-    def __init__(self, datacenter: str = "") -> None:
+    def __init__(self, datacenter: str = "", *, strict: bool = False) -> None:
+        self._is_strict = strict
         self._datacenter = datacenter
 
-    def kv_key(self, key: str, dc: str = "") -> Query:
+    def kv_key(self, key: str, dc: str = "") -> Query[KVPair | None]:
         """Return a query that yields a key's ``KVPair``, or ``None`` if missing."""
-        return Query(f"/v1/kv/{key}", self._params(dc), Kind.KV_PAIR)
+        return Query(self._key(key), self._params(dc), Kind.KV_PAIR)
 
-    def kv_prefix(self, prefix: str, dc: str = "") -> Query:
+    def kv_prefix(self, prefix: str, dc: str = "") -> Query[list[KVPair] | None]:
         """Return a query for the entries under a prefix.
 
         It yields a ``list[KVPair]``, or ``None`` if there are no entries.
         """
         params = self._params(dc, ("recurse", ""))
-        return Query(f"/v1/kv/{prefix}", params, Kind.KV_PAIRS)
+        return Query(self._key(prefix), params, Kind.KV_PAIRS)
 
-    def kv_keys(self, prefix: str, dc: str = "", separator: str = "") -> Query:
+    def kv_keys(
+        self, prefix: str, dc: str = "", separator: str = ""
+    ) -> Query[list[str] | None]:
         """Return a query for the key names under a prefix.
 
         It yields a ``list[str]``, or ``None`` if there are no keys.
         """
         params = self._params(dc, ("keys", ""), ("separator", separator))
-        return Query(f"/v1/kv/{prefix}", params, Kind.KV_KEYS)
+        return Query(self._key(prefix), params, Kind.KV_KEYS)
 
-    def services(self, dc: str = "", *, peer: str = "") -> Query:
+    def services(
+        self, dc: str = "", *, peer: str = ""
+    ) -> Query[dict[str, list[str]] | None]:
         """Return a query for all service names and their tags."""
         return Query(
             "/v1/catalog/services", self._params(dc, ("peer", peer)), Kind.SERVICES
@@ -212,37 +229,43 @@ class Queries:
     def service(
         self,
         name: str,
-        tags: Iterable[str] = (),
+        tags: str | Iterable[str] = (),
         dc: str = "",
         near: str = "",
         passing: bool = False,
         filter: str = "",
         *,
         peer: str = "",
-    ) -> Query:
+    ) -> Query[list[ServiceEntry] | None]:
         """Return a query for the instances of a service that have all ``tags``."""
-        extra = [("tag", tag) for tag in tags]
+        extra = [("tag", tag) for tag in strings(tags)]
         extra += [("near", near), ("filter", filter)]
         if passing:
             extra.append(("passing", "1"))
         params = self._params(dc, *extra, ("peer", peer))
-        return Query(f"/v1/health/service/{name}", params, Kind.SERVICE)
+        return Query(self._name("/v1/health/service/", name), params, Kind.SERVICE)
 
-    def nodes(self, dc: str = "", near: str = "", *, peer: str = "") -> Query:
+    def nodes(
+        self, dc: str = "", near: str = "", *, peer: str = ""
+    ) -> Query[list[CatalogNode] | None]:
         """Return a query for all nodes in the catalog."""
         params = self._params(dc, ("near", near), ("peer", peer))
         return Query("/v1/catalog/nodes", params, Kind.NODES)
 
-    def node(self, name: str, dc: str = "", *, peer: str = "") -> Query:
+    def node(
+        self, name: str, dc: str = "", *, peer: str = ""
+    ) -> Query[NodeServices | None]:
         """Return a query for one node and its services.
 
         It yields a ``NodeServices``, or ``None`` if the node does not exist.
         """
         return Query(
-            f"/v1/catalog/node/{name}", self._params(dc, ("peer", peer)), Kind.NODE
+            self._name("/v1/catalog/node/", name),
+            self._params(dc, ("peer", peer)),
+            Kind.NODE,
         )
 
-    def datacenters(self) -> Query:
+    def datacenters(self) -> Query[list[str] | None]:
         """Return a query for the names of the known datacenters, nearest first.
 
         The endpoint does not support blocking queries, so it is polled periodically.
@@ -251,7 +274,7 @@ class Queries:
 
     def checks(
         self, state: str = "any", service: str = "", dc: str = "", *, peer: str = ""
-    ) -> Query:
+    ) -> Query[list[HealthCheck] | None]:
         """Return a query for health checks.
 
         It selects the checks of ``service`` if that is given, and otherwise the checks
@@ -259,13 +282,23 @@ class Queries:
         """
         path = f"checks/{service}" if service else f"state/{state}"
         return Query(
-            f"/v1/health/{path}", self._params(dc, ("peer", peer)), Kind.CHECKS
+            self._name("/v1/health/", path),
+            self._params(dc, ("peer", peer)),
+            Kind.CHECKS,
         )
 
-    def events(self, name: str = "") -> Query:
+    def events(self, name: str = "") -> Query[list[UserEvent] | None]:
         """Return a query for up to 256 recent user events, oldest first."""
         params = (("name", name),) if name else ()
         return Query("/v1/event/list", params, Kind.EVENTS, monotonic=False)
+
+    def _key(self, key: str) -> str:
+        return checked_path(key_to_read(key)) if self._is_strict else f"/v1/kv/{key}"
+
+    def _name(self, prefix: str, name: str) -> str:
+        if self._is_strict:
+            return checked_path(name_in(prefix, name))
+        return f"{prefix}{name}"
 
     def _params(self, dc: str, *extra: tuple[str, str]) -> tuple[tuple[str, str], ...]:
         dc = dc or self._datacenter

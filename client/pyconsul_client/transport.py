@@ -16,6 +16,7 @@ warning.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -219,7 +220,7 @@ class HttpTransport:
                 slots = self._calls
             send = partial(self._call, method, body, headers)
             return await slots.run(
-                partial(self.follow, send, target, redirects=is_read), within
+                partial(self._exchange, send, target, redirects=is_read), within
             )
         except TransportError as error:
             label = f'{method.capitalize()} "{self._options.url}{target}"'
@@ -227,7 +228,10 @@ class HttpTransport:
             raise kind(f"{label}: {_reason(error, self._options)}") from error
 
     def _check_loop(self) -> None:
-        loop = anyio.lowlevel.current_token()
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            loop = anyio.lowlevel.current_token()
         if loop != self._loop:
             if self._loop is not None and (self._idle or self._calls.requests):
                 raise RuntimeError(
@@ -428,13 +432,19 @@ class HttpTransport:
         get: Callable[[str, float], Awaitable[Response]],
         target: str,
         within: float,
-        *,
-        redirects: bool = True,
     ) -> Response:
-        """Request ``target`` with ``get``, following same-origin ``redirects``.
+        """Request ``target`` with ``get``, following same-origin redirects."""
+        return await self._exchange(get, target, within, redirects=True)
 
-        A denied request is repeated if its token has been replaced.
-        """
+    async def _exchange(
+        self,
+        get: Callable[[str, float], Awaitable[Response]],
+        target: str,
+        within: float,
+        *,
+        redirects: bool,
+    ) -> Response:
+        """Send a request, and repeat it if it was denied with a replaced token."""
         options = self._options
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()

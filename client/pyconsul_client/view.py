@@ -6,16 +6,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 
+from .background import Background
 from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
 from .blocking.driver import OnChange, OnError, OnOmission, View
 from .errors import ClientError
-from .queries import Query
+from .queries import Data, Query
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -38,11 +39,13 @@ class Views:
     """A set of query results (views) that blocking queries keep up to date.
 
     Use it with ``async with``. There is one view per distinct query. Leaving the block
-    stops every view and closes its connections. The callbacks must not block:
+    stops every view and closes its connections. A plain callback must not block.
+    ``async`` callbacks run one at a time, and the pending calls for a query are merged.
 
     - ``on_change`` is called with the query when a view gets its first result and after
       each change.
     - ``on_error`` is called with the query, the error and the seconds until the retry.
+      Without it, errors are logged.
     - ``on_recovery`` is called with the query when a failing view succeeds or stops.
     - ``on_omission`` is called when ACLs start to hide results. It gets the query and
       the reason, ``advice.FILTERED`` or ``advice.ANONYMOUS``.
@@ -56,7 +59,7 @@ class Views:
     def __init__(
         self,
         client: Client,
-        on_change: OnChange,
+        on_change: OnChange | None = None,
         *,
         on_error: OnError | None = None,
         on_recovery: OnChange | None = None,
@@ -65,10 +68,13 @@ class Views:
         patient: bool = False,
     ) -> None:
         self._client = client
-        self._on_change = on_change
-        self._on_error = on_error
-        self._on_recovery = on_recovery
-        self._on_omission = on_omission
+        self._on_change = self._adapted(_ignore if on_change is None else on_change)
+        self._on_error = None if on_error is None else self._adapted(on_error)
+        self._on_recovery = None if on_recovery is None else self._adapted(on_recovery)
+        self._on_omission = None if on_omission is None else self._adapted(on_omission)
+        self._pending: dict[tuple[int, Query], Coroutine[Any, Any, object]] = {}
+        self._is_calling = False
+        self._background: Background | None = None
         self._inherited: dict[Query, Any] = {}
         self._rules = rules or Rules()
         self._views: dict[Query, View] = {}
@@ -78,8 +84,8 @@ class Views:
         self._random = random.Random()
 
     async def __aenter__(self) -> Views:
-        self._group = anyio.create_task_group()
-        await self._group.__aenter__()
+        self._background = Background()
+        self._group = await self._background.start()
         if self._patient is not None:
             self._group.start_soon(self._begin_later)
         return self
@@ -90,16 +96,47 @@ class Views:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        assert self._group is not None, "__aexit__ without __aenter__"
-        self._group.cancel_scope.cancel()
-        for view in self._views.values():
-            view.stop()
-        self._views.clear()
-        if isinstance(error, Exception):
-            # The task group would wrap the exception in an ExceptionGroup.
-            await self._group.__aexit__(None, None, None)
-            return None
-        return await self._group.__aexit__(kind, error, trace)
+        background, self._background = self._background, None
+        assert background is not None, "__aexit__ without __aenter__"
+        try:
+            self.keep(set())
+        finally:
+            while self._pending:
+                self._pending.popitem()[1].close()
+            is_handled = await background.stop(error)
+        return is_handled
+
+    def _adapted(self, callback: Callable[..., Any]) -> Callable[..., None]:
+        """Return a function that calls a plain callback or queues an async one."""
+
+        def call(query: Query, *args: object) -> None:
+            result = callback(query, *args)
+            if result is not None and isinstance(result, Coroutine):
+                self._queue((id(callback), query), cast("Any", result))
+
+        return call
+
+    def _queue(self, key: tuple[int, Query], call: Coroutine[Any, Any, object]) -> None:
+        if (outdated := self._pending.get(key)) is not None:
+            outdated.close()
+        self._pending[key] = call
+        if not self._is_calling and self._background is not None:
+            self._is_calling = True
+            self._spawn(self._call_pending)
+
+    async def _call_pending(self) -> None:
+        try:
+            while self._pending:
+                await self._pending.pop(next(iter(self._pending)))
+        finally:
+            self._is_calling = False
+
+    def _spawn(
+        self, task: Callable[..., Coroutine[Any, Any, None]], *args: object
+    ) -> None:
+        # After a callback has failed, the group can close before the block exits.
+        if self._group is not None and not self._group.cancel_scope.cancel_called:
+            self._group.start_soon(task, *args)
 
     def __len__(self) -> int:
         return len(self._views)
@@ -109,7 +146,7 @@ class Views:
         """Always 0. This property remains only for backward compatibility."""
         return 0
 
-    def get(self, query: Query) -> View:
+    def get(self, query: Query[Data]) -> View[Data]:
         """Return the live query (``View``) for ``query``, and start it if it is new.
 
         This method never blocks.
@@ -183,12 +220,11 @@ class Views:
             deliver = partial(view.fail, error)
         if view.is_stopped:
             return
-        assert self._group is not None
         try:
             deliver()
         except Exception as error:
             # Raise a callback's exception in the task that entered ``Views``.
-            self._group.start_soon(_raise, error)
+            self._spawn(_raise, error)
             return
         if self._patient is not None and view.ready:
             self._patient.append(view)
@@ -196,8 +232,7 @@ class Views:
             self._run(view)
 
     def _run(self, view: View) -> None:
-        assert self._group is not None
-        self._group.start_soon(view.run, self._client.transport)
+        self._spawn(view.run, self._client.transport)
 
     def begin(self) -> None:
         """Let all live queries start sending blocking queries.
@@ -230,3 +265,7 @@ class Views:
 
 async def _raise(error: Exception) -> None:
     raise error
+
+
+def _ignore(query: Query) -> None:
+    pass

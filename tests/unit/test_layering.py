@@ -99,6 +99,7 @@ INNER = {
         "api": "errors http .",
         "blocking": "errors backoff http .",
         "mesh": "errors .",
+        "sync": "errors api blocking .",
         "watches": "errors .",
         ".": ALL,  # the documented modules
     },

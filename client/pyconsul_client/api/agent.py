@@ -7,12 +7,14 @@ from typing import Any
 
 import msgspec
 
+from ..arguments import name_in, switch
 from ..caller import Caller, encode
 from ..records import AgentService, HealthCheck
 
 _ANY = msgspec.json.Decoder(dict[str, Any])
 _MEMBERS = msgspec.json.Decoder(list[dict[str, Any]] | None)
 _SERVICES = msgspec.json.Decoder(dict[str, AgentService])
+_SERVICE = msgspec.json.Decoder(AgentService)
 _CHECKS = msgspec.json.Decoder(dict[str, HealthCheck])
 
 
@@ -40,6 +42,11 @@ class AgentApi:
         params = [("filter", filter)] if filter else []
         return (await self._caller.read("/v1/agent/services", _SERVICES, params)).value
 
+    async def service(self, id: str) -> AgentService:
+        """Return one of the agent's services; raise ApiError if it does not exist."""
+        path = name_in("/v1/agent/service/", id)
+        return (await self._caller.read(path, _SERVICE)).value
+
     async def checks(self, filter: str = "") -> dict[str, HealthCheck]:
         """Return the agent's checks by check ID, optionally filtered."""
         params = [("filter", filter)] if filter else []
@@ -55,7 +62,7 @@ class AgentApi:
 
     async def deregister_service(self, id: str) -> None:
         """Deregister a service and its checks from the agent."""
-        await self._caller.done(f"/v1/agent/service/deregister/{id}")
+        await self._caller.done(name_in("/v1/agent/service/deregister/", id))
 
     async def register_check(self, definition: Mapping[str, Any]) -> None:
         """Register a check; ``definition`` uses the HTTP API's field names."""
@@ -63,17 +70,20 @@ class AgentApi:
 
     async def deregister_check(self, id: str) -> None:
         """Deregister a check from the agent."""
-        await self._caller.done(f"/v1/agent/check/deregister/{id}")
+        await self._caller.done(name_in("/v1/agent/check/deregister/", id))
 
     async def update_check(self, id: str, status: str, output: str = "") -> None:
         """Set a TTL check's status to ``passing``, ``warning`` or ``critical``."""
         body = encode({"Status": status, "Output": output})
-        await self._caller.done(f"/v1/agent/check/update/{id}", body=body)
+        await self._caller.done(name_in("/v1/agent/check/update/", id), body=body)
 
     async def maintenance(
         self, enable: bool, reason: str = "", service_id: str = ""
     ) -> None:
         """Enable or disable maintenance mode for the node, or for one service."""
         path = f"service/maintenance/{service_id}" if service_id else "maintenance"
-        params = [("enable", "true" if enable else "false"), ("reason", reason)]
+        params = [
+            ("enable", "true" if switch("enable", enable) else "false"),
+            ("reason", reason),
+        ]
         await self._caller.done(f"/v1/agent/{path}", params)

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from ..arguments import name_in, strings
 from ..caller import PLAIN, Caller, Found, Read, encode
 from ..records import CatalogNode, CatalogService, NodeServices
 
@@ -36,17 +37,19 @@ class CatalogApi:
         return await self._caller.read("/v1/catalog/services", _SERVICES, (), how)
 
     async def service(
-        self, name: str, tags: Sequence[str] = (), how: Read = PLAIN
+        self, name: str, tags: str | Sequence[str] = (), how: Read = PLAIN
     ) -> Found[list[CatalogService]]:
         """Return a service's instances that have all ``tags``, regardless of health."""
-        params = [("tag", tag) for tag in tags]
+        params = [("tag", tag) for tag in strings(tags)]
         return await self._caller.read(
-            f"/v1/catalog/service/{name}", _INSTANCES, params, how
+            name_in("/v1/catalog/service/", name), _INSTANCES, params, how
         )
 
     async def node(self, name: str, how: Read = PLAIN) -> Found[NodeServices | None]:
         """Return a node and its services; ``value`` is ``None`` for an unknown node."""
-        return await self._caller.read(f"/v1/catalog/node/{name}", _NODE, (), how)
+        return await self._caller.read(
+            name_in("/v1/catalog/node/", name), _NODE, (), how
+        )
 
     async def register(self, registration: Mapping[str, Any]) -> None:
         """Register a node, and optionally a service and a check, in the catalog.
@@ -66,4 +69,4 @@ class CatalogApi:
             "ServiceID": service_id or None,
             "CheckID": check_id or None,
         }
-        await self._caller.done("/v1/catalog/deregister", body=encode(body))
+        await self._caller.done("/v1/catalog/deregister", body=encode(body), dc=dc)

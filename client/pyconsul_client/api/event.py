@@ -6,6 +6,8 @@ import builtins
 
 import msgspec
 
+from ..arguments import name_in
+from ..arguments import payload as encoded
 from ..caller import PLAIN, Caller, Found, Read
 from ..records import UserEvent
 
@@ -22,7 +24,7 @@ class EventApi:
     async def fire(
         self,
         name: str,
-        payload: bytes = b"",
+        payload: bytes | str = b"",
         *,
         node: str = "",
         service: str = "",
@@ -37,7 +39,12 @@ class EventApi:
         params = [("node", node), ("service", service), ("tag", tag)]
         params = [(name, value) for name, value in params if value]
         return await self._caller.write(
-            "PUT", f"/v1/event/fire/{name}", _EVENT, params, body=payload, dc=dc
+            "PUT",
+            name_in("/v1/event/fire/", name),
+            _EVENT,
+            params,
+            body=encoded("payload", payload),
+            dc=dc,
         )
 
     async def list(

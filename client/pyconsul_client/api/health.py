@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from ..arguments import name_in, strings, switch
 from ..caller import PLAIN, Caller, Found, Read
 from ..records import HealthCheck, ServiceEntry
 
@@ -22,7 +23,7 @@ class HealthApi:
     async def service(
         self,
         name: str,
-        tags: Sequence[str] = (),
+        tags: str | Sequence[str] = (),
         *,
         passing: bool = False,
         how: Read = PLAIN,
@@ -31,23 +32,29 @@ class HealthApi:
 
         With ``passing``, return only the instances whose checks are all passing.
         """
-        params = [("tag", tag) for tag in tags]
-        if passing:
+        params = [("tag", tag) for tag in strings(tags)]
+        if switch("passing", passing):
             params.append(("passing", "1"))
         return await self._caller.read(
-            f"/v1/health/service/{name}", _ENTRIES, params, how
+            name_in("/v1/health/service/", name), _ENTRIES, params, how
         )
 
     async def node(self, name: str, how: Read = PLAIN) -> Found[list[HealthCheck]]:
         """Return all checks of a node."""
-        return await self._caller.read(f"/v1/health/node/{name}", _CHECKS, (), how)
+        return await self._caller.read(
+            name_in("/v1/health/node/", name), _CHECKS, (), how
+        )
 
     async def checks(self, service: str, how: Read = PLAIN) -> Found[list[HealthCheck]]:
         """Return the checks of a service's instances."""
-        return await self._caller.read(f"/v1/health/checks/{service}", _CHECKS, (), how)
+        return await self._caller.read(
+            name_in("/v1/health/checks/", service), _CHECKS, (), how
+        )
 
     async def state(
         self, state: str = "any", how: Read = PLAIN
     ) -> Found[list[HealthCheck]]:
         """Return the checks in a state: any, passing, warning or critical."""
-        return await self._caller.read(f"/v1/health/state/{state}", _CHECKS, (), how)
+        return await self._caller.read(
+            name_in("/v1/health/state/", state), _CHECKS, (), how
+        )

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
+from ..arguments import key_to_read, payload, switch, text
 from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
@@ -21,7 +22,7 @@ _BOOL = msgspec.json.Decoder(bool)
 
 
 class KVApi:
-    """The KV store. Values are bytes, limited to 512 KiB by default."""
+    """The KV store. Values are limited to 512 KiB by default, and a str is UTF-8."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -30,7 +31,7 @@ class KVApi:
     async def get(self, key: str, how: Read = PLAIN) -> Found[KVPair | None]:
         """Return a key's entry; the result's value is ``None`` for a missing key."""
         result = await self._read(key, (), how)
-        return Found(result.value[0] if result.value else None, result.index)
+        return result.with_value(result.value[0] if result.value else None)
 
     async def list(
         self, prefix: str = "", how: Read = PLAIN
@@ -50,7 +51,7 @@ class KVApi:
         if separator:
             params.append(("separator", separator))
         return await self._caller.read(
-            f"/v1/kv/{prefix}", _KEYS, params, how, missing=[]
+            key_to_read(prefix), _KEYS, params, how, missing=[]
         )
 
     async def list_page(
@@ -100,13 +101,13 @@ class KVApi:
         how: Read,
     ) -> Page[T]:
         params = [*params, ("limit", str(limit)), ("after", after)]
-        path = f"/v1/kv/{prefix}"
+        path = key_to_read(prefix)
         return await self._caller.page(path, decoder, params, how, missing_ok=True)
 
     async def put(
         self,
         key: str,
-        value: bytes,
+        value: bytes | str,
         *,
         flags: int = 0,
         cas: int | None = None,
@@ -133,8 +134,10 @@ class KVApi:
             params.append(("release", release))
         if ttl is not None:
             params.append(("ttl", f"{ttl:f}s"))
-        path = f"/v1/kv/{key}"
-        response = await self._caller.send("PUT", path, params, body=value, dc=dc)
+        path = "/v1/kv/" + text("key", key)
+        response = await self._caller.send(
+            "PUT", path, params, body=payload("value", value), dc=dc
+        )
         is_written = decode(_BOOL, response)
         if (
             is_written
@@ -152,16 +155,20 @@ class KVApi:
         Returns ``False`` if ``cas`` is given and does not match the key's ModifyIndex.
         """
         params: builtins.list[tuple[str, str]] = []
-        if recurse:
+        if switch("recurse", recurse):
             params.append(("recurse", ""))
         if cas is not None:
             params.append(("cas", str(cas)))
-        return await self._caller.write("DELETE", f"/v1/kv/{key}", _BOOL, params, dc=dc)
+        return await self._caller.write(
+            "DELETE", "/v1/kv/" + text("key", key), _BOOL, params, dc=dc
+        )
 
     async def _read(
         self, key: str, params: tuple[tuple[str, str], ...], how: Read
     ) -> Found[builtins.list[KVPair]]:
-        return await self._caller.read(f"/v1/kv/{key}", _PAIRS, params, how, missing=[])
+        return await self._caller.read(
+            key_to_read(key), _PAIRS, params, how, missing=[]
+        )
 
 
 def _cut(page: Page[T], key_of: Callable[[T], str], limit: int, after: str) -> Page[T]:

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
+from ..arguments import switch, text
 from ..caller import PLAIN, Caller, Found, Read, decode
 from ..records import KVPair, Record
 
@@ -83,8 +84,16 @@ def _text(point: Point) -> str:
     return point.astimezone(UTC).isoformat() if is_time else str(point)
 
 
+def _to_read(listing: str, key: str) -> str:
+    return f"{listing}/" + text("key", key).removeprefix("/")
+
+
 def _switches(**switches: bool) -> list[tuple[str, str]]:
-    return [(name.replace("_", "-"), "") for name, is_on in switches.items() if is_on]
+    return [
+        (name.replace("_", "-"), "")
+        for name, is_on in switches.items()
+        if switch(name, is_on)
+    ]
 
 
 class KVHistoryApi:
@@ -106,12 +115,12 @@ class KVHistoryApi:
         age = None if max_age is None else f"{max_age:f}s"
         bounds = {"max-versions": max_versions, "max-age": age, "max-bytes": max_bytes}
         params = [(name, str(n)) for name, n in bounds.items() if n is not None]
-        path = f"/v1/kv-history/prefix/{prefix}"
+        path = f"/v1/kv-history/prefix/{text('prefix', prefix)}"
         return await self._caller.write("PUT", path, _RETENTION, params, dc=dc)
 
     async def disable(self, prefix: str, *, dc: str = "") -> None:
         """Stop and delete a prefix's history."""
-        path = f"/v1/kv-history/prefix/{prefix}"
+        path = f"/v1/kv-history/prefix/{text('prefix', prefix)}"
         await self._caller.write("DELETE", path, _BOOL, dc=dc)
 
     async def prefixes(self, how: Read = PLAIN) -> Found[list[KVRetention]]:
@@ -123,7 +132,7 @@ class KVHistoryApi:
     ) -> AsyncIterator[KVChange]:
         """Yield writes and deletions, newest first."""
         return self._iterate(
-            f"changes/{key}", _CHANGES, _switches(recurse=recurse), how
+            _to_read("changes", key), _CHANGES, _switches(recurse=recurse), how
         )
 
     def entries(
@@ -131,7 +140,7 @@ class KVHistoryApi:
     ) -> AsyncIterator[KVPair]:
         """Yield the entries that existed at a point."""
         params = [("at", _text(at)), *_switches(recurse=recurse)]
-        return self._iterate(f"entries/{key}", _PAIRS, params, how)
+        return self._iterate(_to_read("entries", key), _PAIRS, params, how)
 
     def diff(
         self,
@@ -146,7 +155,7 @@ class KVHistoryApi:
         params = [("from", _text(old)), *_switches(recurse=recurse)]
         if new is not None:
             params.append(("to", _text(new)))
-        return self._iterate(f"diff/{key}", _DIFFERENCES, params, how)
+        return self._iterate(_to_read("diff", key), _DIFFERENCES, params, how)
 
     async def rollback(
         self,
@@ -166,7 +175,7 @@ class KVHistoryApi:
         switches = _switches(recurse=recurse, skip_unknown=skip_unknown, force=force)
         response = await self._caller.send(
             "PUT",
-            f"/v1/kv-history/rollback/{key}",
+            f"/v1/kv-history/rollback/{text('key', key)}",
             [("at", _text(at)), *switches],
             dc=dc,
             within=_ROLLBACK_TIMEOUT,
@@ -175,7 +184,10 @@ class KVHistoryApi:
 
     async def purge(self, key: str, *, recurse: bool = False, dc: str = "") -> int:
         """Delete earlier values, and return their number."""
-        path, params = f"/v1/kv-history/changes/{key}", _switches(recurse=recurse)
+        path, params = (
+            f"/v1/kv-history/changes/{text('key', key)}",
+            _switches(recurse=recurse),
+        )
         return (await self._caller.write("DELETE", path, _COUNTS, params, dc=dc))[
             "Purged"
         ]

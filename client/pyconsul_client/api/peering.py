@@ -8,8 +8,8 @@ import msgspec
 
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
+from ..arguments import name_in, strings
 from ..caller import PLAIN, Caller, Found, Read, encode
-from ..http.responses import error_of
 from ..records import Peering, Record
 
 
@@ -40,7 +40,7 @@ class PeeringApi:
         body = {
             "PeerName": name,
             "Meta": dict(meta or {}),
-            "ServerExternalAddresses": [*server_external_addresses] or None,
+            "ServerExternalAddresses": strings(server_external_addresses) or None,
         }
         path = "/v1/peering/token"
         token = await self._caller.write("POST", path, _TOKEN, body=encode(body))
@@ -61,6 +61,4 @@ class PeeringApi:
 
     async def delete(self, name: str) -> None:
         """Delete a peering and its imported services, if it exists."""
-        response = await self._caller.send("DELETE", f"/v1/peering/{name}")
-        if response.status != 200:
-            raise error_of(response)
+        await self._caller.done(name_in("/v1/peering/", name), method="DELETE")

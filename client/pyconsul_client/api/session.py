@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from ..arguments import duration, name_in, strings
 from ..caller import PLAIN, Caller, Found, Read, decode, encode
 from ..errors import ApiError
 from ..records import Session
@@ -34,8 +35,8 @@ class SessionApi:
         self,
         name: str = "",
         *,
-        ttl: str = "",
-        lock_delay: str = "",
+        ttl: float | str = "",
+        lock_delay: float | str = "",
         behavior: str = "",
         node: str = "",
         node_checks: Sequence[str] | None = None,
@@ -43,9 +44,9 @@ class SessionApi:
     ) -> str:
         """Create a session and return its ID.
 
-        ``ttl`` and ``lock_delay`` are Go durations, such as ``"15s"``. ``behavior`` is
-        ``release`` or ``delete``, and applies to the locked keys when the session is
-        invalidated.
+        ``ttl`` and ``lock_delay`` are seconds, or Go durations such as ``"15s"``.
+        ``behavior`` is ``release`` or ``delete``, and applies to the locked keys when
+        the session is invalidated.
 
         ``node`` defaults to the agent's node, which other datacenters do not know. If
         you create a session with a TTL in another datacenter, it is therefore attached
@@ -54,11 +55,11 @@ class SessionApi:
         """
         body = {
             "Name": name or None,
-            "TTL": ttl or None,
-            "LockDelay": lock_delay or None,
+            "TTL": duration(ttl or None) or None,
+            "LockDelay": duration(lock_delay) or None,
             "Behavior": behavior or None,
             "Node": node or None,
-            "NodeChecks": node_checks,
+            "NodeChecks": None if node_checks is None else strings(node_checks),
         }
         try:
             return await self._create(body, dc)
@@ -82,7 +83,9 @@ class SessionApi:
 
     async def destroy(self, id: str, dc: str = "") -> None:
         """Destroy a session. Its keys can be locked again after the lock delay."""
-        await self._caller.write("PUT", f"/v1/session/destroy/{id}", _BOOL, dc=dc)
+        await self._caller.write(
+            "PUT", name_in("/v1/session/destroy/", id), _BOOL, dc=dc
+        )
 
     async def renew(self, id: str, dc: str = "") -> Session | None:
         """Renew a session's TTL and return the session.
@@ -90,7 +93,9 @@ class SessionApi:
         Returns ``None`` if the session no longer exists, in which case its locks are
         lost.
         """
-        response = await self._caller.send("PUT", f"/v1/session/renew/{id}", dc=dc)
+        response = await self._caller.send(
+            "PUT", name_in("/v1/session/renew/", id), dc=dc
+        )
         if response.status == 404:
             return None
         sessions = decode(_SESSIONS, response)
@@ -98,8 +103,8 @@ class SessionApi:
 
     async def info(self, id: str, how: Read = PLAIN) -> Found[Session | None]:
         """Return a session by ID; the result's value is ``None`` if it is missing."""
-        result = await self._list(f"/v1/session/info/{id}", how)
-        return Found(result.value[0] if result.value else None, result.index)
+        result = await self._list(name_in("/v1/session/info/", id), how)
+        return result.with_value(result.value[0] if result.value else None)
 
     async def list(self, how: Read = PLAIN) -> Found[builtins.list[Session]]:
         """Return all sessions."""
@@ -107,8 +112,8 @@ class SessionApi:
 
     async def node(self, name: str, how: Read = PLAIN) -> Found[builtins.list[Session]]:
         """Return the sessions of a node."""
-        return await self._list(f"/v1/session/node/{name}", how)
+        return await self._list(name_in("/v1/session/node/", name), how)
 
     async def _list(self, path: str, how: Read) -> Found[builtins.list[Session]]:
         result = await self._caller.read(path, _SESSIONS, (), how, missing=[])
-        return Found(result.value or [], result.index)
+        return result.with_value(result.value or [])

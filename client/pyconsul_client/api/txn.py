@@ -8,22 +8,23 @@ from typing import Any
 
 import msgspec
 
+from ..arguments import payload, text
 from ..caller import Caller, decode
 from ..records import TxnResponse
 
 _RESPONSE = msgspec.json.Decoder(TxnResponse)
 
 
-def kv_op(verb: str, key: str, value: bytes | None = None, **fields: Any) -> Any:
+def kv_op(verb: str, key: str, value: bytes | str | None = None, **fields: Any) -> Any:
     """Build a KV operation for a transaction.
 
     ``verb`` is the operation, such as ``set``, ``cas``, ``lock``, ``get`` or
     ``delete``. Any extra keyword arguments become fields of the operation and use the
     HTTP API's names, such as ``Index``, ``Session``, ``Flags`` or ``TTL``.
     """
-    body: dict[str, Any] = {"Verb": verb, "Key": key, **fields}
+    body: dict[str, Any] = {"Verb": verb, "Key": text("key", key), **fields}
     if value is not None:
-        body["Value"] = b64encode(value).decode()
+        body["Value"] = b64encode(payload("value", value)).decode()
     return {"KV": body}
 
 

@@ -5,15 +5,29 @@
 
 from __future__ import annotations
 
+import copy
+import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Generic
 
 import anyio
 
-from ..advice import is_denied, is_single_key, omission
-from ..errors import ApiError, ClientError, ConnectionRefusedByLimitError
-from ..queries import Query
+from ..advice import (
+    CLIENT_SETTINGS,
+    describe_omission,
+    explained,
+    is_denied,
+    is_single_key,
+    omission,
+)
+from ..errors import (
+    ApiError,
+    ClientError,
+    ConnectionRefusedByLimitError,
+    TransportError,
+)
+from ..queries import Data, Query
 from ..transport import HttpTransport
 from .core import Ask, Trust, Verdict, ViewCore
 
@@ -22,12 +36,14 @@ if TYPE_CHECKING:
     from ..options import Options
     from ..transport import Lane, Transport
 
-OnChange = Callable[[Query], None]
-OnError = Callable[[Query, ClientError, float], None]
-OnOmission = Callable[[Query, str], None]
+_log = logging.getLogger("pyconsul_client")
+
+OnChange = Callable[[Query], object]
+OnError = Callable[[Query, ClientError, float], object]
+OnOmission = Callable[[Query, str], object]
 
 
-class View:
+class View(Generic[Data]):
     """The result of one query, kept up to date while the owning ``Views`` is open."""
 
     __slots__ = (
@@ -49,7 +65,7 @@ class View:
 
     def __init__(
         self,
-        query: Query,
+        query: Query[Data],
         core: ViewCore,
         on_change: OnChange,
         on_error: OnError | None = None,
@@ -63,15 +79,12 @@ class View:
         self.error: ClientError | None = None
         """The error of the last request, or ``None`` if that request succeeded."""
         # Copied from the core for speed: a template can read thousands of views.
-        self.ready = core.ready
+        self.ready: bool = core.ready
         """Whether the first result has arrived. A "not found" response counts as a
         result.
         """
-        self.data: Any = core.data
-        """The decoded result, or ``None`` if the resource does not exist.
-
-        Its type depends on the query's ``Kind``.
-        """
+        self.data: Data = core.data
+        """The last result; ``None`` before the first, or if nothing exists."""
         self.omission = ""
         """Why ACLs might have hidden results in the last response, or ``""`` if they
         did not.
@@ -97,16 +110,37 @@ class View:
         """Whether the data is complete, partly hidden by ACLs, or of unknown state."""
         return self.core.trust
 
-    async def wait_ready(self) -> None:
-        """Wait until the first result has arrived and :attr:`ready` is true."""
+    async def wait_ready(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Wait until the first result has arrived and ``ready`` is true.
+
+        Raises an error that a retry is unlikely to fix, such as status 403, unless an
+        ``on_error`` callback handles errors. After ``timeout`` seconds, it raises the
+        last error or TransportError. In both cases, the view continues to retry.
+        """
+        with anyio.move_on_after(timeout):
+            while not (self.ready or self._stopped or self._is_rejected()):
+                event = anyio.Event()
+                self._waiters.append(event)
+                try:
+                    await event.wait()
+                finally:
+                    self._waiters.remove(event)
         if self.ready:
             return
-        event = anyio.Event()
-        self._waiters.append(event)
-        try:
-            await event.wait()
-        finally:
-            self._waiters.remove(event)
+        if self.error is not None:
+            # A shared exception would collect the tracebacks of all waiters.
+            raise copy.copy(self.error)
+        if self._stopped:
+            raise ClientError(f"the view of {self.query.path} stopped without a result")
+        raise TransportError(f"{self.query.path}: no result within {timeout} s")
+
+    def _is_rejected(self) -> bool:
+        error = self.error
+        return self._on_error is None and error is not None and not error.retryable
+
+    def _wake(self) -> None:
+        for waiter in self._waiters:
+            waiter.set()
 
     @property
     def is_stopped(self) -> bool:
@@ -119,6 +153,7 @@ class View:
         Applications should normally stop live queries with ``Views.keep`` instead.
         """
         self._stopped = True
+        self._wake()
         self._end_errors()
         if self._scope is not None:
             self._scope.cancel()
@@ -217,12 +252,13 @@ class View:
         if verdict is Verdict.DISTRUSTED:
             return
         self._end_errors()
+        if self.error is not None and self._on_error is None:
+            _log.info("the view of %s is up to date again", self.query.path)
         self.error = None
         self.ready, self.data = True, self.core.data
         self._note_omission(response)
         if verdict is Verdict.CHANGED:
-            for waiter in self._waiters:
-                waiter.set()
+            self._wake()
             self._on_change(self.query)
 
     def _note_omission(self, response: Response) -> None:
@@ -235,13 +271,17 @@ class View:
             self.omission = kind
             if kind and self._on_omission is not None:
                 self._on_omission(self.query, kind)
+            elif kind and self._on_error is None:
+                path = self.query.path
+                _log.warning("%s: %s", path, describe_omission(kind, path))
 
     def fail(self, error: ClientError) -> None:
         """Record a failed request, start the backoff and call the error callback."""
         if isinstance(error, ConnectionRefusedByLimitError):
             self.core.unanswered()
             return
-        self.error = error
+        previous, self.error = self.error, error
+        self._wake()
         delay = self.core.failed(
             anyio.current_time(),
             retryable=error.retryable,
@@ -249,10 +289,13 @@ class View:
         )
         if self.ready and not self.core.ready and is_denied(error):
             # This token may not read the data that the view inherited.
-            self.ready, self.data = False, None
+            self.ready, self.data = False, self.core.data
             self._on_change(self.query)
         if self._on_error is not None:
             self._on_error(self.query, error, delay)
+        elif str(error) != str(previous):
+            reason = explained(error, self.query.path, CLIENT_SETTINGS)
+            _log.warning("cannot update the view of %s: %s", self.query.path, reason)
 
     def judge(self, response: Response) -> Verdict:
         """Pass a response to this live query's state machine and return its

@@ -209,7 +209,8 @@ class Watcher:
                     if self._options.once or (
                         not ok and self._options.stops_on_failure(first)
                     ):
-                        return ok
+                        # A handler that the stop signal has killed is not a failure.
+                        return ok or self._stopping
             except _FinishedError as finished_error:
                 return finished_error.ok
 

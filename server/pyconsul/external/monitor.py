@@ -126,7 +126,7 @@ class Monitor:
         self._joins.succeeded()
         queries = self._client.queries
         meta = [("node-meta", f"{k}:{v}") for k, v in self._settings.node_meta.items()]
-        watched = [
+        watched: list[Query] = [
             msgspec.structs.replace(query, params=(*query.params, *meta))
             for query in (queries.nodes(), queries.checks())
         ]

@@ -70,7 +70,6 @@ class LoopAgents:
 
     def __init__(self) -> None:
         self._running: dict[str, _RunningAgent] = {}
-        self._level = logging.getLogger().level
 
     async def start(self, spec: Spec) -> None:
         """Start an agent without waiting for it to be ready; raises ``ConfigError``."""
@@ -128,7 +127,6 @@ class LoopAgents:
     async def close(self) -> None:
         """Stop all agents."""
         await asyncio.gather(*(self.kill(name) for name in list(self._running)))
-        logging.getLogger().setLevel(self._level)
 
 
 class ThreadHost:

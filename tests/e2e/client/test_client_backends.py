@@ -1,14 +1,13 @@
-"""The manual's client and lock examples, on asyncio and on trio."""
+"""The manual's client and lock examples, on asyncio and trio and with each agent."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-
 import anyio
 import pytest
+from client_agents import until
 
-from pyconsul.testing import Agent, run_agent
 from pyconsul_client import (
+    ApiError,
     Client,
     Lock,
     LockRules,
@@ -22,24 +21,6 @@ from pyconsul_client.process import Runner
 from pyconsul_client.transport import HttpTransport
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(scope="module")
-def agent() -> Iterator[Agent]:
-    with run_agent() as running:
-        yield running
-
-
-@pytest.fixture(params=["asyncio", "trio"])
-def anyio_backend(request: pytest.FixtureRequest) -> str:
-    return request.param
-
-
-@pytest.fixture
-async def client(agent: Agent) -> AsyncIterator[Client]:
-    with anyio.fail_after(60):
-        async with agent.client as client:
-            yield client
 
 
 async def test_calls(client: Client) -> None:
@@ -80,8 +61,8 @@ async def test_views_follow_and_end(client: Client) -> None:
     ]
 
 
-async def test_views_without_a_connection_poll(agent: Agent) -> None:
-    options = agent.client.options
+async def test_views_without_a_connection_poll(client: Client) -> None:
+    options = client.options
     transport = HttpTransport(options, max_lanes=1, http2=False)
     with anyio.fail_after(60):
         async with (
@@ -123,3 +104,47 @@ async def test_nobody_there() -> None:
             await client.kv.get("a")
         with pytest.raises(TransportError, match="cannot connect"):
             await client.transport.fetch("/v1/kv/a", 5)
+
+
+async def test_a_view_with_a_wrong_token_raises_and_logs(server, caplog) -> None:
+    async with Client(server.address, "mistyped") as client, Views(client) as views:
+        with pytest.raises(ApiError, match="ACL not found"):
+            await views.get(client.queries.kv_prefix("shop/")).wait_ready()
+    assert "/v1/kv/shop/" in caplog.text
+    assert "token does not exist" in caplog.text
+
+
+async def test_a_view_without_an_agent_times_out_and_logs(caplog) -> None:
+    async with Client("127.0.0.1:1") as client, Views(client) as views:
+        view = views.get(client.queries.nodes())
+        await until(lambda: view.error)
+        with pytest.raises(TransportError, match="connection refused"):
+            await view.wait_ready(timeout=0.5)
+    assert caplog.text.count("connection refused") == 1
+
+
+async def test_an_async_callback_runs(client: Client) -> None:
+    leaders = []
+
+    async def changed(query: Query) -> None:
+        leaders.append(await client.status.leader())
+
+    async with Views(client, changed) as views:
+        views.get(client.queries.nodes())
+        await until(lambda: leaders)
+
+
+async def test_a_cancelled_registration_is_removed(client: Client) -> None:
+    with anyio.CancelScope() as scope:
+        async with client.registration({"Name": "shop"}):
+            assert list(await client.agent.services()) == ["shop"]
+            scope.cancel()
+            await anyio.sleep_forever()
+    assert await client.agent.services() == {}
+
+
+async def test_a_function_runs_in_a_thread_under_a_lock(client: Client) -> None:
+    async with client.lock("threaded") as lock:
+        assert await lock.run_sync(int, "7") == 7
+        with pytest.raises(ValueError, match="seven"):
+            await lock.run_sync(int, "seven")

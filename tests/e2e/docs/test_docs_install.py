@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,54 @@ def test_a_git_url_runs_the_main_job(tmp_path):
         UV_TOOL_BIN_DIR=str(tmp_path / "bin"),
     )
     run_the_main_job(tmp_path / "bin", tmp_path)
+
+
+EVERY_MODULE = """
+import importlib, importlib.util, pkgutil, pyconsul_client
+assert importlib.util.find_spec("pyconsul") is None
+for module in pkgutil.walk_packages(pyconsul_client.__path__, "pyconsul_client."):
+    importlib.import_module(module.name)
+with pyconsul_client.SyncClient() as client, client.lock("installed") as lock:
+    lock.check()
+"""
+WITH_THE_SUITE = """
+from pyconsul.testing import run_agent
+from pyconsul_client import SyncClient
+with run_agent() as agent, SyncClient(agent.address) as client:
+    assert client.kv.put("a", "1")
+"""
+
+
+def test_the_client_installs_alone_and_together_with_the_suite(tmp_path, agents):
+    address = f"127.0.0.1:{agents('-dev').ports['http']}"
+
+    def run(*found):
+        text = "".join(script(found))
+        shell(f". v/bin/activate\n{text}", tmp_path, CONSUL_HTTP_ADDR=address)
+
+    shell(f"uv build -q --wheel --out-dir {tmp_path}/dist client", ROOT)
+    shell(
+        f"uv venv -q -p {sys.executable} v; uv pip install -q -p v dist/*.whl", tmp_path
+    )
+    files = (tmp_path / "v" / "lib").rglob("*")
+    assert sum(path.stat().st_size for path in files) < 10 << 20
+    run(("python", EVERY_MODULE), *blocks("docs/reference/python-client.md"))
+    shell(f"uv build -q --wheel --out-dir {tmp_path}/suite", ROOT)
+    run(
+        ("sh", "uv pip install -q suite/*.whl\nuv pip check\n"),
+        ("python", WITH_THE_SUITE),
+    )
+
+
+def test_the_client_requires_the_versions_that_the_suite_tests():
+    suite, client = (
+        {
+            one.partition(";")[0]
+            for one in tomllib.loads(path.read_text())["project"]["dependencies"]
+        }
+        for path in (ROOT / "pyproject.toml", ROOT / "client/pyproject.toml")
+    )
+    assert client < suite
 
 
 @pytest.mark.parametrize(("code", "expected"), [("", 1), ("143", 143), ("many", 1)])

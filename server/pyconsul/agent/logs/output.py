@@ -52,6 +52,7 @@ FOREIGN = frozenset(
     {"asyncio", "boto3", "botocore", "hpack", "httpcore", "httpx", "urllib3"}
 )
 """Verbose third-party libraries, of which only warnings and errors are logged."""
+OWN_LOGGERS = ("acl", "agent", "http", "proxy", "pyconsul", "server")
 
 
 class _StreamHandler(logging.Handler):
@@ -136,7 +137,13 @@ class LogOutput:
 
     def _update_root_level(self) -> None:
         handlers = [*self._main, *self._streams]
-        self._root.setLevel(min(handler.level for handler in handlers))
+        self.lowest_level = min(handler.level for handler in handlers)
+        if self._accept is None:
+            self._root.setLevel(self.lowest_level)
+        else:
+            # The root logger's level belongs to the program that embeds the agent.
+            _shared.add(self)
+            _update_own_levels()
 
     def monitor(self, level: str, as_json: bool) -> Callable[[StreamSink], None]:
         """Return a function that subscribes a streaming response to the log.
@@ -165,6 +172,19 @@ class LogOutput:
             self._root.removeHandler(handler)
             handler.close()
         self._streams.clear()
+        if self in _shared:
+            _shared.remove(self)
+            _update_own_levels()
+
+
+_shared: set[LogOutput] = set()
+"""The open outputs of the agents that run inside another program."""
+
+
+def _update_own_levels() -> None:
+    level = min((output.lowest_level for output in list(_shared)), default=0)
+    for name in OWN_LOGGERS:
+        logging.getLogger(name).setLevel(level)
 
 
 def _report_soon(

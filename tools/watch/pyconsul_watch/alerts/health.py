@@ -137,7 +137,8 @@ class HealthSource(Source):
                 for name, condition in judge_nodes(failing).items()
             }
         conditions: dict[str, Condition | None] = {}
-        used, names = [checks], self._failing | rules.named
+        used: list[View] = [checks]
+        names = self._failing | rules.named
         for name, (query, condition) in self._nodes.items():
             used.append(node := views.get(query))
             if node.data and node.data.services:

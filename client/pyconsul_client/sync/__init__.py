@@ -1,0 +1,1 @@
+"""``SyncClient``, which runs the asynchronous client in a background thread."""

@@ -1,0 +1,72 @@
+"""``SyncClient``, the entry point for synchronous programs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Self, TypeVar
+
+from ..errors import LockLostError
+from ..locks import LockRules
+from ..queries import Query
+from ..view import Rules
+from .generated import GeneratedClient
+from .handles import HeldLock, SyncView
+
+T = TypeVar("T")
+
+
+class SyncClient(GeneratedClient):
+    """A synchronous client with the same arguments and calls as ``Client``.
+
+    All threads can share one client, and it keeps working in a forked child. Its first
+    call starts a daemon thread. It has no ``service``, ``transport`` or ``connect``.
+    """
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop all views and close all connections. A later call reconnects.
+
+        Running calls, locks and registrations continue until they end.
+        """
+        self._portal.close()
+
+    def view(
+        self,
+        query: Query[T],
+        on_change: Callable[[T], object] | None = None,
+        *,
+        rules: Rules | None = None,
+    ) -> SyncView[T]:
+        """Start a view of a query from ``queries``, without waiting for its result.
+
+        ``on_change`` gets the first result and the newest result after each change. It
+        runs in a worker thread, one call at a time, and its exceptions are logged.
+        """
+        return SyncView(self._portal, query, on_change, rules)
+
+    def lead(
+        self,
+        key: str,
+        work: Callable[[HeldLock], T],
+        value: bytes | str = b"",
+        *,
+        name: str = "",
+        rules: LockRules | None = None,
+    ) -> T:
+        """Wait to become the leader for ``key``, and return the result of ``work``.
+
+        ``work`` runs in the calling thread, and must call the lock's ``check``
+        regularly. If leadership is lost, it is called again once that is regained.
+        """
+        while True:
+            with (
+                suppress(LockLostError),
+                self.lock(key, value, name=name, rules=rules) as lock,
+            ):
+                return work(lock)

@@ -1,0 +1,50 @@
+"""The agents against which the client library's tests run: pyconsul and Consul."""
+
+import contextlib
+import json
+
+import anyio
+import pytest
+from foreign import eventually
+from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
+from running_agent import RunningAgent
+
+ROOT_TOKEN = "0b9a7c3e-5d1f-4e6a-8c2b-7f4d9e1a3b5c"
+KINDS = [
+    pytest.param(RunningAgent, id="pyconsul"),
+    pytest.param(RealConsul, id="consul", marks=needs_consul),
+    pytest.param(NewConsul, id="new-consul", marks=needs_new_consul),
+]
+
+
+@contextlib.contextmanager
+def default_deny(kind, folder, **settings):
+    """Run a dev agent with ACLs and today's default connection limit."""
+    tokens = {"master": ROOT_TOKEN, "agent": ROOT_TOKEN}
+    settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}
+    settings["limits"] = {"http_max_conns_per_client": 200}
+    agent = kind(folder, "-dev", "-log-level=warn", f"-hcl={json.dumps(settings)}")
+    try:
+        agent.management_token = ROOT_TOKEN
+        agent.address = f"127.0.0.1:{agent.ports['http']}"
+        wait_until_usable(agent)
+        yield agent
+    finally:
+        agent.stop()
+
+
+def wait_until_usable(agent):
+    eventually(lambda: agent.request("GET", "/v1/acl/tokens")[0] == 200)
+    eventually(lambda: agent.get("/v1/health/node/n1"))
+
+
+def new_token(agent, rules):
+    name = f"policy-{len(agent.get('/v1/acl/policies'))}"
+    agent.put("/v1/acl/policy", {"Name": name, "Rules": rules})
+    return agent.put("/v1/acl/token", {"Policies": [{"Name": name}]})
+
+
+async def until(condition):
+    with anyio.fail_after(90):
+        while not condition():  # noqa: ASYNC110
+            await anyio.sleep(0.01)
