@@ -40,6 +40,7 @@ testing/network.py _open
 
 # The operator's configuration or the cluster's servers and datacenters give the keys.
 agent/cert_expiry.py _read _warned_at
+agent/checks/http_proxy.py _proxy_tls
 agent/cluster/areas.py _logged
 agent/metrics/telemetry.py _logged
 mesh/certificates.py _issuer_key

@@ -100,7 +100,7 @@ INNER = {
         "blocking": "errors backoff http .",
         "mesh": "errors .",
         "sync": "errors api blocking .",
-        "watches": "errors .",
+        "watches": "errors blocking .",
         ".": ALL,  # the documented modules
     },
     "pyconsul.state": {

@@ -232,7 +232,7 @@ async def test_a_denied_request_rereads_the_token_file(tenant):
 @pytest.mark.parametrize(
     "line",
     [
-        "pyconsul watch -type=keyprefix -prefix={}/",
+        "pyconsul watch -type=keyprefix -prefix={}/ -once",
         "pyconsul watch -type=keyprefix -prefix={}/ -once cat",
         "envconsul -once -prefix={} echo started",
     ],

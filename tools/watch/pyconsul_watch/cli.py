@@ -103,7 +103,9 @@ def _run_single(
         _get("/v1/status/leader", options)
         output = output_of(flags)
         if not handled and output != "jsonl":
-            print(render(spec.type, _fetch_once(spec, options), output))
+            # Without -once, the command prints a hidden list as empty, as in Consul.
+            data = _fetch_once(spec, options, rejects_hidden=flags.switch("once"))
+            print(render(spec.type, data, output))
             return 0
     except ClientError as error:
         return fail_to_query(error, read_permission(spec.path))
@@ -213,7 +215,11 @@ def _from_files(flags: Flags) -> list[WatchPlan]:
 
 
 def _fetch_once(
-    spec: Spec, options: Options, sleep: Callable[[float], None] = time.sleep
+    spec: Spec,
+    options: Options,
+    sleep: Callable[[float], None] = time.sleep,
+    *,
+    rejects_hidden: bool,
 ) -> object:
     """Fetch the watched data once, without a blocking query.
 
@@ -222,7 +228,9 @@ def _fetch_once(
     failures = 0
     while True:
         try:
-            body = _get(spec.path, options, tuple(spec.params))
+            body = _get(
+                spec.path, options, tuple(spec.params), rejects_hidden=rejects_hidden
+            )
             return shape(spec.type, json.loads(body) if body is not None else None)
         except ValueError as error:
             raise ClientError(f"unexpected response: {error}") from error
@@ -240,7 +248,9 @@ def _fetch_once(
             sleep(delay)
 
 
-def _get(path: str, options: Options, query: Params = ()) -> bytes | None:
+def _get(
+    path: str, options: Options, query: Params = (), *, rejects_hidden: bool = False
+) -> bytes | None:
     def send(read: Request) -> Reply:
         target = quote(read[0], safe="/-._~!$&'()*+,=:@")
         if params := ((*read[1], ("stale", "")) if options.stale else read[1]):
@@ -249,7 +259,8 @@ def _get(path: str, options: Options, query: Params = ()) -> bytes | None:
 
     read = path, query
     status, headers, body = reply = send(read)
-    check_visible(read, reply, send)
+    if rejects_hidden:
+        check_visible(read, reply, send)
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind and status in (200, 404):
