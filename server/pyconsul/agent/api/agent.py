@@ -22,9 +22,14 @@ from pyconsul.agent.local.from_files import (
     validate_definitions,
     with_token,
 )
-from pyconsul.agent.local.records import SIDECAR_SUFFIX, PlannedCheck, PlannedService
+from pyconsul.agent.local.records import (
+    SIDECAR_SUFFIX,
+    PlannedCheck,
+    PlannedService,
+    default_sidecar_checks,
+)
 from pyconsul.calls.watch import await_call
-from pyconsul.config.definitions import ServiceDefinition
+from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.serf.consul import encode_user_event
 from pyconsul.types.errors import ConsulError
@@ -70,9 +75,12 @@ class Agent(Registrations):
         the step that failed and the reason.
         """
         self._load_services(config)
-        self._restore_services()
+        derived_checks = self._restore_services()
         self._load_checks(config)
         self._restore_checks()
+        for planned in derived_checks:
+            if self.local.check(planned.check.check_id) is None:
+                self._add_check(planned, configured=False)
         warn_of_conflicts(self.local)
 
     def _load_services(self, config: AgentConfig) -> None:
@@ -188,12 +196,18 @@ class Agent(Registrations):
             new,
         )
 
-    def _restore_services(self) -> None:
+    def _restore_services(self) -> list[PlannedCheck]:
+        """Register the stored services; return the checks that Consul did not store."""
+        derived: list[PlannedCheck] = []
         for stored in list(self._store.services()):
             if stored.service.id in self._configured_services:
                 self._store.drop_service(stored.service.id)
                 continue
             self.local.add_service(stored.service, stored.token)
+            if stored.locally_registered_as_sidecar:
+                node = self.config.node_name
+                derived += default_sidecar_checks(stored.service, stored.token, node)
+        return derived
 
     def _restore_checks(self) -> None:
         now = self._clock()
@@ -208,7 +222,7 @@ class Agent(Registrations):
             if check.type != "maintenance":
                 check = replace(check, status="critical", output="")
             check = replace(check, node=self.config.node_name)
-            definition = stored.chk_type
+            definition = stored.chk_type or CheckDefinition()
             remaining: float | None = None
             state = self._store.state(check.check_id, time.time())
             if state is not None and definition.kind == "ttl":

@@ -56,6 +56,12 @@ class StoredService(Record, frozen=True, kw_only=True):
     token: SecretStr = ""
     service: NodeService = NodeService()
     source: str = "remote"
+    locally_registered_as_sidecar: bool | None = None
+    """Set by Consul, which derives a sidecar's default checks instead of storing them.
+
+    pyconsul stores every check and omits the field, because Consul would add the
+    defaults even to a sidecar that has its own checks (observed).
+    """
 
 
 @hide_secrets
@@ -63,7 +69,8 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     """A check persisted as ``checks/<sha256>``; ``chk_type`` is its definition."""
 
     check: HealthCheck = HealthCheck()
-    chk_type: CheckDefinition = CheckDefinition()
+    chk_type: CheckDefinition | None = CheckDefinition()
+    """Consul writes null for a maintenance check."""
     token: SecretStr = ""
     source: str = "remote"
 

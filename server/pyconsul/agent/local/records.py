@@ -307,16 +307,9 @@ def sidecar_definition(
     if parent.port:
         proxy.setdefault("LocalServicePort", parent.port)
     port = given.port or kept_port or _free_port(in_use, ports)
-    checks = given.all_checks or [
-        CheckDefinition(
-            name="Connect Sidecar Listening",
-            tcp=_listens_at(proxy, given.address or parent.address, port),
-            interval=10 * SECOND,
-        ),
-        CheckDefinition(
-            name=f"Connect Sidecar Aliasing {parent_id}", alias_service=parent_id
-        ),
-    ]
+    checks = given.all_checks or _sidecar_checks(
+        parent_id, _listens_at(proxy, given.address or parent.address, port)
+    )
     return replace(
         given,
         kind="connect-proxy",
@@ -333,6 +326,29 @@ def sidecar_definition(
         checks=checks,
         connect=None,
     )
+
+
+def _sidecar_checks(parent_id: str, address: str) -> list[CheckDefinition]:
+    return [
+        CheckDefinition(
+            name="Connect Sidecar Listening", tcp=address, interval=10 * SECOND
+        ),
+        CheckDefinition(
+            name=f"Connect Sidecar Aliasing {parent_id}", alias_service=parent_id
+        ),
+    ]
+
+
+def default_sidecar_checks(
+    sidecar: NodeService, token: str, node: str
+) -> list[PlannedCheck]:
+    """Return the checks that a registered sidecar gets if it defines none."""
+    address = _listens_at(sidecar.proxy or {}, sidecar.address, sidecar.port)
+    checks = _sidecar_checks(sidecar.id.removesuffix(SIDECAR_SUFFIX), address)
+    definition = ServiceDefinition(
+        id=sidecar.id, name=sidecar.service, tags=sidecar.tags, checks=checks
+    )
+    return plan_service(definition, token, node).checks
 
 
 def planned_records(
