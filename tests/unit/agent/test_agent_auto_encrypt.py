@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from certificates import server_files
@@ -21,6 +22,8 @@ from pyconsul.mesh.settings import Settings
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.testing import run_agent
+from pyconsul.types.mesh import CARoot, CARoots
+from pyconsul.types.messages import Reply
 
 
 def test_it_is_renewed_when_the_root_changes(
@@ -69,11 +72,37 @@ def test_it_is_renewed_when_the_root_changes(
             path = "/v1/connect/ca/configuration"
             await asyncio.to_thread(server.request, "PUT", path, body)
             async with asyncio.timeout(20):
-                await renewed.wait()
-            assert tls.given.certificate != first.certificate
+                while tls.given.certificate == first.certificate:
+                    await renewed.wait()
+                    renewed.clear()
             assert tls.given.agents != first.agents
             renewing.cancel()
             caller.stop()
             await pool.close()
 
         asyncio.run(act())
+
+
+def test_a_removed_root_is_no_longer_trusted():
+    pems = {
+        name: make_root("x.consul", Settings(), 7, time.time_ns()).certificate.strip()
+        for name in ("old", "new")
+    }
+    config = build(parse_flags(["-dev"], AGENT_FLAGS), HostFacts("box", list))
+
+    async def act():
+        tls, replies, changed = AgentTls(config), asyncio.Queue(), asyncio.Event()
+        tls.on_change.append(changed.set)
+        caller = SimpleNamespace(call=lambda *_: asyncio.ensure_future(replies.get()))
+        trusting = asyncio.create_task(auto_encrypt.trust_agents(caller, "dc1", tls))
+        for index, names in enumerate((["old"], ["old", "new"], ["new"]), 1):
+            roots = [CARoot(id=name, root_cert=pems[name]) for name in names]
+            replies.put_nowait(
+                Reply(CARoots(active_root_id=names[-1], roots=roots), index)
+            )
+            await asyncio.wait_for(changed.wait(), 20)
+            changed.clear()
+            assert [name for name in pems if pems[name] in tls.given.agents] == names
+        trusting.cancel()
+
+    asyncio.run(act())

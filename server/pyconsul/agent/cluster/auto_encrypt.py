@@ -149,6 +149,7 @@ class AutoEncryptClient:
         renewal = Operation(
             "agent-certificate", "failed to renew the agent certificate", reveals="node"
         )
+        following = asyncio.create_task(_follow_roots(roots, self._tls))
         try:
             while True:
                 if not renewal.failures:
@@ -165,6 +166,7 @@ class AutoEncryptClient:
                     renewal.succeeded()
                     log.info("renewed the agent certificate")
         finally:
+            following.cancel()
             roots.stop()
 
     async def _until_due(self, roots: RootsWatcher) -> None:
@@ -236,24 +238,27 @@ async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
     runs until it is cancelled.
     """
     roots = RootsWatcher(caller, datacenter, Random())
-    root = ""
+    try:
+        await _follow_roots(roots, tls)
+    finally:
+        roots.stop()
+
+
+async def _follow_roots(roots: RootsWatcher, tls: AgentTls) -> None:
+    """Trust exactly the current mesh CA roots, so also drop one that is removed."""
+    applied = CARoots()
     updates = Operation(
         "agent-ca-roots",
         "failed to update the CA roots for agent certificates",
         reveals="",
     )
-    try:
-        while True:
-            if not await roots.wait_for_rotation(root, _CLOCK_CHECK_S):
-                continue
-            try:
-                ca_roots = await roots.get()
-                tls.apply_received(replace(tls.given, agents=pem_of(ca_roots)))
-                root = ca_roots.active_root_id
-            except RETRYABLE as error:
-                updates.failed(error)
-                await asyncio.sleep(1.0)
-            else:
-                updates.succeeded()
-    finally:
-        roots.stop()
+    while True:
+        current = await roots.wait_for_change(applied)
+        try:
+            tls.apply_received(replace(tls.given, agents=pem_of(current)))
+        except RETRYABLE as error:
+            updates.failed(error)
+            await asyncio.sleep(1.0)
+        else:
+            applied = current
+            updates.succeeded()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future, Task
+from collections.abc import Callable
 from random import Random
 
 from pyconsul.agent.mesh.waiters import wait_until
@@ -26,15 +27,14 @@ _CA_INIT_WAIT = 5 * SECOND
 class RootsWatcher:
     """Watches a datacenter's CA roots with a blocking query, to detect a rotation.
 
-    The query starts at the first ``wait_for_rotation`` call and runs until ``stop`` is
-    called.
+    The query starts at the first wait and runs until ``stop`` is called.
     """
 
     def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
         self._caller = caller
         self._datacenter = datacenter
         self._random = random
-        self._active = ""
+        self._roots = CARoots()
         self._waiting: set[Future[None]] = set()
         self._task: Task[None] | None = None
 
@@ -60,11 +60,20 @@ class RootsWatcher:
 
         Return ``True`` once it does, or ``False`` after ``wait_s`` seconds.
         """
+        return await self._wait(lambda roots: roots.active_root_id != root, wait_s)
+
+    async def wait_for_change(self, known: CARoots) -> CARoots:
+        """Return the roots as soon as one has been added, removed or changed."""
+        while not await self._wait(lambda roots: roots != known, _WAIT / SECOND):
+            pass
+        return self._roots
+
+    async def _wait(self, is_new: Callable[[CARoots], bool], wait_s: float) -> bool:
         loop = asyncio.get_running_loop()
         if self._task is None:
             self._task = loop.create_task(self._watch())
         until = loop.time() + wait_s
-        while self._active in ("", root):
+        while not (self._roots.active_root_id and is_new(self._roots)):
             if not await wait_until(self._waiting, until):
                 return False
         return True
@@ -83,7 +92,7 @@ class RootsWatcher:
             backoff=default_backoff(self._random),
         ):
             roots: CARoots = reply.value
-            if roots.active_root_id != self._active:
-                self._active = roots.active_root_id
+            if roots != self._roots:
+                self._roots = roots
                 for waiting in self._waiting:
                     succeed(waiting, None)
