@@ -358,7 +358,7 @@ class Components:
     def _on_leader_change(self, leads: bool) -> None:
         if leads:
             self._agent.sync.request_full_sync()
-            self._entries.write(self._agent.caller)
+            self._entries.write(self._agent.caller, self._agent.tokens.leader)
             self._ready_if_leading()
 
     def _on_failure(self) -> None:
@@ -460,7 +460,7 @@ class Components:
             if self._advice is not None:
                 self._advice.reconfigure(self._config)
             if self._delegate.is_leader():
-                self._entries.write(self._agent.caller)
+                self._entries.write(self._agent.caller, self._agent.tokens.leader)
         except ConsulError as error:
             self._reloads.failed(error, is_final=True)
             raise

@@ -61,6 +61,7 @@ from pyconsul.types.acl import (
     ACLBindingRuleGetRequest,
     ACLBindingRuleListRequest,
     ACLBindingRuleSetRequest,
+    ACLBootstrapRequest,
     ACLExplainRequest,
     ACLExplanation,
     ACLLoginRequest,
@@ -354,7 +355,7 @@ _TABLE = (
     _write("ACL.Bootstrap", PassthroughRequest, None, _UNSUPPORTED, LOCAL),
     _write(
         "ACL.BootstrapTokens",
-        DCSpecificRequest,
+        ACLBootstrapRequest,
         ACLToken,
         authenticated("the reset file, after the first bootstrap"),
         IGNORES_TOKEN,

@@ -945,11 +945,11 @@ SCHEMA = obj(
     ),
     reconnect_timeout=DURATION(
         "How long a failed member stays in the LAN pool before it is removed. "
-        "The minimum is 8h."
+        "The agent warns about less than 8h."
     ),
     reconnect_timeout_wan=DURATION(
         "How long a failed member stays in the WAN pool before it is removed. The "
-        "minimum is 8h."
+        "agent warns about less than 8h."
     ),
     recursors=LS("Upstream DNS servers that resolve names outside the Consul domain."),
     rejoin_after_leave=B("Rejoins the cluster at startup even after a graceful leave."),
@@ -964,12 +964,12 @@ SCHEMA = obj(
         "Addresses of servers in other datacenters to join, retried until one succeeds."
     ),
     retry_max=I(
-        "Maximum number of `retry_join` attempts before the agent exits. 0 "
-        "retries indefinitely."
+        "Maximum number of `retry_interval` periods in which the agent tries "
+        "`retry_join` before it exits. 0 retries indefinitely."
     ),
     retry_max_wan=I(
-        "Maximum number of `retry_join_wan` attempts before the agent exits. 0 "
-        "retries indefinitely."
+        "Maximum number of `retry_interval_wan` periods in which the agent tries "
+        "`retry_join_wan` before it exits. 0 retries indefinitely."
     ),
     revision=S("", _INTERNAL),
     rpc=obj(

@@ -153,8 +153,8 @@ def _cluster(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     if server and fields.get("advertise_reconnect_timeout"):
         yield "advertise_reconnect_timeout can only be used on a client"
     for name in ("reconnect_timeout", "reconnect_timeout_wan"):
-        if name in fields and fields[name] < RECONNECT_MIN:
-            yield f"{name} must be >= 8h0m0s"
+        if name in fields and fields[name] < 0:
+            yield f"{name} cannot be negative"
     age = raw.get("server_rejoin_age_max")
     if age is not None and _nanoseconds(age) < REJOIN_AGE_MIN:
         yield "server_rejoin_age_max must be >= 6h0m0s"
@@ -428,6 +428,13 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     """
     if fields.get("bootstrap") and not fields["dev_mode"]:
         yield "bootstrap = true: do not enable unless necessary"
+    for name in ("reconnect_timeout", "reconnect_timeout_wan"):
+        # Consul documents this minimum, but starts with less (observed).
+        if name in fields and fields[name] < RECONNECT_MIN:
+            yield (
+                f"{name} is below 8h: members that are cut off for longer do not "
+                "reconnect automatically"
+            )
     if expect > 1:
         yield f"bootstrap_expect > 0: expecting {expect} servers"
     if expect == 2:

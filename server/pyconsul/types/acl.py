@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from pyconsul.types.gotime import Time
-from pyconsul.types.messages import QueryOptions, WriteOptions
+from pyconsul.types.messages import DCSpecificRequest, QueryOptions, WriteOptions
 from pyconsul.types.records import Record
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
@@ -194,6 +194,13 @@ class TokenBatchResponse(Record, frozen=True, kw_only=True):
     tokens: list[ACLToken] | None = None
     redacted: bool = False
     removed: bool = False
+
+
+@hide_secrets
+class ACLBootstrapRequest(DCSpecificRequest, frozen=True, kw_only=True):
+    """Request for ``ACL.BootstrapTokens``; the leader generates an empty secret."""
+
+    bootstrap_secret: SecretStr = ""
 
 
 class ACLTokenSetRequest(WriteOptions, frozen=True, kw_only=True):

@@ -18,6 +18,9 @@ def tokens(folder: Path | None = None, **given: str) -> AgentTokens:
         acl_keeps_tokens=folder is not None,
         data_dir=str(folder or ""),
         node_name="n1",
+        server=False,
+        datacenter="dc1",
+        primary_datacenter="",
         acl_tokens=given,
     )
     return AgentTokens(config)

@@ -186,7 +186,10 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
             (*SERVER, 'advertise_reconnect_timeout = "1h"'),
             "advertise_reconnect_timeout can only be used on a client",
         ),
-        ((*CLIENT, 'reconnect_timeout = "1h"'), "reconnect_timeout must be >= 8h0m0s"),
+        (
+            (*CLIENT, 'reconnect_timeout = "-1h"'),
+            "reconnect_timeout cannot be negative",
+        ),
         (
             (*CLIENT, 'server_rejoin_age_max = "1h"'),
             "server_rejoin_age_max must be >= 6h0m0s",

@@ -379,6 +379,7 @@ def test_every_structure_of_the_call_table_is_compared():
     later = {METHODS[name].kind.__name__ for name in LATER}
     # One raw, see the captures; what nobody here looks into; of protobuf.
     assert used - compared - later == {
+        "ACLBootstrapRequest",  # It is newer than the recorded schema.
         "AutoConfigRequest",
         "ConfigEntryRequest",
         "PassthroughRequest",

@@ -107,7 +107,7 @@ class FullAgent(Agent):
             self.telemetry.collectors.append(HostGauges(config.data_dir or "/"))
 
     def _share_tokens(self) -> None:
-        self._process.delegate.set_local_tokens(self.tokens.known)
+        self._process.delegate.set_local_tokens(self.tokens.local())
         self._process.delegate.set_replication_token(self.tokens.replication)
 
     # -- status

@@ -47,25 +47,28 @@ class BootstrapEntries:
         """
         self._entries = fresh._entries
 
-    def write(self, caller: Caller) -> None:
+    def write(self, caller: Caller, token: str) -> None:
         """Create the missing entries in the background; call this on the leader."""
         if not self._entries:
             return
         self._tasks.cancel()
-        self._tasks.start(self._write(caller))
+        self._tasks.start(self._write(caller, token))
 
     async def stop(self) -> None:
         """Cancel the background task that creates the missing config entries."""
         await self._tasks.stop()
 
-    async def _write(self, caller: Caller) -> None:
+    async def _write(self, caller: Caller, token: str) -> None:
         for entry in list(self._entries):
             query = ConfigEntryQuery(
-                datacenter=self._datacenter, kind=entry.kind, name=entry.name
+                datacenter=self._datacenter,
+                token=token,
+                kind=entry.kind,
+                name=entry.name,
             )
             # Check-and-set, so that an entry created concurrently is not overwritten.
             args = ConfigEntryRequest(
-                datacenter=self._datacenter, op="upsert-cas", entry=entry
+                datacenter=self._datacenter, token=token, op="upsert-cas", entry=entry
             )
             try:
                 reply = await await_call(caller, "ConfigEntry.Get", query)

@@ -262,6 +262,8 @@ class Pools:
             f"cluster={where}",
             reveals="",
         )
+        # The quick first retries must not shorten the time that Consul would wait.
+        left = most * interval
         while True:
             try:
                 joined = await join()
@@ -277,10 +279,12 @@ class Pools:
                 return
             if not wan:
                 self.join_error = reason
-            if 0 < most <= joining.failures:
+            if 0 < most <= joining.failures and left <= 0:
                 raise ConsulError(f"max join {where} retry exhausted, exiting")
             joining.failed(reason)
-            await asyncio.sleep(retry_delay_s(joining.failures, interval / SECOND))
+            delay_s = retry_delay_s(joining.failures, interval / SECOND)
+            left -= round(delay_s * SECOND)
+            await asyncio.sleep(delay_s)
 
     async def flood(self) -> None:
         """Keep adding this datacenter's servers to the WAN and network segment pools.

@@ -10,9 +10,10 @@ import json
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from secrets import token_hex
 from typing import Final, cast
 
-from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level, Rule
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
@@ -55,6 +56,12 @@ class AgentTokens:
         """Load the tokens; raises ``StartError`` if the token file cannot be read."""
         self.on_change: list[Callable[[], None]] = []
         self.known: dict[str, Authorizer] = {}
+        is_primary = config.primary_datacenter in ("", config.datacenter)
+        self.leader = token_hex(32) if config.server and is_primary else ""
+        """The token for the writes that a leader's own configuration asks for.
+
+        Only this process knows it, so no other server accepts it.
+        """
         persists = config.acl_keeps_tokens and config.data_dir
         self._file = Path(config.data_dir) / FILE if persists else None
         recovery_rules = (
@@ -92,6 +99,10 @@ class AgentTokens:
     def replication(self) -> str:
         """The token for replication from the primary datacenter."""
         return self._secrets.get("replication", "")
+
+    def local(self) -> dict[str, Authorizer]:
+        """Return the authorizers of the secrets that no other agent can resolve."""
+        return self.known | ({self.leader: ALLOW_ALL} if self.leader else {})
 
     def configured(self) -> dict[str, str]:
         """Return the secrets that are set and that servers must resolve, by type."""

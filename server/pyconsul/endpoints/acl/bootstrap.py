@@ -22,16 +22,22 @@ from pyconsul.endpoints.acl.common import (
 )
 from pyconsul.endpoints.acl.legacy import assign_accessors
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID, SERVER_TOKEN_KEY
+from pyconsul.endpoints.acl.tokens import new_secret
 from pyconsul.endpoints.context import Context, InitialToken
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import BOOTSTRAP
 from pyconsul.state.tables.declared import POLICIES, SYSTEM_METADATA, TOKENS
-from pyconsul.types.acl import ACLPolicy, ACLToken, ACLTokenPolicyLink
+from pyconsul.types.acl import (
+    ACLBootstrapRequest,
+    ACLPolicy,
+    ACLToken,
+    ACLTokenPolicyLink,
+)
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.gotime import Time
-from pyconsul.types.messages import DCSpecificRequest, Reply
+from pyconsul.types.messages import Reply
 
 _log = logging.getLogger("server.acl")
 _BOOTSTRAP_COMMAND = 11
@@ -132,7 +138,7 @@ def _log_failure(done: Future[object]) -> None:
 
 
 def bootstrap(
-    server: Context, args: DCSpecificRequest, authz: Authorizer
+    server: Context, args: ACLBootstrapRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.BootstrapTokens``: create and return the bootstrap management token.
 
@@ -156,7 +162,8 @@ def bootstrap(
             f"Permission denied: ACL bootstrap no longer allowed (reset index: {last})"
         )
     description = "Bootstrap Token (Global Management)"
-    token = _token(str(uuid.uuid4()), str(uuid.uuid4()), description)
+    secret = new_secret(server, args.bootstrap_secret)
+    token = _token(str(uuid.uuid4()), secret, description)
 
     def on_applied(result: object) -> Reply:
         if reset:

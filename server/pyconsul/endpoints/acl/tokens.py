@@ -371,6 +371,15 @@ def _check_new_id(field: str, text: str) -> None:
         )
 
 
+def new_secret(server: Context, given: str) -> str:
+    """Validate the secret that a caller chose for a new token, or generate one."""
+    secret = given or str(uuid.uuid4())
+    _check_new_id("SecretID", secret)
+    if server.state.table(TOKENS).where("SecretID", secret):
+        raise ConsulError("Invalid Token: SecretID is already in use")
+    return secret
+
+
 def _new_token(server: Context, given: ACLToken) -> ACLToken:
     """Validate a new token and fill in its IDs and timestamps."""
     if given.rules or given.type:
@@ -378,13 +387,10 @@ def _new_token(server: Context, given: ACLToken) -> ACLToken:
     if given.auth_method:
         raise ConsulError("AuthMethod field is disallowed outside of login")
     accessor = given.accessor_id or str(uuid.uuid4())
-    secret = given.secret_id or str(uuid.uuid4())
     _check_new_id("AccessorID", accessor)
     if server.state.table(TOKENS).find(accessor) is not None:
         raise ConsulError("Invalid Token: AccessorID is already in use")
-    _check_new_id("SecretID", secret)
-    if server.state.table(TOKENS).where("SecretID", secret):
-        raise ConsulError("Invalid Token: SecretID is already in use")
+    secret = new_secret(server, given.secret_id)
     now = server.clock.now_ns()
     return replace(
         given,

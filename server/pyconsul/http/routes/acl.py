@@ -44,6 +44,7 @@ from pyconsul.lib.futures import then
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLAuthorizationResponse,
+    ACLBootstrapRequest,
     ACLExplainRequest,
     ACLExplanation,
     ACLPolicy,
@@ -87,6 +88,7 @@ _IDENTITIES = {
         )
     ),
 }
+_BOOTSTRAP = Shape({"BootstrapSecret": STRING})
 _TOKEN = Shape(
     {
         "AccessorID": STRING,
@@ -134,8 +136,9 @@ def add_routes(routes: Routes) -> None:
     PUT /v1/acl/bootstrap
     Creates the bootstrap token, which has the `global-management` policy. The request
     succeeds only once in a cluster; afterwards it returns 403. The secret is in the
-    response's `SecretID`.
+    response's `SecretID`. The optional `BootstrapSecret`, a UUID, chooses that secret.
     Shared: dc
+    Body: _BOOTSTRAP
     Example: /v1/acl/bootstrap
     """
     routes.add("acl/token", PUT=create_token, acl=ACL_WRITE)
@@ -478,9 +481,16 @@ def bootstrap(request: Request) -> HandlerResult:
 
     The response has the token's secret in both the ``SecretID`` and ``ID`` fields.
     """
-    args = DCSpecificRequest(**write_options(request))
+    given = body_fields(request, _BOOTSTRAP, "Request") if request.body else {}
+    secret: str = given.get("BootstrapSecret") or ""
+    args = ACLBootstrapRequest(bootstrap_secret=secret, **write_options(request))
 
     def to_json(token: ACLToken) -> dict[str, Any]:
+        if secret not in ("", token.secret_id):
+            raise ConsulError(
+                "the leader ignored BootstrapSecret; upgrade the servers, reset the "
+                "ACL bootstrap, and bootstrap again"
+            )
         return {"ID": token.secret_id, **token_json(token)}
 
     return write_one(request, "ACL.BootstrapTokens", args, to_json)

@@ -27,16 +27,24 @@ _TYPES = {
 
 
 @command(
-    "Usage: pyconsul acl bootstrap [options]\n\n"
+    "Usage: pyconsul acl bootstrap [options] [FILE]\n\n"
     "  Creates the bootstrap token, a management token with all permissions. A\n"
-    "  cluster can be bootstrapped only once.",
+    "  cluster can be bootstrapped only once. FILE, or - for standard input, holds\n"
+    "  the UUID to use as the token's secret. By default, the secret is random.",
     META,
     server=True,
     listing=True,
 )
 def _bootstrap(flags: Flags) -> int:
     failing = "Failed ACL bootstrapping"
-    response = AgentClient(flags).put("/v1/acl/bootstrap", {}, failing=failing)
+    body = b""
+    if flags.operands:
+        [file] = _operands(flags, "FILE")
+        secret = argument(file if file == "-" else f"@{file}", f"{failing}: ").strip()
+        if not secret:
+            raise CommandError(f"{failing}: {file} is empty; it must contain a UUID")
+        body = json.dumps({"BootstrapSecret": secret}).encode()
+    response = AgentClient(flags).put("/v1/acl/bootstrap", {}, body, failing=failing)
     return show(flags, response.record() or {}, pretty)
 
 
