@@ -39,11 +39,18 @@ def is_in_foreground() -> bool:
             return False
 
 
-def popen(argv: Sequence[str], *, group: bool = True, **options: Any) -> Popen[bytes]:
+def popen(
+    argv: Sequence[str],
+    *,
+    group: bool = True,
+    keeps_terminal: bool = False,
+    **options: Any,
+) -> Popen[bytes]:
     """Start a child like ``subprocess.Popen``; call ``release`` once it has exited.
 
-    ``group`` gives it its own session. On Windows, it always gets a job object, which
-    the system terminates if this process dies.
+    ``group`` gives it its own session, or with ``keeps_terminal`` only a process group.
+    On Windows, it always gets a job object, which the system terminates if this process
+    dies.
     """
     if sys.platform == "win32":
         from . import windows_jobs
@@ -52,6 +59,8 @@ def popen(argv: Sequence[str], *, group: bool = True, **options: Any) -> Popen[b
     else:
         from subprocess import Popen
 
+        if group and keeps_terminal:
+            group, options["process_group"] = False, 0
         child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
         return child
 
@@ -117,7 +126,7 @@ def spawn(
     env: Mapping[bytes, bytes],
     *,
     group: bool,
-    exited: Callable[[], None] = lambda: None,
+    exited: Callable[[], None] | None = None,
 ) -> int:
     """Start a child that inherits the standard streams; return its PID for ``reap``.
 
@@ -128,7 +137,8 @@ def spawn(
         from . import windows_jobs
 
         job = windows_jobs.start(argv, env=env)
-        job.notify(exited)
+        if exited is not None:
+            job.notify(exited)
         return job.process.pid
     else:
         reset = (signal.SIGPIPE, signal.SIGXFSZ)

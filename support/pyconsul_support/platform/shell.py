@@ -129,6 +129,11 @@ def quoted_variable(name: str) -> str:
     return f'"%{name}%"' if sys.platform == "win32" else f'"${name}"'
 
 
+def is_shell(program: str) -> bool:
+    """Return whether a program's name or path is that of a Unix shell."""
+    return os.path.basename(program) in _SHELLS
+
+
 def with_shell_traps(argv: list[str]) -> list[str]:
     """Add traps to a ``sh -c`` command, so that the shell waits for its program.
 
@@ -136,7 +141,7 @@ def with_shell_traps(argv: list[str]) -> list[str]:
     exited first, the program would be killed in the middle of its shutdown or reload.
     """
     match argv:
-        case [shell, "-c", text, *rest] if os.path.basename(shell) in _SHELLS:
+        case [shell, "-c", text, *rest] if is_shell(shell):
             return [shell, "-c", _TRAPS + text, *rest]
         case _:
             return argv

@@ -208,7 +208,7 @@ def test_watch_with_its_documented_policy(secured):
 
 
 def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
-    caller, agents = policies_of("use/locks.md")
+    *_, caller, agents = policies_of("use/locks.md")
     env = secured.local | secured.token(caller)
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)

@@ -141,7 +141,7 @@ class History:
     def restart(self):
         host, random = self.host(), self.random
         if random.random() < 0.2:
-            host.cache = None
+            host.disk.clear()
         host.stop(is_graceful=random.random() < 0.6, back_in=random.choice([1, 5, 90]))
 
     def fail_late(self):

@@ -28,7 +28,7 @@ Usage: envconsul [options] [command...]
   restarts it when they change. The status subcommand shows the state of a
   running envconsul process, which it contacts at -http-addr.
 
-      $ envconsul -prefix=app/prod -sanitize -upcase gunicorn shop:app
+      $ envconsul -prefix=app/prod -exec-kill-signal=TERM gunicorn shop:app
       $ envconsul -prefix=app/prod -format=dotenv
       $ envconsul -config=/etc/envconsul.d"""
 COMMON = {
@@ -51,6 +51,10 @@ def _run(call: ToolArguments) -> int:
     line = CommandLine(call)
     if call.verb:
         return _show_status(line)
+    if os.getpid() == 1 and not line.is_brief:
+        from pyconsul_support.platform.init_process import fork_under_init
+
+        fork_under_init()
     with line.logins:
         return _run_line(call, line)
 

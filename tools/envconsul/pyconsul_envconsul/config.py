@@ -27,7 +27,7 @@ from pyconsul_toolkit.schema import (
     strings,
     text,
 )
-from pyconsul_toolkit.supervisor import Program
+from pyconsul_toolkit.supervised_child import Program
 from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.values import child_reload_signal
 from pyconsul_toolkit.vault_settings import (
@@ -260,6 +260,15 @@ class Config(Settings):
         """Whether a change of the variables restarts or signals the child."""
         self.coordination += (self.restart_lock, self.restart_limit, self.restart_hold)
         self._check_rollout()
+
+    @property
+    def early_stops(self) -> set[int]:
+        """The signals that end envconsul before its child has started."""
+        return {int(signal.SIGINT), int(signal.SIGTERM), self.kill_signal} - {0}
+
+    def early_status(self, number: int) -> int:
+        """Return the exit status after one of ``early_stops``."""
+        return exits.STOPPED if number == self.kill_signal else 128 + number
 
     def _check_rollout(self) -> None:
         if self.rollout is None:

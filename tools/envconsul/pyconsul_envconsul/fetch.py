@@ -1,4 +1,4 @@
-"""Fetch the initial variables from Consul with sequential, synchronous requests.
+"""Fetch the initial variables from Consul with sequential requests.
 
 This module avoids asyncio, because importing it would delay the start of the child. The
 requests follow Consul's documentation of the KV and catalog APIs.
@@ -11,7 +11,13 @@ import time
 from binascii import a2b_base64
 
 from pyconsul_client.advice import explained, is_denied, is_single_key, omission
-from pyconsul_client.blocking.trust import check_visible, is_too_stale
+from pyconsul_client.blocking.trust import (
+    Trust,
+    check_visible,
+    is_too_stale,
+    probes_for,
+    trust_of,
+)
 from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.oneshot import request
 from pyconsul_toolkit import exits
@@ -21,11 +27,12 @@ from .sources import KeyValues
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from typing import Any
 
     from pyconsul_client.advice import OmissionWarnings
     from pyconsul_client.backoff import Backoff
+    from pyconsul_client.blocking.trust import Reply
     from pyconsul_client.options import Options
 
     from .config import Config
@@ -38,8 +45,24 @@ _SAFE = frozenset(
 )
 
 
-def fetch_all(
+class Blocking:
+    """Requests and delays that block, so that a coroutine needs no event loop."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = options
+
+    async def get(self, target: str) -> Reply:
+        """Return the status, headers and body of a read; raises ClientError."""
+        return request("GET", target, options=self._options, timeout=TIMEOUT)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some seconds."""
+        time.sleep(seconds)  # noqa: ASYNC251
+
+
+async def fetch_all(
     config: Config,
+    io: Blocking,
     backoff: Backoff,
     waits: Callable[[], None],
     omissions: OmissionWarnings,
@@ -60,7 +83,7 @@ def fetch_all(
         question = source.query
         while question not in results:
             try:
-                results[question] = fetch_one(question, config, omissions)
+                results[question] = await fetch_one(question, config, io, omissions)
                 backoff.reset()
             except OptionsError as error:
                 raise ToolError(
@@ -73,12 +96,12 @@ def fetch_all(
                     raise ToolError(exits.FAILED, text) from error
                 config.logger.warn(f"{text} (retry in {pause:.3g}s)")
                 waits()
-                time.sleep(pause)
+                await io.sleep(pause)
     return results
 
 
-def fetch_one(
-    question: SourceQuery, config: Config, omissions: OmissionWarnings
+async def fetch_one(
+    question: SourceQuery, config: Config, io: Blocking, omissions: OmissionWarnings
 ) -> QueryResult:
     """Fetch the result of the query ``question`` from Consul; raises ClientError.
 
@@ -86,14 +109,15 @@ def fetch_one(
     that ACLs hide entirely raises HiddenError.
     """
     options, max_stale = config.options, config.max_stale
-    status, headers, body = _get(question, options, stale=max_stale > 0)
+    status, headers, body = await io.get(target(question, stale=max_stale > 0))
     if max_stale > 0 and not _fresh(headers, max_stale):
-        status, headers, body = _get(question, options, stale=False)
-    check_visible(
-        question,
-        (status, headers, body),
-        lambda probe: _get(probe, options, stale=max_stale > 0),
-    )
+        status, headers, body = await io.get(target(question, stale=False))
+    is_unknown = trust_of(question[0], headers, body) is Trust.UNKNOWN
+    replies = {
+        probe: await io.get(target(probe, stale=max_stale > 0))
+        for probe in (is_unknown and probes_for(question)) or ()
+    }
+    check_visible(question, (status, headers, body), replies.__getitem__)
     is_key = question[0].startswith("/v1/kv/")
     if status in (200, 404):
         has_token, is_single = bool(options.token), is_single_key(*question)
@@ -132,15 +156,7 @@ def target(question: SourceQuery, *, stale: bool) -> str:
     return f"{_encode(path)}?{query}" if query else _encode(path)
 
 
-def _get(
-    question: SourceQuery, options: Options, *, stale: bool
-) -> tuple[int, dict[str, str], bytes]:
-    return request(
-        "GET", target(question, stale=stale), options=options, timeout=TIMEOUT
-    )
-
-
-def _fresh(headers: dict[str, str], max_stale: float) -> bool:
+def _fresh(headers: Mapping[str, str], max_stale: float) -> bool:
     contact = headers.get("x-consul-lastcontact", "")
     age = int(contact[:18]) / 1000 if contact.isdecimal() else 0.0
     return not is_too_stale(age, max_stale)

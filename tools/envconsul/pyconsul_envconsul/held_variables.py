@@ -19,6 +19,7 @@ from pyconsul_toolkit.rollout.stamps import (
     KeySource,
     Mark,
     Memory,
+    key_source,
     secret_input,
     secret_source,
     stamp_of_keys,
@@ -50,7 +51,7 @@ class Held(NamedTuple):
 
 
 class HeldVariables:
-    """The newest, the accepted and the child's variables. Use it in the main thread."""
+    """The newest, the accepted and the child's variables."""
 
     def __init__(self, config: Config, memory: bytes = b"") -> None:
         """``memory`` is what ``dumped_memory`` returned in an earlier process."""
@@ -73,6 +74,9 @@ class HeldVariables:
         self._inputs: Inputs = {}
         self._versions = Versions()
         self._cached: tuple[Variables, Mapping[str, str]] = {}, {}
+        self._has_cache = False
+        self.has_inputs = False
+        """Whether ``update`` has been called."""
 
     @property
     def variables(self) -> Variables:
@@ -81,7 +85,7 @@ class HeldVariables:
 
     def update(self, config: Config, from_consul: Variables, results: Results) -> None:
         """Record the newest ``results``, which lack Consul's if it is unreachable."""
-        self._config, self._results = config, results
+        self._config, self._results, self.has_inputs = config, results, True
         variables = from_consul | self._collect(config.secrets, results)
         if config.rollout is None:
             self.live = variables
@@ -96,6 +100,8 @@ class HeldVariables:
         self.lease_s = min(filter(None, leases), default=0.0)
         services = [source for source in config.sources if isinstance(source, Service)]
         live = self._collect([*services, *credentials], results)
+        if self._is_offline:
+            live = self._cached_membership(from_consul) | live
         # A later source can override a live variable.
         self.live = {k: v for k, v in variables.items() if live.get(k) == v}
         requests: dict[str, Request] = {}
@@ -127,12 +133,46 @@ class HeldVariables:
         else:
             self.accept(Candidate(Held(running)))
 
-    def fallback(
-        self, cached: Variables, secrets: Mapping[str, str]
-    ) -> Candidate[Held]:
-        """Return the cached keys, with the cached secrets or else the newest ones."""
-        self._cached = cached, secrets
-        return self._candidate(cached, self._with_cached(), self.memory.version)
+    @property
+    def _is_offline(self) -> bool:
+        return any(each.query not in self._results for each in self._config.sources)
+
+    def _cached_membership(self, cached: Variables) -> Variables:
+        names = set(self.memory.live)
+        return {name: value for name, value in cached.items() if name.hex() in names}
+
+    def use_cache(self, cached: Variables, secrets: Mapping[str, str]) -> None:
+        """Record the cache's variables and secrets, whose ``memory`` is loaded."""
+        membership = self._cached_membership(cached)
+        keys = {name: value for name, value in cached.items() if name not in membership}
+        self._cached, self._has_cache = (keys, secrets), True
+
+    def fallback(self) -> Candidate[Held] | None:
+        """Return the cached keys, with the cached secrets or else the newest ones.
+
+        With ``start_without_consul``, an offline host without a cache has no keys.
+        """
+        if not (self._has_cache or self._is_offline):
+            return None
+        return self._candidate(
+            self._cached[0], self._with_cached(), self.memory.version
+        )
+
+    def cached_inputs(self) -> Inputs | None:
+        """Return the inputs that the host had accepted when it wrote its cache."""
+        return self.memory.accepted if self._has_cache else None
+
+    def dump(self) -> bytes | None:
+        """Return the accepted variables from Consul, and the memory."""
+        content = self.cache_content()
+        return content and msgspec.json.encode(([*content[0].items()], self.memory))
+
+    def load(self, dumped: bytes) -> None:
+        """Use a result of ``dump`` as the cache; raises ValueError."""
+        kind = tuple[list[tuple[bytes, bytes]], Memory]
+        variables, memory = msgspec.json.decode(dumped, type=kind)
+        self.memory.restore(memory)
+        self.use_cache(dict(variables), {})
 
     def _with_cached(self) -> dict[SourceQuery, Any]:
         """Return the results without the keys, and with the cached secrets."""
@@ -178,10 +218,14 @@ class HeldVariables:
         """Return the accepted variables from Consul and the secrets, if any."""
         if (accepted := self.accepted) is None or accepted.data.keys is None:
             return None
+        has_keys = any(map(key_source, accepted.reads))
+        if self._is_offline or has_keys != any(map(key_source, self.newest.reads)):
+            return None  # The host has started without Consul, and knows nothing new.
         self.memory.accepted, self.memory.version = accepted.reads, accepted.version
         services = [s for s in self._config.sources if isinstance(s, Service)]
         live = self._collect(services, self._results).items()
         newest = {name: value for name, value in live if name in self.live}
+        self.memory.live = [name.hex() for name in newest]
         return accepted.data.keys | newest, accepted.data.secrets
 
     def dumped_memory(self) -> bytes:

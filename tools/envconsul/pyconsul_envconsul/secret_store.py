@@ -1,98 +1,92 @@
-"""Run the Vault client in its own thread, so that leases survive settings reloads."""
+"""Keep a run's Vault secrets up to date. Their leases survive settings reloads."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from pyconsul_toolkit import exits
+from pyconsul_toolkit.agent_link import wait_for
 from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.vault.errors import GaveUpError, MissingSecretError, RejectedError
 from pyconsul_toolkit.vault.manager import SecretManager
-from pyconsul_toolkit.vault.records import Request, Secret
+from pyconsul_toolkit.vault.records import Secret
 from pyconsul_toolkit.vault.subscription import Subscription
 
 if TYPE_CHECKING:
     from .config import Config
     from .sources import SourceQuery
+    from .state import State
 
     Results = dict[SourceQuery, Secret | None]
 
 
+def secret_store(state: State) -> SecretStore:
+    """Return the run's Vault client, which the first call starts."""
+    if state.secrets is None:
+        config, cache = state.config, state.config.variable_cache
+        cached = cache.read_secrets() if cache else {}
+        state.secrets = SecretStore(
+            config, cached, once=state.is_brief, is_dry=state.line.diff
+        )
+    return state.secrets
+
+
 class SecretStore:
-    """Keeps a run's Vault secrets up to date; call its methods from the main thread."""
+    """The configured secrets. Create it on the loop, and close its ``manager``."""
 
     def __init__(
         self, config: Config, cached: Mapping[str, str], *, once: bool, is_dry: bool
     ) -> None:
-        """Start the Vault client's thread and subscribe to the configured secrets.
-
-        ``cached`` holds secrets as JSON, which are used if Vault is unreachable at
-        startup.
-        """
+        """``cached`` holds secrets as JSON, for a start while Vault is unreachable."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called in the client's thread when ``results`` might have changed."""
+        """Called when ``results`` might have changed."""
         self.fatal_error = ""
         """Why envconsul must stop its child and exit, if it must."""
-        self._config = self._applied = config
+        self._config = config
         self._cached = cached
         self._known: Results = {}
         """Each secret's last value, which stays in use if the secret is deleted."""
         self._reported: set[SourceQuery] = set()
-        self._state: tuple[Config, Results | ToolError] | None = None
-        self._changed = threading.Event()
-        self._loop = asyncio.new_event_loop()
-        threading.Thread(
-            target=self._loop.run_forever, name="vault", daemon=True
-        ).start()
-
-        async def start() -> SecretManager:
-            return SecretManager(
-                config.vault,
-                self._updated,
-                lambda level, text: getattr(self._applied.logger, level)(text),
-                once=once,
-                is_dry=is_dry,
-            )
-
-        self.manager = asyncio.run_coroutine_threadsafe(start(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._subscribe, config)
+        self._outcome: Results | ToolError | None = None
+        self._changed = asyncio.Event()
+        self.manager = SecretManager(
+            config.vault,
+            self._updated,
+            lambda level, text: getattr(self._config.logger, level)(text),
+            once=once,
+            is_dry=is_dry,
+        )
+        self._subscribe(config)
 
     def reload(self, config: Config) -> None:
-        """Switch to the reloaded settings ``config``.
-
-        ``results()`` returns ``None`` until the secrets of the new settings are
-        available.
-        """
+        """Switch to reloaded settings, whose secrets might not be available yet."""
         self._config = config
-        self._loop.call_soon_threadsafe(self._subscribe, config)
+        self.manager.reload(config.vault)
+        self._subscribe(config)
 
     def results(self) -> Results | None:
         """Return every secret's value, or ``None`` if one is still missing."""
-        state = self._state
-        if state is None or state[0] is not self._config:
-            return None
-        return None if isinstance(state[1], ToolError) else state[1]
+        return None if isinstance(self._outcome, ToolError) else self._outcome
 
-    def wait(self, on_delay: Callable[[], None]) -> Results:
+    async def wait(self, on_delay: Callable[[], None]) -> Results:
         """Wait until every secret has a value, and return the values.
 
-        ``on_delay`` is called once a second while waiting. Raises ToolError when the
-        retries are exhausted.
+        ``on_delay`` is called repeatedly after the first second. Raises ToolError when
+        the retries are exhausted.
         """
-        while True:
-            self._changed.clear()
-            state = self._state
-            if state is not None and state[0] is self._config:
-                if isinstance(state[1], ToolError):
-                    raise state[1]
-                return state[1]
-            if not self._changed.wait(1):
+        now = asyncio.get_running_loop().time
+        delayed_at = now() + 1
+        while self._outcome is None:
+            if now() >= delayed_at:
                 on_delay()
+            await wait_for(self._changed, 1)
+        if isinstance(self._outcome, ToolError):
+            raise self._outcome
+        return self._outcome
 
     def cacheable(self) -> dict[str, str]:
         """Return the Vault secrets to save in the cache file, each as JSON text.
@@ -105,27 +99,7 @@ class SecretStore:
             if secret is not None and not secret.is_leased
         }
 
-    async def reread(self, request: Request) -> Secret | None:
-        """Read a static secret now, from any event loop; raises VaultError."""
-        read = self.manager.reread(request)
-        future = asyncio.run_coroutine_threadsafe(read, self._loop)
-        return await asyncio.wrap_future(future)
-
-    def stop(self) -> None:
-        """Shut down the Vault client and stop its thread.
-
-        The client writes its state file and, if it is configured to do so, revokes its
-        leases.
-        """
-        asyncio.run_coroutine_threadsafe(self.manager.aclose(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-
-    # The client's thread
-
     def _subscribe(self, config: Config) -> None:
-        if config is not self._applied:
-            self._applied = config
-            self.manager.reload(config.vault)
         self.manager.keep({source.request for source in config.secrets})
         for source in config.secrets:
             same = (s for s in config.secrets if s.request == source.request)
@@ -139,7 +113,7 @@ class SecretStore:
         self._publish()
 
     def _publish(self) -> None:
-        config, results = self._applied, dict["SourceQuery", "Secret | None"]()
+        config, results = self._config, dict["SourceQuery", "Secret | None"]()
         is_complete, failure = True, None
         for source in config.secrets:
             subscription = self.manager.subscribe(source.request)
@@ -159,10 +133,10 @@ class SecretStore:
             else:
                 is_complete = False
                 failure = failure or self._failure(subscription)
-        outcome = results if is_complete else failure
-        self._state = None if outcome is None else (config, outcome)
+        self._outcome = results if is_complete else failure
         self._changed.set()
-        self.on_change()
+        # The caller can be in the middle of a reload.
+        asyncio.get_running_loop().call_soon(lambda: self.on_change())
 
     def _failure(self, subscription: Subscription) -> ToolError | None:
         """Return the error of a failed secret request that will not be retried.
@@ -173,7 +147,7 @@ class SecretStore:
         error = subscription.error
         if error is None or subscription.is_loading:
             return None
-        attempts = self._applied.vault.retry.max_attempts(once=True)
+        attempts = self._config.vault.retry.max_attempts(once=True)
         if error.retryable and not 0 < attempts <= subscription.failures:
             return None
         is_setting = isinstance(error, RejectedError) and not error.status
@@ -183,4 +157,4 @@ class SecretStore:
     def _warn_once(self, query: SourceQuery, text: str) -> None:
         if query not in self._reported:
             self._reported.add(query)
-            self._applied.logger.warn(text)
+            self._config.logger.warn(text)

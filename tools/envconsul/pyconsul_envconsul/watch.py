@@ -1,126 +1,135 @@
-"""Watch Consul for changes to the variables, once the child is running.
+"""Read from Consul on the event loop, and watch the variables for changes.
 
-The blocking queries run in a separate thread. That thread also imports asyncio and the
-client library, so the imports delay neither startup nor signal handling. Failed queries
-are retried indefinitely, because an unreachable Consul is no reason to stop a running
-child.
+Failed queries are retried indefinitely, because an unreachable Consul is no reason to
+stop a running child. A list that ACLs hide entirely is such a failure.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self, cast
 
-from pyconsul_client.advice import OmissionWarnings, explained
+from pyconsul_client.advice import explained
+from pyconsul_client.client import Client
+from pyconsul_client.queries import Kind, Query
+from pyconsul_client.transport import HttpTransport
+from pyconsul_client.view import Rules, Views
 
-from .background import BackgroundTask
+from .fetch import TIMEOUT, Blocking
 from .sources import KeyValues
 
 if TYPE_CHECKING:
+    from pyconsul_client.blocking.trust import Reply
     from pyconsul_client.errors import ClientError
-    from pyconsul_client.queries import Query
     from pyconsul_client.records import KVPair
-    from pyconsul_client.view import Views
 
-    from .config import Config
     from .sources import QueryResult, SourceQuery
-
-    OnAnswers = Callable[[dict[SourceQuery, QueryResult]], None]
+    from .state import Results, State
 
 KV = "/v1/kv/"
-JOIN = 2.0
-"""Seconds that ``stop`` waits for the watch thread to close its connections."""
+RESTART_S = 10.0
+"""Seconds before the watches start again after an unexpected error."""
 
 
-class Watch(BackgroundTask):
-    """Watches the queries of all variable sources in a separate thread.
+class Concurrent(Blocking):
+    """The first requests of a run that already has its event loop."""
 
-    ``on_answers`` is called once every query has a result, and again on each change.
-    ``on_error`` is called for each failed request, and ``on_crash`` if the thread fails
-    unexpectedly. All three callbacks run in the watch thread.
-    """
+    _transport: HttpTransport | None = None
 
-    def __init__(
-        self,
-        config: Config,
-        on_answers: OnAnswers,
-        on_error: Callable[[], None],
-        on_crash: Callable[[str], None],
-        omissions: OmissionWarnings,
-    ) -> None:
-        super().__init__("watch", JOIN)
-        self._omissions = omissions
-        self._on_error = on_error
-        self._on_crash = on_crash
-        self._config = config
-        self._on_answers = on_answers
-        self._queries: dict[Query, SourceQuery] = {}
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._transport is not None:
+            await self._transport.aclose()
+
+    async def get(self, target: str) -> Reply:
+        """Return the status, headers and body of a read; raises ClientError."""
+        self._transport = self._transport or HttpTransport(self._options, http2=False)
+        response = await self._transport.fetch(target, TIMEOUT)
+        return response.status, response.headers, response.body
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some seconds."""
+        await asyncio.sleep(seconds)
+
+
+class Watch:
+    """Calls ``on_results`` once every source has a result, and on each change."""
+
+    def __init__(self, state: State, on_results: Callable[[Results], None]) -> None:
+        self._state, self._config, self._on_results = state, state.config, on_results
+        self._queries = {query_of(s.query): s.query for s in state.config.sources}
         self._views: Views | None = None
 
-    def _ended(self, error: Exception | None) -> None:
-        if error is not None:
-            self._on_crash(f"{type(error).__name__}: {_first_error(error)}")
+    def problem(self) -> str:
+        """Return why a query is failing, or ``""``."""
+        for view in map(self._views.get, self._queries) if self._views else ():
+            if view.error is not None:
+                return f"{view.query.path}: {explained(view.error, view.query.path)}"
+        return ""
 
-    async def _work(self) -> None:
+    async def run(self) -> None:
+        """Watch until cancelled."""
+        while True:
+            try:
+                await self._watch()
+            except Exception as error:  # For example, invalid TLS files.
+                reason = f"{type(error).__name__}: {_first_error(error)}"
+                self._config.logger.error(f"watching: {reason}; starting again")
+            finally:
+                self._views = None
+            await asyncio.sleep(RESTART_S)
 
-        import anyio
-
-        from pyconsul_client.client import Client
-        from pyconsul_client.transport import HttpTransport
-        from pyconsul_client.view import Rules, Views
-
+    async def _watch(self) -> None:
         config = self._config
-        self._queries = {
-            query_of(source.query): source.query for source in config.sources
-        }
         rules = Rules(
             wait=config.block_query_wait or 60.0,
             stale=config.max_stale > 0,
             max_stale=config.max_stale or math.inf,
         )
         transport = HttpTransport(config.options, warn=config.logger.warn)
-        async with Client(options=config.options, transport=transport) as client:
-            self._views = Views(
+        async with (
+            Client(options=config.options, transport=transport) as client,
+            Views(
                 client,
                 self._changed,
                 on_error=self._failed,
                 on_omission=self._omitted,
                 rules=rules,
-            )
-            async with self._views:
-                for query in self._queries:
-                    self._views.get(query)
-                await anyio.sleep_forever()
+            ) as self._views,
+        ):
+            for query in self._queries:
+                self._views.get(query)
+            await asyncio.Event().wait()
 
     def _changed(self, query: Query) -> None:
-        assert self._views is not None
-        views = {
-            question: self._views.get(query)
-            for query, question in self._queries.items()
-        }
-        if self._stopped or not all(view.ready for view in views.values()):
-            return
-        self._on_answers(
-            {
-                question: result_of(view.query, view.data, view.index)
-                for question, view in views.items()
-            }
-        )
+        if self._views is None or self._config is not self._state.config:
+            return  # A reload has replaced this watch.
+        views = [*map(self._views.get, self._queries)]
+        if all(view.ready for view in views):
+            self._on_results(
+                {
+                    self._queries[view.query]: result_of(
+                        view.query, view.data, view.index
+                    )
+                    for view in views
+                }
+            )
 
     def _omitted(self, query: Query, kind: str) -> None:
-        self._omissions.note(kind, query.path)
+        self._state.omissions.note(kind, query.path)
 
     def _failed(self, query: Query, error: ClientError, delay: float) -> None:
-        self._on_error()
+        self._state.counts["errors"] += 1
         text = explained(error, query.path)
         self._config.logger.warn(f"{query.path}: {text} (retry in {delay:.3g}s)")
 
 
 def query_of(question: SourceQuery) -> Query:
     """Convert a source's query to the client library's ``Query``."""
-    from pyconsul_client.queries import Kind, Query
-
     path, params = question
     return Query(path, params, Kind.KV_PAIRS if path.startswith(KV) else Kind.JSON)
 
@@ -140,8 +149,6 @@ def result_of(query: Query, data: Any, index: int = 0) -> QueryResult:
 
 
 def _first_error(error: BaseException) -> BaseException:
-    from typing import cast
-
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
     return error

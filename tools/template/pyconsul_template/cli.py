@@ -105,15 +105,23 @@ def _run(call: ToolArguments) -> int:
 
 
 def _render(call: ToolArguments) -> int:
-    def load() -> Settings:
+    def load(*, is_start: bool = False) -> Settings:
         settings = settings_of(call)
+        is_brief = settings.once or call.switch("parse-only")
+        if (
+            is_start
+            and settings.rollout
+            and settings.rollout.templates
+            and not is_brief
+        ):
+            return settings  # The rollout can choose earlier texts.
         # Report an invalid template before anything is stopped or started.
         for plan in settings.templates:
             open_template(plan.source, Source(NoData()))
         return settings
 
     try:
-        settings = load()
+        settings = load(is_start=True)
     except TemplateError as error:
         raise ToolError(FAILED, str(error)) from error
     if call.switch("parse-only"):

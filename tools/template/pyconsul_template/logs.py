@@ -88,6 +88,11 @@ def set_up(settings: Settings) -> None:
 
 
 def log_at(level: str, text: str) -> None:
-    """Log a message of the toolkit, whose level is ``debug``, ``info`` or ``warn``."""
-    levels = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING}
+    """Log a message of the toolkit, with a level from ``debug`` to ``error``."""
+    levels = {
+        "debug": logging.DEBUG,
+        "info": logging.INFO,
+        "warn": logging.WARNING,
+        "error": logging.ERROR,
+    }
     logging.getLogger("pyconsul_template").log(levels[level], "%s", text)

@@ -239,7 +239,7 @@ class Service:
             lambda: self._rolling.has_pending,
             self._start_children,
         )
-        self._held = coordination.held
+        self._held = coordination.held if settings.rollout else None
         coordination.supervise(self._children)
         async with background(self._run_until_stopped(), coordination.run()) as tasks:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -468,7 +468,7 @@ class Service:
             if settings.once:
                 await self._providers.fill_sinks()
             if self._coordination is not None:
-                self._coordination.prepare(runner)
+                await self._coordination.prepare(runner)
             runner.prepare(self._held or self._providers)
             if self._coordination is not None:
                 await self._coordination.attach(runner)

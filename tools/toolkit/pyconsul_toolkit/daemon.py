@@ -22,6 +22,7 @@ from .common import Common
 from .exits import STOPPED
 from .lifecycle import Lifecycle
 from .logger import ToolLogger
+from .notify import Notifier
 from .status import StatusPage
 from .status_http import serving
 
@@ -57,8 +58,8 @@ async def cancel(*tasks: asyncio.Task[Any] | None) -> None:
 class Daemon(Lifecycle):
     """A lifecycle that also handles signals. Create it in the running event loop."""
 
-    def __init__(self, pid_file: str = "") -> None:
-        super().__init__(pid_file)
+    def __init__(self, pid_file: str = "", systemd: Notifier | None = None) -> None:
+        super().__init__(pid_file, systemd)
         self._loop = asyncio.get_running_loop()
         self.stopped: asyncio.Future[int] = self._loop.create_future()
         """Resolves to the number of the signal that stops the tool."""
@@ -75,8 +76,9 @@ class Daemon(Lifecycle):
         """Replace the stop signals and the reload signal; 0 means no signal.
 
         ``others`` maps additional signals to handlers, which get the signal's number.
+        Without ``stops``, those handlers must stop the tool.
         """
-        stops = (*stops, *signals.ALWAYS_STOP)
+        stops = (*stops, *signals.ALWAYS_STOP) if stops or not others else ()
         for number, handler in (others or {}).items():
             with contextlib.suppress(OSError, ValueError, RuntimeError):
                 signals.add_handler(self._loop, number, handler, number)

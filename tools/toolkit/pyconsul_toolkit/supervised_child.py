@@ -1,24 +1,35 @@
-"""The base class that starts, signals and restarts a tool's child process.
+"""Start, signal and wait for one process of a tool's child.
 
-It performs the actions that the state machine in ``supervisor_rules`` returns. Both the
-synchronous loop in ``supervisor`` and the asyncio loop of pyconsul-template use it.
+Starting and polling need no event loop, so that envconsul can start its child before it
+imports asyncio.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING
 
-from pyconsul_support.platform import signals
-from pyconsul_support.platform.processes import is_in_foreground, send_signal
+from pyconsul_support.platform import processes, signals
 from pyconsul_support.platform.shell import PREFIX, system_argv, with_shell_traps
+from pyconsul_support.platform.watchdog import clock
 
-from .supervisor_rules import DRAIN, EXIT, KILL_GROUP, RUN, SEND, SPAWN, Supervision
+from .exits import FAILED, ToolError
 
 if TYPE_CHECKING:
-    from .supervisor_rules import Action, ChildRules
+    from subprocess import Popen
+
+    from pyconsul_support.platform.process_tree import Handling
+
+    from .process_group import ProcessGroup
 
 SHELL = PREFIX[0]
+ORPHAN_POLL_S = 0.05
+TRACK_S = 0.5
+"""Seconds between scans for the descendants of a child that has no process group."""
 
 
 class Program:
@@ -42,84 +53,161 @@ class Program:
             return cls(system_argv(command[0]), shell=True)
         return cls(command)
 
+    def argv_for(self, *, group: bool) -> list[str]:
+        """Return the argument list for a start with or without a process group."""
+        return with_shell_traps(self.argv) if self.shell and group else self.argv
 
-class Supervised:
-    """The base class for supervising one child process at a time.
 
-    A subclass spawns the child and reports events, such as its exit. Signals go to the
-    child's whole process group if a shell runs it, and otherwise only to the child.
-    """
+class ChildProcess:
+    """One run of a child, with the processes that it starts."""
 
     def __init__(
-        self, program: Program, rules: ChildRules, say: Callable[[str], object]
+        self, process: int | Popen[bytes], program: Program, *, has_group: bool
     ) -> None:
-        self.core = Supervision(rules)
-        self.program = program
-        self.pid = 0
-        """The child's process ID, or 0 if no child is running."""
-        self.on_running: Callable[[bool], None] = lambda _: None
-        """Called with ``True`` when a child starts, and ``False`` when it exits."""
-        self.on_drain: Callable[[], None] = lambda: None
-        """Called to start a drain, if the rules ask for one."""
-        self._say = say
-        self._ended = 0
-        """The process ID of the last child that exited."""
-        self._last_signal = 0
-        """The last signal that was sent to the child."""
-        # In a terminal's foreground, the child must stay in our process group.
-        self._group = not is_in_foreground()
+        """Adopt a process. A shell command's whole group gets each signal."""
+        self.pid = process if isinstance(process, int) else process.pid
+        self._popen = None if isinstance(process, int) else process
+        self._has_group, self._started_at = has_group, clock()
+        self._is_shell = program.shell
+        self._has_own_trap = any("trap " in word for word in program.argv)
+        self._status: int | None = None
+        self._last_signal = self._stop_signal = 0
 
-    def _do(self, actions: Iterable[Action]) -> None:
-        for kind, number in actions:
-            if kind == SPAWN:
-                self.pid = self._spawn()
-                self.on_running(True)
-            elif kind == DRAIN:
-                self.on_drain()
-            elif kind == SEND:
-                self._say(f"sending the child {signals.name_of(number)}")
-                self._signal(number)
-            elif kind == KILL_GROUP and self._group:
-                send_signal(self._ended, signals.SIGKILL, group=True)
-            elif kind == RUN:
-                self._tell()
-            elif kind == EXIT:
-                self._leave(number)
+    @classmethod
+    def spawn(
+        cls,
+        program: Program,
+        env: Mapping[bytes, bytes],
+        exited: Callable[[], None] | None = None,
+        *,
+        is_detached: bool = False,
+    ) -> ChildProcess:
+        """Start a program from this process's PATH, with the inheritable descriptors.
 
-    def _signal(self, number: int) -> None:
-        if self.pid:
-            self._last_signal = number
-            whole = self.program.shell or number == signals.SIGKILL
-            send_signal(self.pid, number, group=whole and self._group)
-
-    def _argv(self) -> list[str]:
-        """Return the argument list with which to start the child."""
-        # Without a separate process group, only the shell receives our signals.
-        has_group = self.program.shell and self._group
-        return with_shell_traps(self.program.argv) if has_group else self.program.argv
-
-    def _meaning(self, status: int) -> int:
-        """Convert a shell's exit ``status`` 128+N to -N if the supervisor sent signal
-        N.
-
-        A shell exits with 128+N when signal N kills its program, but the supervisor
-        uses -N for that case. Any other status is returned unchanged.
+        ``exited`` is called on systems without SIGCHLD. Raises ToolError, whose message
+        omits the arguments. With ``is_detached``, the program cannot read a terminal.
         """
-        by_signal = (
-            self.program.shell
-            and self._last_signal
-            and status == 128 + self._last_signal
-        )
-        return -self._last_signal if by_signal else status
+        # In a terminal's foreground, the child must stay in our process group.
+        group = is_detached or not processes.is_in_foreground()
+        argv = program.argv_for(group=group)
+        sys.stdout.flush()
+        started_at = clock()
+        try:
+            pid = processes.spawn(argv, env, group=group, exited=exited)
+        except FileNotFoundError as error:
+            text = f'exec: "{argv[0]}": executable file not found in $PATH'
+            raise ToolError(FAILED, text) from error
+        except (OSError, ValueError) as error:
+            reason = getattr(error, "strerror", None) or str(error)
+            raise ToolError(FAILED, f"exec {argv[0]}: {reason.lower()}") from error
+        child = cls(pid, program, has_group=group)
+        child._started_at = started_at
+        return child
 
-    def _spawn(self) -> int:
-        """Start the child; return its process id."""
-        raise NotImplementedError
+    @cached_property
+    def _group(self) -> ProcessGroup:
+        from .process_group import ProcessGroup
 
-    def _tell(self) -> None:
-        """Run the configured command that notifies the child of changed data."""
-        raise NotImplementedError
+        return ProcessGroup(self.pid, self._started_at, has_group=self._has_group)
 
-    def _leave(self, status: int) -> None:
-        """Make the supervisor exit with this status."""
-        raise NotImplementedError
+    @property
+    def _signals_group(self) -> bool:
+        return self._is_shell and self._has_group
+
+    def poll(self) -> int | None:
+        """Return the first process's exit status, which is -N after signal N."""
+        if self._status is None and self._popen is not None:
+            self._status = processes.peek_status(self._popen)
+        elif self._status is None and (ended := processes.reap(self.pid)):
+            self._status = ended[1]
+        return self._status
+
+    def meaning(self, status: int) -> int:
+        """Return -N for a shell's status 128+N, if the shell was sent signal N."""
+        number = self._last_signal
+        is_signal = self._is_shell and number and status == 128 + number
+        return -number if is_signal else status
+
+    def handling(self, number: int) -> list[Handling]:
+        """Return how the recipients of a signal handle it, as far as that is known."""
+        # The traps that keep a command's shell alive are not the application's.
+        is_wrapped = self._signals_group and not self._has_own_trap
+        return self._group.handling(number, is_wrapped=is_wrapped)
+
+    def send(self, number: int) -> None:
+        """Send the application a signal that is not meant to stop it."""
+        if self.poll() is not None:
+            return
+        self._last_signal = number
+        if not self._signals_group and (found := self._group.recipients(number)):
+            for each in found:
+                each.send(number)
+        else:
+            processes.send_signal(self.pid, number, group=self._signals_group)
+
+    def stop(self, number: int) -> None:
+        """Send the application and its start script a stop signal."""
+        self._last_signal = number
+        if self.poll() is not None:
+            self._note_interrupt()
+        elif self._signals_group:
+            self._group.note_signalled(number)
+            processes.send_signal(self.pid, number, group=True)
+            # A stopped process must be continued to handle the signal.
+            processes.send_signal(self.pid, signals.SIGCONT, group=True)
+        elif not self._group.stop(number):
+            processes.send_signal(self.pid, number, group=False)
+        self._stop_signal = number
+
+    def bypass_traps(self) -> None:
+        """Send the stop signal to an application whose script has not forwarded it."""
+        if self.poll() is None and not self._signals_group:
+            self._group.stop(self._stop_signal, skips_traps=True)
+
+    def kill(self) -> None:
+        """Kill the child and the processes that it has started."""
+        if not self._has_group:
+            self._group.kill()
+        if self._has_group or self.poll() is None:
+            processes.send_signal(self.pid, signals.SIGKILL, group=self._has_group)
+
+    async def wait(self, grace_s: float = 0.0) -> int:
+        """Wait for the exit, and return the status as ``poll`` does.
+
+        After a stop signal, the remaining processes have ``grace_s`` seconds to exit.
+        """
+        import asyncio
+
+        from pyconsul_support.platform.child_io import wait_for_exit
+
+        while (status := self.poll()) is None:
+            if not self._has_group:
+                self._group.members()
+            try:
+                async with asyncio.timeout(None if self._has_group else TRACK_S):
+                    await wait_for_exit(self.pid, lambda: self.poll() is not None)
+            except TimeoutError:
+                continue
+        self._note_interrupt()
+        if self._stop_signal:
+            deadline = time.monotonic() + grace_s
+            while self._group.stop_orphans(self._stop_signal):
+                if time.monotonic() >= deadline:
+                    break
+                await asyncio.sleep(ORPHAN_POLL_S)
+            self.kill()
+        return status
+
+    def _note_interrupt(self) -> None:
+        """Treat Ctrl+C, which the terminal sends to every process, as a stop signal."""
+        if self._status == -signal.SIGINT and not (
+            self._has_group or self._stop_signal
+        ):
+            self._stop_signal = signal.SIGINT
+            self._group.note_signalled(signal.SIGINT)
+
+    def close(self) -> None:
+        """Reap the child, and let any remaining processes outlive this process."""
+        if self._popen is not None:
+            self._popen.poll()
+            processes.release(self.pid)

@@ -1,239 +1,236 @@
-"""Supervise a child from the main thread, with signals, timers and zombie reaping.
+"""Supervise the child of envconsul, pyconsul-template or ``lock`` on an event loop.
 
-The loop is synchronous so that the child can start without waiting for asyncio to be
-imported. Other threads submit work with :meth:`Supervisor.call`. As PID 1, the
-supervisor also reaps orphans.
+``supervisor_rules`` decides what happens to the child, and this module performs it.
 """
 
 from __future__ import annotations
 
-import os
-import signal
-import sys
-import time
-from collections.abc import Callable, Mapping
-from types import FrameType
-from typing import TYPE_CHECKING
+import asyncio
+import random
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
 
-from pyconsul_support.platform import processes, signals
+from pyconsul_support.platform import signals
 
-from .exits import FAILED, ToolError
-from .supervised_child import SHELL, Program, Supervised
+from .daemon import cancel
+from .exits import STOPPED, ToolError
+from .reload_pacing import ReloadPacing
+from .supervised_child import SHELL, ChildProcess, Program
+from .supervisor_rules import (
+    DRAIN,
+    EXIT,
+    KILL_GROUP,
+    RUN,
+    SEND,
+    SPAWN,
+    Action,
+    ChildRules,
+    Supervision,
+)
 
-if TYPE_CHECKING:
-    from .logger import ToolLogger
-    from .supervisor_rules import ChildRules
-
-__all__ = ["SHELL", "Program", "Supervisor", "spawn"]
-MAX_WAIT = 3600.0
-
-
-def spawn(
-    argv: list[str],
-    env: Mapping[bytes, bytes],
-    *,
-    group: bool = True,
-    exited: Callable[[], None] = lambda: None,
-) -> int:
-    """Start a program, looked up in this process's PATH; return its process ID.
-
-    The program inherits the standard streams. ``group`` gives it its own process group.
-    ``exited`` is called on systems without SIGCHLD.
-    Raises ToolError (exit status 14), whose message omits the arguments.
-    """
-    try:
-        return processes.spawn(argv, env, group=group, exited=exited)
-    except FileNotFoundError as error:
-        text = f'exec: "{argv[0]}": executable file not found in $PATH'
-        raise ToolError(FAILED, text) from error
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-        raise ToolError(FAILED, f"exec {argv[0]}: {reason.lower()}") from error
+__all__ = ["SHELL", "Program", "Supervisor"]
+RELOAD_POLL_S = 0.02
+KILL_WAIT_S = 1.0
 
 
-class Supervisor(Supervised):
-    """Runs and supervises a child process until it exits or a stop signal arrives.
-
-    The constructor's callback ``environment`` is called before each start to get the
-    child's environment. The argument ``handlers`` maps signals to the functions that
-    handle them. The argument ``stops`` lists the signals that make the supervisor stop
-    the child and exit with status 12. Other signals are forwarded to the child, or to
-    its process group if a shell runs it.
-    """
+class Supervisor:
+    """Runs one child process at a time. Create it in the running event loop."""
 
     def __init__(
         self,
-        program: Program,
+        spawn: Callable[[], ChildProcess],
         rules: ChildRules,
-        environment: Callable[[], Mapping[bytes, bytes]],
-        journal: ToolLogger,
-        *,
-        handlers: Mapping[int, Callable[[], None]] | None = None,
-        stops: frozenset[int] = frozenset(),
-        reap: bool | None = None,
+        say: Callable[[str], object],
+        report: Callable[[str], object],
     ) -> None:
-        super().__init__(program, rules, journal.debug)
-        self._environment = environment
-        self._journal = journal
-        self._handlers = dict(handlers or {})
-        self._stops = stops.union(signals.ALWAYS_STOP)
-        self._reap = os.getpid() == 1 if reap is None else reap
-        self._calls: list[Callable[[], None]] = []
-        self._timers: dict[str, tuple[float, Callable[[], None]]] = {}
-        self._helpers: set[int] = set()
-        self._wakeup = signals.Wakeup()
-        self._status: int | None = None
+        """``spawn`` raises ToolError; ``say`` logs progress, and ``report`` errors."""
+        self.core = Supervision(rules)
+        self._loop = asyncio.get_running_loop()
+        self.done: asyncio.Future[int] = self._loop.create_future()
+        """Resolves to the status with which the tool must exit."""
+        self.is_started = False
+        self.last_status = 0
+        """The status with which the child last exited, which is -N after signal N."""
+        self.reload_error = ""
+        """Why the child has not been notified of the last change, if that failed."""
+        self.on_running: Callable[[bool], None] = lambda _: None
+        """Called with ``True`` when a child starts, and ``False`` when it exits."""
+        self.on_drain: Callable[[], None] = self.drained
+        """Called to start a drain, if the rules ask for one."""
+        self.on_kill: Callable[[], None] = lambda: None
+        """Called before the child is sent SIGKILL."""
+        self._spawn = spawn
+        self._say = say
+        self._report = report
+        self._process: ChildProcess | None = None
+        self._pacing = ReloadPacing(0.0)
+        self._timer: asyncio.TimerHandle | None = None
+        self._waiter: asyncio.Task[None] | None = None
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        """The tasks that end with the current process, by purpose."""
+        self._progress = asyncio.Event()
 
-    def call(self, function: Callable[[], None]) -> None:
-        """Schedule a function to run in the supervisor's loop; this is thread-safe."""
-        self._calls.append(function)
-        self._wakeup.wake()
+    @property
+    def pid(self) -> int:
+        """The child's process ID, or 0 if no child is running."""
+        return self._process.pid if self._process else 0
 
-    def later(self, name: str, when: float, function: Callable[[], None]) -> None:
-        """Run a function at monotonic time ``when``; replace any timer of that name."""
-        self._timers[name] = (when, function)
+    @property
+    def restarts(self) -> int:
+        """The number of times the child was restarted."""
+        return self.core.restarts
 
-    def restart(self, *, force: bool = False) -> None:
-        """Make the child process pick up its changed environment.
+    @property
+    def is_settled(self) -> bool:
+        """Whether the child is running, and no reload or restart is pending."""
+        return bool(self.pid) and self.core.is_settled and not self._is_busy("reload")
 
-        If a reload signal is configured, the child is sent that signal, and otherwise
-        it is restarted. If ``force`` is true, the child is restarted immediately in
-        either case.
-        """
-        chance = 0.0
-        if self.core.rules.splay and not force:
-            import random
+    def start(self, running: ChildProcess | None = None) -> None:
+        """Start the child, or adopt one that is ``running`` or has just exited."""
+        if not (self.is_started or self.done.done()):
+            self.is_started, actions = True, self.core.start(self._loop.time())
+            if running is None:
+                self._do(actions)
+            else:
+                self._adopt(running)
 
-            chance = random.random()
-        self._do(self.core.changed(time.monotonic(), chance, force=force))
+    def changed(self, *, force: bool = False) -> None:
+        """Reload or restart the child after its splay; ``force`` restarts it now."""
+        self._do(self.core.changed(self._loop.time(), random.random(), force=force))
 
     def send(self, number: int) -> None:
-        """Send the child a signal."""
-        self._do(self.core.forward_signal(number, time.monotonic()))
+        """Forward a signal to the child."""
+        self._do(self.core.forward_signal(number, self._loop.time()), is_forwarded=True)
 
     def drained(self) -> None:
         """Continue to stop the child, because its drain period is over."""
-        self._do(self.core.drained(time.monotonic()))
+        self._do(self.core.drained(self._loop.time()))
 
     def end_trial(self) -> None:
         """Treat an exit of the child as usual again."""
-        self._do(self.core.end_trial(time.monotonic()))
+        self._do(self.core.end_trial(self._loop.time()))
 
-    def stop(self, status: int) -> None:
-        """Stop the child and then exit with ``status``."""
-        self._do(self.core.quit(time.monotonic(), status))
+    def quit(self, status: int = STOPPED) -> None:
+        """Stop the child within its kill timeout, and then resolve ``done``."""
+        self._do(self.core.quit(self._loop.time(), status))
 
-    @property
-    def helping(self) -> bool:
-        """Whether an additional program that runs alongside the child is still running.
+    async def stop(self, status: int) -> int:
+        """Stop the child, and return the tool's exit status."""
+        self.quit(status)
+        return await asyncio.shield(self.done)
 
-        Such programs are started with ``Supervisor.helper``.
-        """
-        return bool(self._helpers)
+    async def wait_settled(self) -> None:
+        """Wait until the child has been notified of all changes, or has exited."""
+        while not (self.done.done() or self.is_settled):
+            self._progress.clear()
+            await self._progress.wait()
 
-    def helper(self, program: Program) -> None:
-        """Run an additional program alongside the supervised child.
+    async def aclose(self) -> None:
+        """End supervision, and kill the child if it is still running."""
+        self._leave(STOPPED)
+        if self._process is not None and self._waiter is not None:
+            self._process.kill()
+            await asyncio.wait([self._waiter], timeout=KILL_WAIT_S)
+        await cancel(self._waiter, *self._tasks.values())
 
-        If that program fails, the failure is logged.
-        """
+    def _do(
+        self,
+        actions: Iterable[Action],
+        *,
+        is_forwarded: bool = False,
+        ended: ChildProcess | None = None,
+    ) -> None:
+        for kind, number in () if self.done.done() else actions:
+            if kind == SPAWN:
+                self._start_process()
+            elif kind == DRAIN:
+                self.on_drain()
+            elif kind == SEND and self._process is not None:
+                self._signal(self._process, number, is_forwarded=is_forwarded)
+            elif kind == KILL_GROUP and ended is not None:
+                ended.kill()
+            elif kind == RUN:
+                self._run_reload_command()
+            elif kind == EXIT:
+                self._leave(number)
+        if self._timer is not None:
+            self._timer.cancel()
+        if (at := self.core.deadline) is not None and not self.done.done():
+            self._timer = self._loop.call_at(at, lambda: self._do(self.core.tick(at)))
+        self._progress.set()
+
+    def _start_process(self) -> None:
         try:
-            pid = spawn(program.argv, self._environment(), exited=self._wakeup.wake)
-            self._helpers.add(pid)
+            self._adopt(self._spawn())
         except ToolError as error:
-            self._journal.error(str(error))
+            self._report(str(error))
+            self._leave(error.status)
 
-    def run(self) -> int:
-        """Start the child and run the loop until it finishes; return the exit status.
+    def _adopt(self, process: ChildProcess) -> None:
+        self._process, self._pacing = process, ReloadPacing(self._loop.time())
+        self._waiter = self._loop.create_task(self._wait(process))
+        self.on_running(True)
 
-        Raises ToolError if the child cannot start. The previous signal handlers are
-        restored afterwards.
-        """
-        previous: dict[int, object] = {}
-        wanted = {*signals.forwarded(), *self._handlers, *self._stops, signals.SIGCHLD}
-        wakeup = signal.set_wakeup_fd(self._wakeup.fileno(), warn_on_full_buffer=False)
-        try:
-            for number in wanted:
-                previous[number] = signals.set_handler(number, _ignore_signal)
-            self._do(self.core.start())
-            while self._status is None:
-                self._iterate()
-            return self._status
-        finally:
-            if self.pid:
-                self._signal(signals.SIGKILL)
-            signal.set_wakeup_fd(wakeup)
-            for number, handler in previous.items():
-                signals.set_handler(number, handler)
-            self._wakeup.close()
+    async def _wait(self, process: ChildProcess) -> None:
+        status = process.meaning(await process.wait(self.core.rules.kill_timeout))
+        self._process, self.last_status, self.reload_error = None, status, ""
+        for task in self._tasks.values():
+            task.cancel()
+        self._say(f"the child exited with status {status}")
+        self.on_running(False)
+        self._do(self.core.exited(status, self._loop.time()), ended=process)
+        process.close()
 
-    def _iterate(self) -> None:
-        times = [when for when, _ in self._timers.values()]
-        if self.core.deadline is not None:
-            times.append(self.core.deadline)
-        within = None
-        if times:
-            # select() rejects very long timeouts, such as years.
-            within = min(max(min(times) - time.monotonic(), 0.0), MAX_WAIT)
-        numbers = self._wakeup.wait(within)
-        for number in numbers:
-            self._signalled(number)
-        if numbers:
-            # A full pipe can drop SIGCHLD's byte, so reap after any wakeup.
-            self._reap_children()
-        while self._calls:
-            self._calls.pop(0)()
-        now = time.monotonic()
-        for name, (when, function) in list(self._timers.items()):
-            if when <= now:
-                del self._timers[name]
-                function()
-        self._do(self.core.tick(now))
+    def _signal(
+        self, process: ChildProcess, number: int, *, is_forwarded: bool
+    ) -> None:
+        is_stop = self.core.is_stop_signal(number)
+        if not (is_stop or is_forwarded or number == signals.SIGKILL):
+            self._begin("reload", lambda: self._send_reload(process, number))
+            return
+        self._say(f"sending the child {signals.name_of(number)}")
+        if number == signals.SIGKILL:
+            self.on_kill()
+            process.kill()
+        elif is_stop:
+            process.stop(number)
+            self._begin("stop", lambda: self._bypass_traps(process))
+        else:
+            process.send(number)
+            if number == self.core.rules.reload_signal:
+                self._pacing.restart(self._loop.time())
 
-    def _signalled(self, number: int) -> None:
-        if number in self._stops:
-            self._journal.info(f"stopped by {signal.Signals(number).name}")
-            self._do(self.core.quit(time.monotonic()))
-        elif number in self._handlers:
-            self._handlers[number]()
-        elif number not in (0, signals.SIGCHLD):
-            self._do(self.core.forward_signal(number, time.monotonic()))
+    async def _send_reload(self, process: ChildProcess, number: int) -> None:
+        now = self._loop.time
+        while not self._pacing.is_ready(now(), handling := process.handling(number)):  # noqa: ASYNC110
+            await asyncio.sleep(RELOAD_POLL_S)
+        if not self.core.is_ending:
+            self._say(f"sending the child {signals.name_of(number)}")
+            process.send(number)
+            self._pacing = ReloadPacing(now(), handling)
 
-    def _reap_children(self) -> None:
-        targets = [-1] if self._reap else [self.pid, *self._helpers]
-        for target in targets:
-            while target and (ended := processes.reap(target)):
-                pid, status = ended
-                if pid == self.pid:
-                    self._ended, self.pid = pid, 0
-                    self.on_running(False)
-                    self._do(self.core.exited(self._meaning(status)))
-                elif pid in self._helpers:
-                    self._helpers.discard(pid)
-                    if status:
-                        self._journal.warn(
-                            f"the change command exited with status {status}"
-                        )
-                if not self._reap:
-                    break
+    async def _bypass_traps(self, process: ChildProcess) -> None:
+        # A shell runs a trap only after its foreground command has exited.
+        await asyncio.sleep(self.core.rules.kill_timeout / 2)
+        process.bypass_traps()
 
-    def _spawn(self) -> int:
-        sys.stdout.flush()
-        pid = spawn(
-            self._argv(),
-            self._environment(),
-            group=self._group,
-            exited=self._wakeup.wake,
-        )
-        self._journal.debug(f"started the child, process {pid}")
-        return pid
+    def _begin(
+        self, purpose: str, work: Callable[[], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Start a task for the current process, unless one has that purpose."""
+        if not self._is_busy(purpose):
+            task = self._tasks[purpose] = self._loop.create_task(work())
+            task.add_done_callback(lambda _: self._progress.set())
+
+    def _is_busy(self, purpose: str) -> bool:
+        task = self._tasks.get(purpose)
+        return task is not None and not (task.done() or task.cancelling())
+
+    def _run_reload_command(self) -> None:
+        """Notify the child of a change; rules with ``runs_command`` need a subclass."""
+        raise NotImplementedError
 
     def _leave(self, status: int) -> None:
-        if self._status is None:
-            self._status = status
-
-
-def _ignore_signal(number: int, frame: FrameType | None) -> None:
-    """A signal handler that does nothing.
-
-    The supervisor's loop reads the signal number from the wakeup pipe instead.
-    """
+        if not self.done.done():
+            self.done.set_result(status)
+        self._progress.set()

@@ -96,8 +96,16 @@ class Supervision:
     @property
     def is_settled(self) -> bool:
         """Whether the child is running, and no restart, reload or stop is pending."""
-        is_ending = self._stopping or self._terminating
-        return self.running and self.deadline is None and not is_ending
+        return self.running and self.deadline is None and not self.is_ending
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the child is being drained or stopped."""
+        return self._stopping or self._terminating
+
+    def is_stop_signal(self, number: int) -> bool:
+        """Return whether sending this signal now is meant to stop the child."""
+        return self.is_ending and number in (self.rules.kill_signal, signal.SIGTERM)
 
     def begin_trial(self) -> None:
         """Keep supervising if the child exits, so that a rollback can restart it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import subprocess
 import sys
@@ -12,15 +13,22 @@ from typing import TYPE_CHECKING
 import anyio
 
 from pyconsul_client import Client, ClientError, LockRules
+from pyconsul_client.errors import reason_of
 from pyconsul_client.locks import now
-from pyconsul_client.process import Child, Outcome, StartError
-from pyconsul_support.platform import signals, watchdog
+from pyconsul_client.process import Outcome, start_failure
+from pyconsul_support.platform import child_io, processes, signals, watchdog
+from pyconsul_support.platform.foreground import lend_terminal
 from pyconsul_support.platform.service import is_windows_service
+from pyconsul_toolkit.daemon import background
+from pyconsul_toolkit.exits import FAILED, ToolError
+from pyconsul_toolkit.supervised_child import ChildProcess, Program
+from pyconsul_toolkit.supervisor import Supervisor
+from pyconsul_toolkit.supervisor_rules import ChildRules
 
 from .messages import fail, fail_with_advice
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Generator
+    from collections.abc import Generator
 
     from pyconsul_client import Lock
 
@@ -29,6 +37,8 @@ if TYPE_CHECKING:
 GRACE_S = 5.0
 """Seconds the child has between SIGTERM and SIGKILL."""
 TICK_S = 1.0
+WATCHDOG_STARTS = 3
+"""Watchdogs that can exit early in a row before the child is stopped."""
 CHILD_FAILED = 2
 GUARD = watchdog.__file__
 
@@ -87,7 +97,7 @@ class LockHolder:
         self._settings = settings
         self._lock = lock
         self._acquiring = anyio.CancelScope()
-        self._child: Child | None = None
+        self._child: Supervisor | None = None
         self._stopped = False
         self._lost = ""
         self._over = anyio.Event()
@@ -106,8 +116,10 @@ class LockHolder:
         """
         self._stopped = True
         self._acquiring.cancel()
-        if self._child is not None:
-            self._child.send_signal(number)
+        # The first SIGTERM comes from the stop itself.
+        is_extra = number != signal.SIGTERM or self._over.is_set()
+        if self._child is not None and is_extra:
+            self._child.send(number)
         self._over.set()
 
     async def run(self) -> int:
@@ -173,36 +185,56 @@ class LockHolder:
         if not self._lock.held:
             return Outcome(None, reason="the lock was lost before it could start")
         self.say("Starting handler")
+        errors: list[str] = []
+        rules = ChildRules(signal.SIGTERM, GRACE_S)
+        child = self._child = Supervisor(
+            self._spawn, rules, lambda _: None, errors.append
+        )
+        child.on_kill = lambda: self._report_kill(child.pid)
+        child.start()
+        if errors:
+            return Outcome(None, reason=errors[0])
+        child.done.add_done_callback(lambda _: self._over.set())
+        try:
+            async with background(self._guard(child.pid), lend_terminal(child.pid)):
+                await self._over.wait()
+                await self._terminate(child)
+        finally:
+            await child.aclose()
+        return Outcome(child.last_status)
+
+    def _spawn(self) -> ChildProcess:
         settings = self._settings
         sys.stdout.flush()
         try:
-            child = await Child.start(
+            process = processes.popen(
                 settings.argv,
-                env={"CONSUL_LOCK_HELD": "true"},
-                inherit_stdin=settings.stdin,
+                env=os.environ | {"CONSUL_LOCK_HELD": "true"},
+                stdin=None if settings.stdin else subprocess.DEVNULL,
+                keeps_terminal=True,
             )
-        except StartError as error:
-            return Outcome(None, reason=str(error))
-        async with guarded(child, self._lock), anyio.create_task_group() as group:
-            self._child = child
+        except (OSError, ValueError) as error:
+            raise ToolError(FAILED, start_failure(settings.argv[0], error)) from error
+        return _LockedProcess(
+            process, Program(settings.argv, shell=True), has_group=True
+        )
 
-            async def wait() -> None:
-                await child.wait()
-                self._over.set()
-
-            group.start_soon(wait)
-            await self._over.wait()
-            if child.running:
-                if self._lost:
-                    self._report_lost()
-                else:
-                    self.say("Shutdown triggered, killing child")
-                await self._terminate(child)
+    async def _guard(self, pid: int) -> None:
+        """Keep a watchdog running. Without one, the child could outlive the lock."""
+        failures = 0
+        while failures < WATCHDOG_STARTS and self._lock.held:
+            started_at = now()
+            try:
+                await run_watchdog(pid, self._lock)
+            except OSError as error:
+                fail(f"Cannot start the watchdog: {reason_of(error)}")
             else:
-                self.say("Child terminated, releasing lock")
-            group.cancel_scope.cancel()
-        # Kill the child's leftover processes, which must not run without the lock.
-        return Outcome(await child.stop(grace=0.0))
+                if self._lock.held:
+                    fail("The watchdog has exited; starting another")
+            failures = failures + 1 if now() - started_at < GRACE_S else 0
+        if self._lock.held:
+            self._lost = "its watchdog does not stay running"
+            self._over.set()
 
     def _report_lost(self) -> None:
         text = "Lock lost, killing child"
@@ -211,56 +243,60 @@ class LockHolder:
         else:
             fail(f"{text}: {self._lost}")
 
-    async def _terminate(self, child: Child) -> None:
+    def _report_kill(self, pid: int) -> None:
+        self.say(f"Child did not exit after grace period of {GRACE_S:g}s")
+        self.say(f"Killing child pid {pid}")
+
+    async def _terminate(self, child: Supervisor) -> None:
+        if child.done.done():
+            self.say("Child terminated, releasing lock")
+            return
+        if self._lost:
+            self._report_lost()
+        else:
+            self.say("Shutdown triggered, killing child")
         self.say(f"Terminating child pid {child.pid}")
-        child.send_signal(signal.SIGTERM)
-        # A stopped child must be continued to handle SIGTERM.
-        child.send_signal(signals.SIGCONT)
-        with anyio.move_on_after(GRACE_S) as grace:
-            await child.wait()
-        if grace.cancelled_caught:
-            self.say(f"Child did not exit after grace period of {GRACE_S:g}s")
-            self.say(f"Killing child pid {child.pid}")
-            child.send_signal(signals.SIGKILL)
-            await child.wait()
+        await child.stop(0)
 
 
-@contextlib.asynccontextmanager
-async def guarded(child: Child, lock: Lock) -> AsyncGenerator[None]:
-    """An async context manager that runs a watchdog process during the block.
+class _LockedProcess(ChildProcess):
+    """A child of which no process may keep running without the lock."""
 
-    The watchdog kills ``child`` if this process, which holds ``lock``, dies or stalls.
+    def meaning(self, status: int) -> int:
+        return status
+
+    def close(self) -> None:
+        self.kill()
+        super().close()
+
+
+async def run_watchdog(pid: int, lock: Lock) -> None:
+    """Run a watchdog until it exits or the call is cancelled; raises OSError.
+
+    The watchdog kills the child ``pid`` if this process dies or stalls.
     """
-    argv, flags = watchdog.command(child.pid, GRACE_S)
-    guard = await anyio.open_process(
+    argv, flags = watchdog.command(pid, GRACE_S)
+    guard = subprocess.Popen(  # noqa: ASYNC220
         argv,
         creationflags=flags,
         stdin=subprocess.PIPE,
-        stdout=None,
-        stderr=None,
         start_new_session=True,
+        bufsize=0,
     )
-    pipe = guard.stdin
-    assert pipe is not None
-    broken = (anyio.BrokenResourceError, anyio.ClosedResourceError)
-
-    async def report() -> None:
-        with contextlib.suppress(*broken):
-            while lock.held:
-                await pipe.send(f"{now() + lock.left:.3f}\n".encode())
-                await anyio.sleep(TICK_S)
-
-    async with anyio.create_task_group() as group:
-        group.start_soon(report)
-        yield
-        group.cancel_scope.cancel()
-    with contextlib.suppress(*broken):
-        # The previous line might have been truncated.
-        await pipe.send(b"\ndone\n")
-    await pipe.aclose()
-    with anyio.move_on_after(GRACE_S):
-        await guard.wait()
-        return
-    # The watchdog might be suspended; it has nothing left to guard, so kill it.
-    guard.kill()
-    await guard.wait()
+    with guard:
+        assert guard.stdin is not None
+        child_io.prepare(guard.stdin)
+        try:
+            while guard.poll() is None:
+                with contextlib.suppress(OSError):  # The watchdog has just exited.
+                    if lock.held:
+                        guard.stdin.write(f"{now() + lock.left:.3f}\n".encode())
+                with anyio.move_on_after(TICK_S):
+                    await child_io.wait_for_exit(
+                        guard.pid, lambda: guard.poll() is not None
+                    )
+        finally:
+            # On Windows, killing a launcher might leave the interpreter running.
+            with contextlib.suppress(OSError):
+                guard.stdin.write(b"done\n")
+            guard.kill()

@@ -80,8 +80,10 @@ class HeldViews:
         """Called when the result that templates see has changed."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when a held result has a newer value."""
-        self.on_credential: Callable[[float], None] = lambda _: None
-        """Called with the lease of a credential that waits for ``show``."""
+        self.on_credential: Callable[[], None] = lambda: None
+        """Called when a credential waits for ``show``."""
+        self.uses_cached_texts = False
+        """Whether the newest texts are invalid, until the first ``show``."""
         self.memory = Memory()
         self.accepted: Snapshot | None = None
         self.shown: Snapshot | None = None
@@ -102,7 +104,23 @@ class HeldViews:
     @property
     def texts(self) -> Texts:
         """The texts from which the templates must be compiled."""
-        return (self._newest if self.shown is None else self.shown.data).get(TEXTS, {})
+        if self.shown is not None:
+            return self.shown.data.get(TEXTS, {})
+        cached: Snapshot = Candidate({})
+        if self.uses_cached_texts and self._restore(TEXTS, cached):
+            return cached.data[TEXTS]
+        return self.newest_texts
+
+    @property
+    def has_results(self) -> bool:
+        """Whether every held query has a result that is not from the cache."""
+        return all(result.live.ready for result in self._results.values())
+
+    @property
+    def pending_lease(self) -> float | None:
+        """The shortest lease, or 0, of the credentials that wait for ``show``."""
+        leases = [getattr(c, "lease_duration", 0.0) for c in self._credentials.values()]
+        return min(filter(None, leases), default=0.0) if leases else None
 
     @property
     def newest_texts(self) -> Texts:
@@ -118,6 +136,9 @@ class HeldViews:
         result.live = live
         if self.accepted is not None and self.accepted is self._fallback:
             self._restore(query, self.accepted)
+            is_cached = self.shown is self.accepted and query in self.accepted.data
+            if is_cached and not result.ready:
+                result.data, result.ready = self.accepted.data[query], True
         self._update(query, result)
         return result
 
@@ -204,21 +225,20 @@ class HeldViews:
         return msgspec.json.encode({**content, _MEMORY: self.memory})
 
     def load(self, dumped: bytes) -> None:
-        """Use what ``dump`` returned, before the first query; raises ValueError."""
+        """Use what ``dump`` returned; raises ValueError."""
         cached = msgspec.json.decode(dumped, type=dict[str, msgspec.Raw])
         if (memory := cached.pop(_MEMORY, None)) is not None:
-            self.memory = msgspec.json.decode(memory, type=Memory)
+            self.memory.restore(msgspec.json.decode(memory, type=Memory))
         self._cached = cached
 
     def fallback(self) -> Snapshot | None:
         """Return the newest results, but with the cached ones where there are any."""
         if self._cached is None:
             return None
-        newest = self.snapshot()
         known = self._fallback = Candidate({}, {}, self.memory.version)
-        for query, data in newest.data.items():
-            if not self._restore(query, known):
-                self._add(known, query, data)
+        for query in self._results | self._newest:
+            if not self._restore(query, known) and query in self._newest:
+                self._add(known, query, self._newest[query])
         return known
 
     def cached_inputs(self) -> Inputs | None:
@@ -271,7 +291,7 @@ class HeldViews:
             if self.shown is not None and isinstance(result.data, Secret):
                 if not _same(result.data, data):
                     self._credentials[query] = data
-                    self.on_credential(getattr(data, "lease_duration", 0.0))
+                    self.on_credential()
                 return False
         else:
             data = self._hold(query, data, result.live.index)

@@ -18,7 +18,7 @@ to the KV store. Times are seconds on a monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from random import Random
 from typing import Generic, TypeVar
 
@@ -55,6 +55,8 @@ class Host(Generic[T]):
         self.rules = rules
         self.session = ""
         """The host's session, which the caller keeps alive and replaces."""
+        self.problem_of: Callable[[Candidate[T]], str] = lambda _: ""
+        """Returns why the tool cannot start with a candidate, or ``""``."""
         self._pacing = Pacing(random)
         self._view = View(name)
         key = f"{random.getrandbits(48):012x}"
@@ -115,6 +117,11 @@ class Host(Generic[T]):
         return self._own.start is not None and not self._own.start.is_waiting
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether a start or a reload has found nothing to run, except for a trial."""
+        return self._own.start is not None and self._own.start.is_waiting
+
+    @property
     def was_on_trial(self) -> bool:
         """Whether an earlier process of this host might have left unproven output."""
         is_unrestored = self._own.name in self.shared.ledger.unrestored
@@ -134,7 +141,12 @@ class Host(Generic[T]):
         """
         is_reload, accepted = self.accepted is not None, accepted and grouped(accepted)
         self._own.start = Admission(
-            self.rules, self._numbering, accepted, fallback, is_reload=is_reload
+            self.rules,
+            self._numbering,
+            accepted,
+            fallback,
+            is_reload=is_reload,
+            problem_of=self.problem_of,
         )
         self._own.choose(self.shared)
         self._pacing.is_fresh = False
@@ -302,12 +314,13 @@ class Host(Generic[T]):
         if self._own.start is not None:
             self._own.start.recalled = candidate
 
-    def unreachable(self, problem: str, *, is_denied_write: bool = False) -> None:
+    def unreachable(self, problem: str, *, is_write: bool = False) -> None:
         """Report that a request has failed, which must not block a start for long."""
         own = self._own
         if own.start is None:
             return
-        if is_denied_write and own.decide(self.shared).may_run:
+        is_usable = not self.problem_of(own.wanted)
+        if is_write and is_usable and own.decide(self.shared).may_run:
             own.conclude(Start(own.wanted))
         else:
             own.conclude(own.start.otherwise(self.shared, own.wanted, problem))

@@ -11,7 +11,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from pyconsul_client.advice import is_denied
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
@@ -106,12 +105,6 @@ class Target(Protocol[T]):
         ...
 
 
-def exit_error(status: int) -> ApplyError:
-    """Return the error for a child that exited during a trial."""
-    how = f"signal {-status}" if status < 0 else f"status {status}"
-    return ApplyError(f"the child exited with {how}")
-
-
 def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -> Rules:
     """Return the protocol's settings; ``delay_s`` is the longest drain and splay."""
     bake_s = block.bake or (QUERY_BAKE_S if block.probe.query else 0.0)
@@ -149,12 +142,13 @@ def make_host(
     *,
     splay_s: float,
     is_brief: bool,
+    random: Random | None = None,
 ) -> Host[T]:
     """Create the protocol state of a host from its settings."""
     delay_s = splay_s + (register.drain if register else 0)
     rules = make_rules(block, delay_s, is_brief=is_brief)
     name = socket.gethostname() + (f"/{instance_id(register)}" if register else "")
-    return Host(block.host or name, rules, wanted, memory, Random())
+    return Host(block.host or name, rules, wanted, memory, random or Random())
 
 
 class Rollout(Generic[T]):
@@ -167,7 +161,9 @@ class Rollout(Generic[T]):
         target: Target[T],
         link: AgentLink,
         registration: Registration | None,
+        random: Random | None = None,
     ) -> None:
+        self._random = random or Random()
         self.host = host
         self.while_waiting = "the child starts when the rollout continues"
         """What the log says about a tool that has nothing to start with."""
@@ -189,7 +185,7 @@ class Rollout(Generic[T]):
         self._probing: asyncio.Task[None] | None = None
         self._measuring: asyncio.Task[None] | None = None
         self._is_watching = False
-        self._backoff = Backoff(RETRY_S, RETRY_MAX_S, Random().random)
+        self._backoff = Backoff(RETRY_S, RETRY_MAX_S, self._random.random)
         self._health: Health | None = None
         self._logged = self._warned = ""
         self._counted: object = None
@@ -222,6 +218,11 @@ class Rollout(Generic[T]):
     def cancel_refresh(self) -> None:
         """Report that the data of the pending refresh has changed back."""
         self.host.cancel_refresh()
+        self._wake.set()
+
+    def unreachable(self, problem: str) -> None:
+        """Let a start proceed without the response to its request."""
+        self.host.unreachable(problem)
         self._wake.set()
 
     def status(self) -> RolloutStatus:
@@ -447,9 +448,8 @@ class Rollout(Generic[T]):
         except ClientError as error:
             permission = f'key:write on "{self._prefix}/"'
             self._link.failed(f"coordinate at {self._prefix}", error, permission)
-            is_denied_write = isinstance(request, Write) and is_denied(error)
             problem = f"cannot read its state: {error}"
-            self.host.unreachable(problem, is_denied_write=is_denied_write)
+            self.host.unreachable(problem, is_write=isinstance(request, Write))
             self._watch_index, self._is_watching = 0, False
             self._wake.set()
             await asyncio.sleep(self._backoff.next_delay())
@@ -465,7 +465,10 @@ class Rollout(Generic[T]):
 
     async def _read(self, request: Fetch | Watch) -> None:
         index = self._watch_index if isinstance(request, Watch) else 0
-        shared, index = await self._store.read(index)
+        if request == Fetch() and self.host.is_deciding:
+            shared, index = await self._store.read_for_start()
+        else:
+            shared, index = await self._store.read(index)
         live = records = None
         if isinstance(request, Fetch) and request.with_records:
             live, records = await self._store.records()
@@ -512,7 +515,7 @@ class Rollout(Generic[T]):
 
     async def _keep_session(self) -> None:
         """Keep a session alive, and with it the key that holds this host's record."""
-        backoff = Backoff(RETRY_S, RETRY_MAX_S, Random().random)
+        backoff = Backoff(RETRY_S, RETRY_MAX_S, self._random.random)
         published: HostRecord | None = None
         renew_at = 0.0
         while True:

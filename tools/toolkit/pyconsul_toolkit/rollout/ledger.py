@@ -159,6 +159,8 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     """The hosts outside the trial that have not been seen to finish their rollback."""
     is_truncated: bool = False
     """Whether sources were dropped, so that an unknown source might not be new."""
+    cache_key: bytes = b""
+    """The key of the hosts' files; see ``restart_cache.py``."""
     seen: tuple[int, str, tuple[int, ...]] = (0, "", ())
     """The number, halt and failed versions in ``.lock`` at the ledger's last write."""
 

@@ -140,6 +140,20 @@ class Memory(Struct):
     version: int | None = None
     numbers: Inputs = {}
     """The last value of each secret without a version, with its number."""
+    is_on_trial: bool = False
+    """Whether the tool's files might have a change that has not passed."""
+    live: list[str] = []
+    """The hexadecimal names of the cached variables that are service membership."""
+
+    def restore(self, stored: Memory) -> None:
+        """Take over a cache's memory. The protocol keeps using ``numbers``."""
+        self.key, self.accepted, self.version = (
+            stored.key,
+            stored.accepted,
+            stored.version,
+        )
+        self.is_on_trial, self.live = stored.is_on_trial, stored.live
+        self.numbers.update(stored.numbers | self.numbers)
 
     def digest(self, content: object) -> str:
         """Return the keyed digest of a source's content."""

@@ -30,13 +30,29 @@ class Store:
         self._link = link
         self._prefix = prefix
 
-    async def read(self, index: int = 0) -> tuple[Shared, int]:
+    async def read(
+        self, index: int = 0, *, is_stale: bool = False
+    ) -> tuple[Shared, int]:
         """Return the shared keys and their index, once it is above ``index``."""
-        how = Read(consistent=True, index=index)
+        how = Read(consistent=not is_stale, stale=is_stale, index=index)
         found = await self._link.client.kv.list(shared_keys(self._prefix), how)
         if not found.value:  # ACLs empty a listing, but deny the read of a key.
-            await self._link.client.kv.get(state_key(self._prefix), CONSISTENT)
+            how = Read(stale=True) if is_stale else CONSISTENT
+            await self._link.client.kv.get(state_key(self._prefix), how)
         return Shared.of(self._prefix, found.value), max(found.index, 1)
+
+    async def read_for_start(self) -> tuple[Shared, int]:
+        """Like ``read``, but use any server if there is no leader.
+
+        A tool without a rollout also starts with stale data. Every write is a
+        check-and-set, so a stale result cannot undo anything.
+        """
+        try:
+            return await self.read()
+        except ApiError as error:
+            if not error.retryable:
+                raise
+        return await self.read(is_stale=True)
 
     async def write(self, shared: Shared) -> bool:
         """Store the shared keys; return ``False`` if another write came first."""

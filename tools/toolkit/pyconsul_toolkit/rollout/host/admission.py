@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Callable, Set
 from typing import Generic, TypeVar
 
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ class Admission(Generic[T]):
         fallback: Candidate[T] | None,
         *,
         is_reload: bool,
+        problem_of: Callable[[Candidate[T]], str] = lambda _: "",
     ) -> None:
         self.accepted = accepted
         """The inputs that the host last accepted, if it knows them."""
@@ -41,6 +42,8 @@ class Admission(Generic[T]):
         self.is_waiting = False
         """Whether the host has found nothing to run, except for a trial."""
         self._rules = rules
+        self._is_reload = is_reload
+        self._problem_of = problem_of
         self._numbering = numbering
         self._recall = Recall({})
         self._with_fallback = (
@@ -57,7 +60,8 @@ class Admission(Generic[T]):
         decision, is_brief = self._decide(shared, wanted), self._rules.is_brief
         fallback = self._usable(shared, self.fallback)
         is_frozen = shared.state.paused and decision.action != "keep"
-        if decision.may_run and not (is_frozen and fallback):
+        defect = self._problem_of(wanted)
+        if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
             return (
                 Start(wanted)
@@ -65,12 +69,14 @@ class Admission(Generic[T]):
                 else Write(shared.used(wanted.inputs).released(first))
             )
         verdict = "has failed" if decision.failure else "is not released yet"
+        if defect and not decision.failure:
+            verdict = f"cannot be used ({defect})"
         problem = f"version {wanted.version} {verdict}"
-        if is_brief and decision.action == "try" and not live:
+        if is_brief and decision.action == "try" and not (live or defect):
             # Otherwise a fleet that only runs jobs could never change.
             warning = f"{problem}, and no host is running; starting with it"
             return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
-        if fallback is None:
+        if fallback is None or self._is_outdated(shared, fallback, wanted):
             recall = self._needed(shared, wanted, decision)
             if recall is not None and recall != self._recall:
                 self._recall, self.recalled = recall, None
@@ -86,12 +92,24 @@ class Admission(Generic[T]):
         """Return what the host does if ``problem`` keeps it from its newest data."""
         if fallback := self._usable(shared, self.fallback):
             return Start(fallback, f"{problem}; {self._with_fallback}")
+        if self._problem_of(wanted):
+            return None  # The tool has its own timeout for missing data.
         if self._rules.starts_unproven:
             return Start(wanted, f"{problem}; starting with it anyway")
         return Stop(problem) if self._rules.is_brief else None
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide_about(shared, candidate, self.accepted, is_start=True)
+
+    def _is_outdated(
+        self, shared: Shared, fallback: Candidate[T], wanted: Candidate[T]
+    ) -> bool:
+        """Return whether keys have been released since the host accepted its own."""
+        marks = {name: m for name, m in fallback.marks.items() if key_source(name)}
+        if not marks:
+            return any(map(key_source, wanted.marks))
+        is_kept = self._is_reload or shared.state.paused
+        return not is_kept and bool(shared.ledger.unreleased(marks))
 
     def _needed(
         self, shared: Shared, wanted: Candidate[T], decision: Decision
@@ -119,7 +137,7 @@ class Admission(Generic[T]):
         self, shared: Shared, earlier: Candidate[T] | None
     ) -> Candidate[T] | None:
         """Return earlier keys if the host may run them with its newest secrets."""
-        if earlier is None:
+        if earlier is None or self._problem_of(earlier):
             return None
         self._numbering.label(earlier.inputs)
         decision = self._decide(shared, replace(earlier, version=_NO_VERSION))

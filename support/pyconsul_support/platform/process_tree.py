@@ -1,0 +1,121 @@
+"""Find a child's processes on Unix, and how each of them handles a signal.
+
+Only Linux reports signal handlers. On Windows, a job object covers the whole tree, so
+these functions find nothing there.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from typing import NamedTuple
+
+import psutil
+
+from .shell import is_shell
+
+SCRIPT_CHARACTERS = 128 * 1024
+
+
+class Handling(NamedTuple):
+    """What a process currently does with one signal."""
+
+    is_caught: bool
+    is_ignored: bool
+    is_blocked: bool
+    is_pending: bool
+
+
+class Member(psutil.Process):
+    """A process whose PID is never mistaken for a later process's."""
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the process has not exited."""
+        with suppress(psutil.Error):
+            return self.is_running() and self.status() != psutil.STATUS_ZOMBIE
+        return False
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the process is suspended."""
+        with suppress(psutil.Error):
+            return self.status() == psutil.STATUS_STOPPED
+        return False
+
+    @property
+    def is_shell(self) -> bool:
+        """Whether the process is a shell, which can be running a script."""
+        with suppress(psutil.Error, IndexError):
+            return is_shell(self.cmdline()[0])
+        return False
+
+    @property
+    def parent_pid(self) -> int:
+        """The parent's PID, or 0 if the process has exited."""
+        with suppress(psutil.Error):
+            return self.ppid()
+        return 0
+
+    def is_newer(self, boot_clock: float) -> bool:
+        """Return whether the process started after a time on Linux's boot clock."""
+        with suppress(psutil.Error):
+            # The system counts start times in ticks of 10 ms.
+            since_boot = self.create_time() - psutil.boot_time() + 0.01
+            return sys.platform == "linux" and since_boot >= boot_clock
+        return False
+
+    def script(self) -> str:
+        """Return the start of the file that bash is running, or ``""``."""
+        path = f"/proc/{self.pid}/fd/255"
+        with suppress(OSError):
+            if os.path.isfile(path):
+                with open(path, encoding="utf-8", errors="replace") as file:
+                    return file.read(SCRIPT_CHARACTERS)
+        return ""
+
+    def send(self, number: int) -> None:
+        """Send a signal, unless the process has exited."""
+        with suppress(psutil.Error):
+            self.send_signal(number)
+
+    def handling(self, number: int) -> Handling | None:
+        """Return how the process handles a signal, or ``None`` if that is unknown."""
+        with (
+            suppress(OSError, KeyError, ValueError),
+            open(f"/proc/{self.pid}/status", "rb") as file,
+        ):
+            fields = dict(line.split(b":", 1) for line in file)
+            masks = (fields[n] for n in (b"SigCgt", b"SigIgn", b"SigBlk", b"ShdPnd"))
+            return Handling(*(bool(int(mask, 16) >> number - 1 & 1) for mask in masks))
+        return None
+
+
+def find(pid: int) -> Member | None:
+    """Return the process ``pid``, if it can be examined."""
+    with suppress(psutil.Error, OSError):
+        # In a new PID namespace, /proc can still describe the outer one.
+        is_own = sys.platform != "linux" or os.readlink("/proc/self") == str(
+            os.getpid()
+        )
+        if is_own and sys.platform != "win32":
+            return Member(pid)
+    return None
+
+
+def leads_group() -> bool:
+    """Return whether this process leads its group, as a shell's job does."""
+    return sys.platform != "win32" and os.getpgrp() == os.getpid()
+
+
+def in_group(leader: int = 0) -> list[Member]:
+    """Return the live processes of a process group, by default of this process's."""
+    found: list[Member] = []
+    if sys.platform != "win32" and find(os.getpid()):
+        group = leader or os.getpgrp()
+        for pid in psutil.pids():
+            with suppress(OSError, psutil.Error):
+                if os.getpgid(pid) == group and (member := Member(pid)).is_alive:
+                    found.append(member)
+    return found

@@ -1,0 +1,165 @@
+"""Judge a simulated fleet by what its hosts run, not by their records."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+
+from rollout_tools import APP, EXTRA, ROTATED, content_of
+
+MAX_DELAY = 30.0
+
+
+class Violation(AssertionError):
+    """What the hosts run breaks an invariant."""
+
+    def __init__(self, number, *details):
+        super().__init__(f"invariant {number}", *details)
+        self.number = number
+
+
+def is_bad(running):
+    return any(value.startswith("bad") for each in running.values() for value in each)
+
+
+class Judge:
+    """Checks the invariants against what the hosts really run.
+
+    1. Unproven content runs only on hosts that have recorded a trial.
+    2. Only one change is on trial, on no more hosts than its step allows.
+    3. A trial starts with keys that existed after the ledger's last write.
+    4. No host accepts unhealthy content.
+    5. A rotated credential arrives in time, and never goes back.
+    6. A host that is shown as current runs everything that it has read.
+    """
+
+    def __init__(self, fleet):
+        self.fleet = fleet
+        self.epoch = 0
+        self.checks_trials = True
+        self._current = self._contents()
+        self._replaced_at = {}
+        self._ledger_at = self._rotated_at = 0.0
+        self._healthy_s = defaultdict(float, dict.fromkeys(self._current, math.inf))
+        """For how long any host has been healthy with each source's content."""
+        self._exposed = defaultdict(set)
+        self._suspects = set()
+        rules = fleet.rules
+        self._proof_s = rules.stable_s + sum(step.bake_s for step in rules.steps)
+
+    def _contents(self):
+        results = self.fleet.results().items()
+        return {(name, content_of(name, result)) for name, result in results}
+
+    def data_changed(self):
+        before, self._current = self._current, self._contents()
+        self.epoch += 1
+        self._replaced_at |= dict.fromkeys(before - self._current, self.fleet.now)
+        if any(name == ROTATED for name, _ in before - self._current):
+            self._rotated_at = self.fleet.now
+
+    def restored(self):
+        self._ledger_at = self.fleet.now
+        for host in self.fleet.hosts:
+            host.is_exempt = True
+
+    def ledger_written(self, before):
+        fleet, trial = self.fleet, self.fleet.shared.ledger.trial
+        if trial and trial.members and not (before and before.id == trial.id):
+            (name,) = (member.host for member in trial.members.values())
+            host = next(h for h in reversed(fleet.hosts) if h.name == name)
+            for each in host.claimed.items() - self._current:
+                if (
+                    each[0] in (APP, EXTRA)
+                    and self._replaced_at[each] < self._ledger_at
+                ):
+                    raise Violation(3, name, each)
+        self._ledger_at = fleet.now
+
+    def began(self, host, before):
+        self._suspects.add(host)
+        if all(each.ignores_changes for each in self.fleet.hosts if each is not host):
+            host.is_exempt |= len(self.fleet.hosts) > 1  # No host can prove anything.
+        if before and ROTATED in before:
+            (old,), (new,) = before[ROTATED], host.running[ROTATED]
+            if float(new) < float(old):
+                raise Violation(5, host.name, old, new)
+        if is_bad(host.running):
+            held = frozenset(i for i in host.running.items() if i[0] != ROTATED)
+            is_new = not before or not held <= before.items()
+            exposed = self._exposed[self.epoch, held]
+            exposed |= {host} if is_new else set()
+            if len(exposed) > self.fleet.rules.step(0).hosts(len(self.fleet.hosts)):
+                raise Violation(2, "it has spread", [each.name for each in exposed])
+
+    def accepted(self, host):
+        if host.running and is_bad(host.running):
+            raise Violation(4, host.name, host.running)
+
+    def healthy(self, host):
+        for each in host.running.items():
+            since = self.fleet.now - host.since[each]
+            self._healthy_s[each] = max(self._healthy_s[each], since)
+
+    def after_event(self):
+        if not self._suspects or len(self._suspects) > 20:
+            return  # A large fleet is checked once a second.
+        self._check_trials()
+
+    def _check_trials(self):
+        fleet, trials = self.fleet, {}
+        for host in [*self._suspects]:
+            unproven = frozenset(
+                each
+                for each in (host.running or {}).items()
+                if each[0] != ROTATED and self._healthy_s[each] < self._proof_s - 1e-6
+            )
+            if not unproven:
+                self._suspects.discard(host)
+            elif not (host.is_exempt or host.ignores_changes):
+                trials[host] = unproven
+        if not (trials and self.checks_trials):
+            return
+        trial = fleet.shared.ledger.trial
+        members = {member.host for member in trial.members.values()} if trial else ()
+        for host in trials:
+            if host.name not in members and not host.is_between_turns:
+                raise Violation(1, host.name, trials[host])
+        trials = {
+            h: unproven for h, unproven in trials.items() if not h.is_between_turns
+        }
+        if len(set(trials.values())) > 1:
+            raise Violation(2, {host.name: each for host, each in trials.items()})
+        for unproven in set(trials.values()):
+            baked_s = (
+                min(self._healthy_s[each] for each in unproven) - fleet.rules.stable_s
+            )
+            limit = 0
+            for step in fleet.rules.steps or [fleet.rules.step(0)]:
+                limit = max(limit, step.hosts(len(fleet.hosts + fleet.older)))
+                if (baked_s := baked_s - step.bake_s) < -1e-6:
+                    break
+            if len(trials) > limit:
+                raise Violation(2, [host.name for host in trials], unproven)
+
+    def each_second(self):
+        fleet = self.fleet
+        for host in self._suspects:
+            if host.running and not is_bad(host.running):
+                self.healthy(host)
+        self._check_trials()
+        for host in fleet.hosts if len(fleet.hosts) < 50 else ():
+            if not host.running or fleet.now < host.cut_until + 1:
+                continue
+            is_late = fleet.now > max(self._rotated_at, host.cut_until) + MAX_DELAY + 20
+            credential = host.running.get(ROTATED)
+            if is_late and credential and (ROTATED, credential) not in self._current:
+                raise Violation(5, host.name, host.running)
+            record = fleet.records.get(host.core.session)
+            is_published = (
+                fleet.now > host.read_at + 0.2 and record == host.core.record()
+            )
+            if is_published and record.status == "current":
+                held = {item for item in host.read.items() if item[0] != ROTATED}
+                if not held <= host.running.items():
+                    raise Violation(6, host.name, host.running, host.read)

@@ -1,0 +1,110 @@
+"""Fetch the variables with which the child starts, and wait for required ones.
+
+The code is asynchronous so that it can run on an event loop. With ``Blocking`` it never
+suspends, and then it runs without one.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from pyconsul_client.backoff import Backoff
+from pyconsul_toolkit import exits
+from pyconsul_toolkit.exits import ToolError
+
+from .fetch import fetch_all
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .fetch import Blocking
+    from .state import Results, State
+
+WARN_INTERVAL = 10.0
+"""Seconds between warnings about missing required variables."""
+POLL = 1.0
+
+
+class Startup:
+    """One attempt to start, with one version of the settings."""
+
+    def __init__(self, state: State, io: Blocking, on_wait: Callable[[], None]) -> None:
+        """``on_wait`` is called whenever the start is delayed."""
+        self._state, self._io, self._on_wait = state, io, on_wait
+        self._started = self._warned_at = time.monotonic()
+
+    async def fetch_required(self) -> None:
+        """Fetch until every required variable exists; raises ToolError."""
+        await self.fetch()
+        while self.lacks_required():
+            await self.pause()
+            await self.fetch()
+
+    async def pause(self) -> None:
+        """Wait before the next fetch."""
+        self._on_wait()
+        await self._io.sleep(POLL)
+
+    def lacks_required(self) -> bool:
+        """Return whether a required variable is missing; raises ToolError."""
+        state, now = self._state, time.monotonic()
+        if not (names := ", ".join(state.missing(state.variables))):
+            return False
+        limit = state.config.missing_timeout
+        if limit is None and state.is_brief:
+            limit = 0.0
+        if limit is not None and now - self._started >= limit:
+            raise ToolError(exits.FAILED, f"required and missing: {names}")
+        if now - self._warned_at >= WARN_INTERVAL:
+            self._warned_at = now
+            state.config.logger.warn(f"waiting for: {names}")
+        return True
+
+    async def fetch(self) -> None:
+        """Fetch the variables once; raises ToolError."""
+        state = self._state
+        # Consul comes first, so that no credential is created for a run that fails.
+        results = await self._fetch_consul()
+        secrets: Results = {}
+        if state.uses_vault:
+            from .secret_store import secret_store
+
+            secrets = await secret_store(state).wait(self._on_wait)
+        if results is None:
+            state.results, state.from_consul = {}, state.cached() or {}
+        else:
+            state.set_results(results)
+        state.merge(secrets)
+        if results is not None and not state.config.rollout:
+            state.write_cache()
+
+    async def _fetch_consul(self) -> Results | None:
+        """Return Consul's results, or ``None`` if the child starts without them."""
+        state, config = self._state, self._state.config
+        cached = state.cached()
+        if cached is None and config.start_without_consul:
+            cached = {}
+        backoff = config.consul.retry.delays(once=True)
+        if cached is not None and not config.consul.retry.attempts:
+            # With a fallback available, try only once; the views retry later.
+            backoff = Backoff(0.0, 0.0, retries=0)
+        try:
+            return await fetch_all(
+                config,
+                self._io,
+                backoff,
+                self._failed,
+                state.omissions,
+                once=state.is_brief,
+            )
+        except ToolError as error:
+            if cached is None or error.status == exits.BAD_CONFIG:
+                raise
+            what = f"{len(cached)} cached variables" if cached else "no variables"
+            state.warn_once(f"{error}; continuing with {what}")
+            return None
+
+    def _failed(self) -> None:
+        self._state.counts["errors"] += 1
+        self._on_wait()

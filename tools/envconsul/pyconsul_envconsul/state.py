@@ -1,0 +1,236 @@
+"""The settings and variables of a run, and the child's environment that results."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from pyconsul_client.advice import OmissionWarnings
+from pyconsul_client.errors import reason_of
+from pyconsul_toolkit.environ import inherited_environment
+from pyconsul_toolkit.exits import ToolError
+from pyconsul_toolkit.notify import NAMES, Notifier
+from pyconsul_toolkit.supervised_child import ChildProcess
+
+from .environment import collect, drop_oversized, encoded, filtered
+
+if TYPE_CHECKING:
+    from .config import CommandLine, Config
+    from .environment import Variables
+    from .held_variables import HeldVariables
+    from .secret_store import SecretStore
+    from .sources import QueryResult, Source, SourceQuery
+
+    Results = Mapping[SourceQuery, QueryResult]
+
+
+class State:
+    """What the synchronous start and the event loop share."""
+
+    def __init__(self, line: CommandLine, config: Config) -> None:
+        self.line, self.config = line, config
+        self.parent: Variables = inherited_environment()
+        self._environ = dict(os.environ)
+        self.notifier = Notifier(self._environ if config.notify else {})
+        if config.notify and not line.replace:
+            for name in NAMES:
+                self.parent.pop(name, None)
+        self.results: Results = {}
+        """The results from which ``from_consul`` was built; empty for the cache."""
+        self.from_consul: Variables = {}
+        self._from_vault: Results = {}
+        self.variables: Variables = {}
+        """The newest variables from Consul and Vault."""
+        self.secrets: SecretStore | None = None
+        self.held: HeldVariables | None = None
+        self.applied: Variables = {}
+        """The variables that the child was started with or last notified of."""
+        self._given: tuple[list[str], Variables] = ([], {})
+        """The command and environment of the last start."""
+        self.counts = {"changes": 0, "errors": 0, "reloads": 0}
+        self._warned: set[str] = set()
+        self.omissions = OmissionWarnings(self.warn_once)
+
+    @property
+    def has_child(self) -> bool:
+        """Whether envconsul supervises a child."""
+        return not self.line.is_brief
+
+    @property
+    def is_brief(self) -> bool:
+        """Whether the variables are fetched only once."""
+        return self.config.once or self.line.is_brief
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether Consul has yet to supply the variables."""
+        return bool(self.config.sources) and not self.results
+
+    @property
+    def uses_vault(self) -> bool:
+        """Whether the run needs a Vault client."""
+        config = self.config
+        return bool(config.secrets or (config.vault.renew_token and self.has_child))
+
+    @property
+    def has_rollout(self) -> bool:
+        """Whether a rollout chooses the variables."""
+        return self.config.rollout is not None and not self.line.prints
+
+    def reload_settings(self) -> bool:
+        """Read the settings again; return ``False`` if they are invalid."""
+        try:
+            self.config = self.line.config(self._environ)
+        except ToolError as error:
+            self.config.logger.error(f"keeping the previous settings: {error}")
+            return False
+        if self.secrets is not None:
+            self.secrets.reload(self.config)
+        return True
+
+    def log_at(self, level: str, text: str) -> None:
+        """Log a message with the current settings."""
+        getattr(self.config.logger, level)(text)
+
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it has been logged before."""
+        if text not in self._warned:
+            self._warned.add(text)
+            self.config.logger.warn(text)
+
+    # The newest variables
+
+    def collect(self, sources: Sequence[Source], results: Results) -> Variables:
+        """Return the variables that the results of some sources define."""
+        config = self.config
+        return collect(
+            sources,
+            results,
+            sanitize=config.sanitize,
+            upcase=config.upcase,
+            dropped=self.warn_once,
+        )
+
+    def set_results(self, results: Results) -> None:
+        """Record Consul's results, which take effect with ``merge``."""
+        self.results = results
+        self.from_consul = self.collect(self.config.sources, results)
+
+    def merge(self, secrets: Results, *, is_running: bool = False) -> bool:
+        """Combine Consul's variables with Vault's; return whether they can be used.
+
+        A running child is not restarted without a required variable. If that variable
+        is held, its deletion is a change that fails in the rollout.
+        """
+        variables = self.from_consul | self.collect(self.config.secrets, secrets)
+        if is_running and (missing := self.missing(variables)):
+            self.config.logger.warn(f"required and missing: {', '.join(missing)}")
+            held = self.held.shown if self.held and self.has_rollout else {}
+            if self.missing(held | variables):
+                return False
+        self.variables, self._from_vault = variables, secrets
+        return True
+
+    def missing(self, variables: Variables) -> list[str]:
+        """Return the required names that ``variables`` lacks."""
+        return [name for name in self.config.required if encoded(name) not in variables]
+
+    def choose_holding(self) -> None:
+        """Start or stop holding variables back, as the settings require."""
+        config, cache = self.config, self.config.variable_cache
+        is_locked = config.restart_lock and config.restarts and not self.is_brief
+        if not (self.has_rollout or is_locked):
+            self.held = None
+        elif self.held is None:
+            from .held_variables import HeldVariables
+
+            self.held = HeldVariables(config, cache.read_memory() if cache else b"")
+            if cache is not None and (cached := self.cached()) is not None:
+                self.held.use_cache(cached, cache.read_secrets())
+
+    def update_held(self) -> None:
+        """Give the held variables the newest results."""
+        if self.held is not None:
+            results = {**self.results, **self._from_vault}
+            self.held.update(self.config, self.from_consul, results)
+
+    # The child's environment
+
+    @property
+    def allowed(self) -> Variables:
+        """The newest variables, except those that a rollout holds back."""
+        return self.variables if self.held is None else self.held.variables
+
+    def environment(self) -> Variables:
+        """Return the environment of a child that is about to start, and record it."""
+        self.mark_applied()
+        self._given = self._next()
+        return self._given[1]
+
+    def spawn(self, exited: Callable[[], None] | None = None) -> ChildProcess:
+        """Start the child, as ``ChildProcess.spawn`` does; raises ToolError."""
+        child = ChildProcess.spawn(self.config.program, self.environment(), exited)
+        self.config.logger.debug(f"started the child, process {child.pid}")
+        return child
+
+    def mark_applied(self) -> None:
+        """Record that the child has, or is about to get, the allowed variables."""
+        self.applied = self.allowed
+
+    @property
+    def is_child_outdated(self) -> bool:
+        """Whether the child would now get another environment than it has."""
+        allowed, applied = self.allowed, self.applied
+        return allowed != applied and self._received(allowed) != self._received(applied)
+
+    @property
+    def is_start_unchanged(self) -> bool:
+        """Whether the child would start with the same command and environment."""
+        return self._next() == self._given
+
+    def _next(self) -> tuple[list[str], Variables]:
+        return self.config.program.argv, self._received(self.allowed)
+
+    def _received(self, variables: Variables) -> Variables:
+        return drop_oversized(self.full_environment(variables), self.warn_once)
+
+    def full_environment(self, variables: Variables) -> Variables:
+        """Return the variables together with the inherited ones, after the filter."""
+        exported = self.config.vault.exported.items()
+        vault = {encoded(name): encoded(value) for name, value in exported}
+        base = {} if self.config.pristine else self.parent | vault
+        return filtered(base | variables, self.config.filter)
+
+    # The cache
+
+    def cached(self) -> Variables | None:
+        """Return the variables in the cache file, if it can be used."""
+        cache = self.config.variable_cache
+        try:
+            return cache.read() if cache else None
+        except ValueError as error:
+            self.warn_once(f"{cache.path if cache else ''}: not used: {error}")
+            return None
+
+    def write_cache(self) -> None:
+        """Save the variables from Consul, or with a rollout those that have passed."""
+        cache, held = self.config.variable_cache, self.held
+        if cache is None or self.line.diff:
+            return
+        variables, memory = self.from_consul, b""
+        secrets = self.secrets.cacheable() if self.secrets else {}
+        if self.config.rollout:
+            if held is None:
+                return
+            if content := held.cache_content():
+                variables, secrets = content[0], {**secrets, **content[1]}
+            elif (cached := self.cached()) is not None:
+                variables, secrets = cached, cache.read_secrets()
+            else:
+                return
+            memory = held.dumped_memory()
+        try:
+            cache.write(variables, secrets, memory)
+        except OSError as error:
+            self.config.logger.warn(f"{cache.path}: {reason_of(error)}")

@@ -1,0 +1,156 @@
+"""Signal and wait for the application behind a start script.
+
+A script that runs its application without ``exec`` does not forward signals, and exits
+before the application does. Signalling the whole process group would also reach the
+application's workers, which only their master must stop. A signal therefore goes to the
+first process on each branch that is not a shell, or to a shell that traps the signal.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+
+from pyconsul_support.platform import process_tree
+from pyconsul_support.platform.process_tree import Handling, Member
+from pyconsul_support.platform.signals import SIGCONT, SIGKILL, name_of, parse_signal
+
+_EXIT_TRAP = re.compile(r"\btrap\b.*\s(EXIT|0)\b")
+
+
+class ProcessGroup:
+    """A child and its descendants, except daemons that have left its process group."""
+
+    def __init__(self, pid: int, started_at: float, *, has_group: bool) -> None:
+        """Without ``has_group``, the child is in this process's group."""
+        self._pid, self._started_at = pid, started_at
+        self._has_group = has_group
+        self._leader = process_tree.find(pid)
+        self._known = {self._leader} if self._leader else set[Member]()
+        self._signalled: set[Member] = set()
+        """The processes that have received a stop signal which they did not ignore."""
+
+    def members(self) -> list[Member]:
+        """Return the live processes.
+
+        In a group that another program leads, an orphan might be that program's. It is
+        found only if an earlier call has seen it.
+        """
+        if self._has_group:
+            return process_tree.in_group(self._pid)
+        parents = {each: each.parent_pid for each in process_tree.in_group()}
+        found = [each for each in parents if each in self._known]
+        if process_tree.leads_group():
+            pids = {os.getppid(), *(each.pid for each in parents)} - {1}
+            orphans = (m for m in parents if parents[m] not in pids and m not in found)
+            found += [
+                m
+                for m in orphans
+                if m.pid != os.getpid() and m.is_newer(self._started_at)
+            ]
+        for parent in found:
+            found += [m for m in parents if parents[m] == parent.pid and m not in found]
+        self._known = set(found)
+        return found
+
+    def recipients(self, number: int) -> list[Member]:
+        """Return the processes that are known to expect a signal for the child."""
+        roots = [self._leader] if self._leader else []
+        programs = self._route(roots, number)[1]
+        return [each for each in programs if any(each.handling(number) or ())]
+
+    def handling(self, number: int, *, is_wrapped: bool) -> list[Handling]:
+        """Return how the recipients handle a signal; ``is_wrapped`` skips one shell."""
+        roots = [self._leader] if self._leader else []
+        if is_wrapped and self._leader and self._leader.is_shell:
+            roots = self._children(self._leader) or roots
+        return [
+            # A shell blocks signals whenever it starts a command, and loses none.
+            found._replace(is_blocked=False) if each.is_shell else found
+            for each in self._route(roots, number)[1]
+            if (found := each.handling(number))
+        ]
+
+    def _children(self, parent: Member) -> list[Member]:
+        return [each for each in self.members() if each.parent_pid == parent.pid]
+
+    def stop(self, number: int, *, skips_traps: bool = False) -> bool:
+        """Send a stop signal; return ``False`` if the processes cannot be examined."""
+        if self._leader is None:
+            return False
+        if not self._has_group:
+            self.members()
+        scripts, programs = self._route([self._leader], number, skips_traps=skips_traps)
+        # The scripts come first, so that none continues with its next command.
+        for each in (*scripts, *programs):
+            if not (skips_traps and each in self._signalled):
+                self._stop(each, number)
+        return True
+
+    def note_signalled(self, number: int) -> None:
+        """Record that the whole group gets a stop signal."""
+        self._signalled |= {m for m in self.members() if not _ignores(m, number)}
+
+    def stop_orphans(self, number: int) -> bool:
+        """Stop what the exited child has left; return whether any is still stopping."""
+        members = self.members()
+        pids = {each.pid for each in members}
+        orphans = [each for each in members if each.parent_pid not in pids]
+        new = [each for each in orphans if each not in self._signalled]
+        scripts, programs = self._route(new, number)
+        for each in (*scripts, *programs):
+            if each not in self._signalled:
+                # A shell starts background jobs with SIGINT ignored.
+                self._stop(each, signal.SIGTERM if _ignores(each, number) else number)
+        return not self._signalled.isdisjoint(members)
+
+    def kill(self) -> None:
+        """Kill every process."""
+        for each in self.members():
+            each.send(SIGKILL)
+
+    def _stop(self, member: Member, number: int) -> None:
+        if not _ignores(member, number):
+            self._signalled.add(member)
+        member.send(number)
+        if member.is_stopped:
+            member.send(SIGCONT)
+
+    def _route(
+        self, roots: list[Member], number: int, *, skips_traps: bool = False
+    ) -> tuple[list[Member], list[Member]]:
+        """Return the shells that would not forward a signal, and what they run."""
+        scripts, programs, queue = list[Member](), list[Member](), list(roots)
+        for each in queue:
+            children: list[Member] = []
+            if each.is_shell and (skips_traps or not _traps(each, number)):
+                children = self._children(each)
+            (scripts if children else programs).append(each)
+            queue += children
+        return scripts, programs
+
+
+def _ignores(member: Member, number: int) -> bool:
+    return (handling := member.handling(number)) is not None and handling.is_ignored
+
+
+def _traps(shell: Member, number: int) -> bool:
+    """Return whether a script might handle a signal itself."""
+    if (handling := shell.handling(number)) is None:
+        return number != signal.SIGINT
+    if not handling.is_caught:
+        return False
+    if _catches(shell, parse_signal("SIGVTALRM")):
+        # bash catches every signal for a trap on EXIT, so only the script can tell.
+        text, name = shell.script(), name_of(number).removeprefix("SIG")
+        if _EXIT_TRAP.search(text):
+            pattern = rf"\b(SIG)?{name}\b|\btrap\b.*\s{number}(\s|$)"
+            return re.search(pattern, text, re.IGNORECASE) is not None
+        return number != signal.SIGINT
+    # Shells catch SIGINT without a trap.
+    return number != signal.SIGINT or _catches(shell, signal.SIGTERM)
+
+
+def _catches(member: Member, number: int) -> bool:
+    return (handling := member.handling(number)) is not None and handling.is_caught

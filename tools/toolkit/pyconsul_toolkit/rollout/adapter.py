@@ -1,0 +1,399 @@
+"""Connect a tool to its rollout and its registration.
+
+The adapter owns the start, the reload, the quiet period, the cache and the trial. A
+missing key, an invalid template and an unreachable agent are inputs of its decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from pyconsul_client.backoff import Backoff
+from pyconsul_client.errors import ClientError
+from pyconsul_client.watches.debounce import Burst
+
+from ..agent_link import CLOSE_S, AgentLink, wait_for
+from ..registration import Registration
+from ..workload_settings import RegisterBlock, RolloutBlock
+from .children import Children
+from .driver import RETRY_MAX_S, RETRY_S, ApplyError, Rollout, make_host
+from .messages import Recalled
+from .restart_cache import RestartCache
+from .stamps import Candidate, key_source
+from .status import RolloutStatus
+from .tool import Tool
+
+T = TypeVar("T")
+
+POLL_S = 0.02
+"""Seconds between looks at a tool that is reading its inputs or applying them."""
+WAIT_POLL_S = 0.5
+PROPOSE_S = 0.1
+"""The least time between two proposals of a burst, each of which copies the inputs."""
+OFFLINE_S = 3.0
+"""How long a host that cannot read its inputs waits for the rollout's ledger."""
+KEY_CHECK_S = 10.0
+
+
+class Plan(NamedTuple):
+    """The settings of an adapter; times are in seconds."""
+
+    rollout: RolloutBlock | None
+    register: RegisterBlock | None
+    splay_s: float
+    is_brief: bool
+    """Whether the tool only starts, as with ``-once``."""
+    state_file: Path | None = None
+    """The encrypted file of a tool that has no ``cache`` setting."""
+
+
+class Adapter(Generic[T]):
+    """Decides which data a tool runs. Create it before the tool's first read."""
+
+    def __init__(
+        self, plan: Plan, tool: Tool[T], link: AgentLink, random: Random | None = None
+    ) -> None:
+        self._plan, self._tool, self.link = plan, tool, link
+        self._random = random or Random()
+        loop = asyncio.get_running_loop()
+        self._now = loop.time
+        self.quiet = 0.0, 0.0
+        """Changes form one version until they pause for, or last, this long."""
+        self.failure: asyncio.Future[str] = loop.create_future()
+        """Resolves to the reason why the tool must stop its children and exit."""
+        self._registration = plan.register and Registration(plan.register, link)
+        self.children = Children(self._registration)
+        self.rollout: Rollout[T] | None = None
+        self.is_admitted = plan.rollout is None or tool.held.accepted is not None
+        """Whether the tool has data with which it may produce output."""
+        self._cache = None
+        if plan.rollout and plan.state_file and not plan.is_brief:
+            prefix = plan.rollout.lock
+            self._cache = RestartCache(plan.state_file, tool.held, link, prefix)
+        self._changed = asyncio.Event()
+        self._burst: Burst | None = None
+        self._quiet: Candidate[T] | None = None
+        """The last data that has passed the quiet period."""
+        self._is_offline = self._must_reload = self._is_applying = False
+        self._must_save, self._saving = asyncio.Event(), asyncio.Lock()
+        self._is_saved = True
+
+    # The tool's events
+
+    def changed(self) -> None:
+        """Report that the tool's inputs have changed."""
+        if self._burst is None:
+            self._burst = Burst(*self.quiet, self._now())
+        self._burst.changed(self._now())
+        self._changed.set()
+
+    def refresh(self) -> None:
+        """Request or withdraw a refresh, according to the tool's ``pending_lease``."""
+        if self.rollout is None:
+            return
+        if (lease_s := self._tool.pending_lease()) is None:
+            self.rollout.cancel_refresh()
+        else:
+            self.rollout.refresh(lease_s)
+
+    def reload(self) -> None:
+        """Choose the data for reloaded settings, and then call the tool's ``begin``."""
+        self._must_reload = True
+        self._changed.set()
+
+    def status(self) -> RolloutStatus | None:
+        """Return the status of the rollout, once the host takes part in one."""
+        return self.rollout and self.rollout.status()
+
+    async def load_cache(self) -> None:
+        """Decrypt the data of a host without a ``cache`` setting, if it has any."""
+        if self._cache is not None:
+            await self._cache.load()
+
+    async def run(self) -> None:
+        """Work until cancelled; then leave the rollout and deregister the child."""
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                if self._registration is not None:
+                    self._tasks.create_task(self._registration.run())
+                if self._plan.rollout is not None:
+                    await self._roll_out(self._plan.rollout)
+        finally:
+            with suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(CLOSE_S):
+                    if not self._is_saved:
+                        await self._save()
+            await self.link.client.aclose()
+
+    # The start
+
+    async def _roll_out(self, block: RolloutBlock) -> None:
+        plan, tool, held = self._plan, self._tool, self._tool.held
+        self._tasks.create_task(
+            self.children.follow_fallback(self._has_next, self._warn)
+        )
+        wanted = await self._first_inputs()
+        host = make_host(
+            block,
+            plan.register,
+            wanted,
+            held.memory,
+            splay_s=plan.splay_s,
+            is_brief=plan.is_brief,
+            random=self._random,
+        )
+        host.problem_of = tool.problem_of
+        rollout = Rollout(
+            block, host, self, self.link, self._registration, self._random
+        )
+        self.rollout, rollout.while_waiting = rollout, tool.while_waiting
+        if held.accepted is not None:
+            host.adopt(held.accepted)
+        elif self._is_offline:
+            host.start(wanted, held.cached_inputs())
+            self._tasks.create_task(self._give_up_on_ledger(rollout, tool.outage))
+        else:
+            host.start(held.fallback(), held.cached_inputs())
+        self._tasks.create_task(rollout.run())
+        self._tasks.create_task(self._keep_saved(rollout))
+        await self._await_admission(rollout)
+        self._tasks.create_task(self._await_output())
+        await self._complete(rollout)
+        await self._propose(rollout)
+
+    async def _first_inputs(self) -> Candidate[T]:
+        """Return the newest inputs, or the cached ones if they cannot be read."""
+        tool, is_waiting = self._tool, False
+        while True:
+            if tool.newest() is not None:
+                await self.load_cache()
+            if (newest := tool.newest()) is not None:
+                return newest
+            cached = tool.held.fallback() if tool.outage else None
+            if cached is not None and not tool.has_secrets:
+                # A secret that arrived after the start would be used without a trial.
+                if not is_waiting:
+                    self._wait_to_start(was_on_trial=False)
+                is_waiting = True
+            elif cached is not None and not tool.problem_of(cached):
+                self._is_offline = True
+                return cached
+            await wait_for(self._changed, WAIT_POLL_S if tool.outage else POLL_S)
+
+    async def _give_up_on_ledger(self, rollout: Rollout[T], problem: str) -> None:
+        await asyncio.sleep(OFFLINE_S)
+        if not self.is_admitted:
+            rollout.unreachable(problem)
+
+    async def _await_admission(self, rollout: Rollout[T]) -> None:
+        tool, host, is_waiting = self._tool, rollout.host, False
+        proposed: object = None
+        while not self.is_admitted:
+            if (newest := tool.newest()) is not None and host.accepted is None:
+                state = newest, tool.problem_of(newest)
+                if proposed != (proposed := state):
+                    # A host without output would only exit after such a trial.
+                    is_usable = not tool.problem_of(newest)
+                    rollout.propose(newest, tool.held.fallback(), is_quiet=is_usable)
+            if host.is_waiting and not is_waiting:
+                is_waiting = True
+                self._wait_to_start(was_on_trial=host.was_on_trial)
+            await wait_for(self._changed, WAIT_POLL_S if is_waiting else POLL_S)
+
+    def _wait_to_start(self, *, was_on_trial: bool) -> None:
+        is_proven = not (was_on_trial or self._tool.held.memory.is_on_trial)
+        if self._tool.wait_to_start(may_use_output=is_proven):
+            self.children.begin_fallback()
+
+    async def _await_output(self) -> None:
+        """Use the existing output if the cache lacks something, such as membership."""
+        tool, is_waiting = self._tool, False
+        while not tool.is_complete:
+            if self._is_offline and tool.outage and not is_waiting:
+                is_waiting = True
+                self._wait_to_start(was_on_trial=False)
+            await asyncio.sleep(WAIT_POLL_S)
+        if tool.held.memory.is_on_trial and not self.children.is_on_trial:
+            tool.held.memory.is_on_trial = False
+            self.remember()
+
+    async def _complete(self, rollout: Rollout[T]) -> None:
+        """Treat changes like a reload while the tool waits for data to be created."""
+        tool, held = self._tool, self._tool.held
+        while held.accepted and held.accepted.is_incomplete:
+            newest = tool.newest() or held.accepted
+            if tool.is_complete:
+                held.accepted.is_incomplete = newest.is_incomplete = False
+                rollout.propose(newest, is_quiet=False)
+                self.remember()
+            elif newest is not held.accepted and not rollout.host.is_deciding:
+                newest.is_incomplete = True
+                rollout.reload(newest)
+                await wait_for(self._changed, WAIT_POLL_S)
+            else:
+                await asyncio.sleep(POLL_S)
+
+    def _has_next(self) -> bool:
+        """Return whether a version that has not failed is on its way to this host."""
+        status = self.rollout.host.record().status if self.rollout else "current"
+        return status not in ("current", "held", "failed")
+
+    def _warn(self, text: str) -> None:
+        assert self._plan.rollout is not None
+        self.link.log("warn", f"rollout {self._plan.rollout.lock}: {text}")
+
+    # Changes
+
+    async def _propose(self, rollout: Rollout[T]) -> None:
+        """Publish each change immediately, and offer it when the changes are quiet."""
+        self._quiet = rollout.host.wanted
+        while True:
+            if self._quiet_in() <= 0:
+                self._burst = None
+            if (newest := self._tool.newest()) is not None:
+                self._offer(rollout, newest)
+            if self._burst is None:
+                self.refresh()
+            else:
+                await asyncio.sleep(min(self._quiet_in(), PROPOSE_S))
+            await wait_for(self._changed, self._quiet_in())
+
+    def _quiet_in(self) -> float:
+        return math.inf if self._burst is None else self._burst.left(self._now())
+
+    def _offer(self, rollout: Rollout[T], newest: Candidate[T]) -> None:
+        if self._is_offline and (accepted := self._tool.held.accepted):
+            # A host that has started without any keys has yet to choose a version.
+            self._is_offline = False
+            self._must_reload |= not any(map(key_source, accepted.reads))
+        if self._burst is None or self._must_reload:
+            self._quiet = newest
+        if self._must_reload:
+            self._must_reload = False
+            rollout.reload(newest)
+        elif not self._plan.is_brief:
+            rollout.propose(newest, is_quiet=newest is self._quiet)
+
+    # The cache
+
+    async def _keep_saved(self, rollout: Rollout[T]) -> None:
+        backoff, seen = Backoff(RETRY_S, RETRY_MAX_S, self._random.random), b""
+        while True:
+            await wait_for(self._must_save, KEY_CHECK_S if self._cache else math.inf)
+            # A restore, a deletion or an older host can drop the key from the ledger.
+            if self._cache and seen != (seen := rollout.host.shared.ledger.cache_key):
+                self._is_saved &= seen == self._cache.key
+            try:
+                if not self._is_saved:
+                    await self._save()
+                backoff.reset()
+            except ClientError:  # The driver uses the same keys, and logs the error.
+                await asyncio.sleep(backoff.next_delay())
+                self._must_save.set()
+
+    async def _save(self) -> None:
+        async with self._saving:
+            await self._tool.save()
+        if self._cache is not None:
+            await self._cache.save()
+        self._is_saved = not self._must_save.is_set()
+
+    def remember(self) -> None:
+        """Write the cache again."""
+        self._is_saved = False
+        self._must_save.set()
+
+    # The target of the driver
+
+    def begin(self, candidate: Candidate[T]) -> None:
+        """Let a start or a reload proceed."""
+        assert self.rollout is not None
+        is_older = self._is_offline or candidate is not self.rollout.host.wanted
+        is_first = not (self.is_admitted or self.children.is_on_trial)
+        if is_first and is_older and not self._plan.is_brief:
+            self.children.begin_fallback()
+        self.is_admitted = True
+        self._tool.begin()
+        self._changed.set()
+
+    async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> bool:
+        """Put a candidate into effect; return whether that changed anything."""
+        tool, children = self._tool, self.children
+        if on_trial and (problem := tool.problem_of(candidate)):
+            raise ApplyError(problem)
+        if on_trial and not tool.held.memory.is_on_trial:
+            # A start without the cluster must know that the files are unproven.
+            tool.held.memory.is_on_trial = True
+            async with self._saving:
+                await tool.save()
+        is_rollback = children.is_on_trial and not on_trial
+        # This call continues one that was cancelled.
+        has_effect = is_rollback or (self._is_applying and tool.progress().has_effect)
+        if on_trial:
+            children.begin_trial()
+        self._is_applying = True
+        tool.apply(candidate, on_trial=children.is_on_trial)
+        if not self.is_admitted:
+            self.begin(candidate)
+        while True:
+            progress = tool.progress()
+            if on_trial:
+                await self.verify()
+            elif progress.is_over:
+                children.revive()
+            if progress.is_over and children.are_settled:
+                break
+            await asyncio.sleep(POLL_S)
+        self._is_applying = False
+        if not on_trial and (is_rollback or tool.held.memory.is_on_trial):
+            self._end_trial()
+        return has_effect or progress.has_effect
+
+    async def verify(self) -> None:
+        """Raise ApplyError if the output or a child has failed its trial."""
+        if not self.children.is_on_trial:
+            return
+        progress = self._tool.progress()
+        problem = progress.problem or self.children.failure(
+            is_notified=progress.is_over
+        )
+        if problem:
+            raise ApplyError(problem)
+        if progress.is_over:
+            self.children.revive(only_inherited=True)
+
+    def accept(self, candidate: Candidate[T]) -> None:
+        """Keep data that has passed its trial, or needs none."""
+        self._tool.held.accept(candidate)
+        if self.children.is_on_trial:
+            self._end_trial()
+        self.remember()
+        self._changed.set()
+
+    def _end_trial(self) -> None:
+        self._tool.held.memory.is_on_trial = False
+        self._tool.end_trial()
+        self.children.release()
+        self.remember()
+
+    def give_up(self, reason: str) -> None:
+        """End the tool with an error."""
+        if not self.failure.done():
+            self.failure.set_result(reason)
+
+    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[T]:
+        """Return the cached or the newest data, but with the sources in ``found``."""
+        return self._tool.held.recalled(found, uses_cache=uses_cache)
+
+    async def read_secret(self, source: str, version: int = 0) -> Any:
+        """Read a static secret from Vault again; raises ClientError or LookupError."""
+        return await self._tool.read_secret(source, version)
+
+    def digest(self, secret: Any) -> str:
+        """Return the digest of a static secret."""
+        return self._tool.held.digest(secret)

@@ -1,0 +1,139 @@
+"""Decide what the exit of a tool's child means during a trial or a fallback."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+
+from pyconsul_client.backoff import backoff_delay
+
+from ..agent_link import wait_for
+from ..registration import Registration
+from ..supervisor import Supervisor
+from ..supervisor_rules import RESTART_MAX_S, RESTART_S, STEADY_S
+
+
+class Children:
+    """A tool's children. While they are guarded, an exit does not end the tool."""
+
+    def __init__(self, registration: Registration | None) -> None:
+        self._registration = registration
+        self._children: Sequence[Supervisor] = ()
+        self._now = asyncio.get_running_loop().time
+        self.is_on_trial = False
+        """Whether a change or its rollback is under way."""
+        self._fallback_at: float | None = None
+        """When the children last started with older data than the newest."""
+        self._inherited: dict[Supervisor, int] = {}
+        """The restart counts of the processes whose exit is the fallback's fault."""
+        self._exited = asyncio.Event()
+
+    def supervise(self, children: Sequence[Supervisor]) -> None:
+        """Use the children of the start or of a reload."""
+        before, self._children = self._children, children
+        for child in children:
+            if child not in before:
+                self._attach(child)
+
+    def _attach(self, child: Supervisor) -> None:
+        child.on_running = self._running
+        if self.is_on_trial or self._fallback_at is not None:
+            child.core.begin_trial()
+        if (registration := self._registration) is not None:
+            child.core.rules = child.core.rules._replace(drains=True)
+            child.on_drain = lambda: registration.drain(child.drained)
+            if child.pid:
+                registration.running(True)
+
+    def _running(self, is_running: bool) -> None:
+        if self._registration is not None:
+            self._registration.running(is_running)
+        if not is_running:
+            self._exited.set()
+
+    def detach(self) -> None:
+        """Let the children continue without a rollout and a registration."""
+        self.release()
+        children, self._children = self._children, ()
+        for child in children:
+            child.core.rules = child.core.rules._replace(drains=False)
+            child.on_running, child.on_drain = lambda _: None, child.drained
+            child.drained()
+
+    def begin_fallback(self) -> None:
+        """Guard children that start with older data, which might no longer work."""
+        self._fallback_at = self._now()
+        for child in self._children:
+            child.core.begin_trial()
+
+    def begin_trial(self) -> None:
+        """Guard the children, so that a rollback can restart them."""
+        since, self._fallback_at, self.is_on_trial = self._fallback_at, None, True
+        is_young = since is not None and self._now() - since < STEADY_S
+        for child in self._children:
+            if since is not None and (is_young or not child.pid):
+                self._inherited[child] = child.restarts
+            child.core.begin_trial()
+
+    def release(self) -> None:
+        """Treat an exit as usual again, including one that has already happened."""
+        self.is_on_trial, self._fallback_at, self._inherited = False, None, {}
+        for child in self._children:
+            child.end_trial()
+
+    @property
+    def are_settled(self) -> bool:
+        """Whether every child is running, and has been notified of all changes."""
+        return all(child.is_settled for child in self._children)
+
+    @property
+    def have_crashed(self) -> bool:
+        """Whether a guarded child has exited."""
+        return any(child.core.trial_exit is not None for child in self._children)
+
+    def revive(self, *, only_inherited: bool = False) -> None:
+        """Start the children that have exited, or those that the fallback has ended."""
+        for child in self._children:
+            is_due = not only_inherited or self._is_inherited(child)
+            if is_due and child.core.trial_exit is not None:
+                child.changed(force=True)
+
+    def _is_inherited(self, child: Supervisor) -> bool:
+        return self._inherited.get(child) == child.restarts
+
+    def failure(self, *, is_notified: bool) -> str:
+        """Return how a child has failed its trial, or ``""``."""
+        for child in self._children:
+            status = child.core.trial_exit
+            if status is not None and not self._is_inherited(child):
+                how = f"signal {-status}" if status < 0 else f"status {status}"
+                return f"the child exited with {how}"
+            if is_notified and child.reload_error:
+                return child.reload_error
+        return ""
+
+    async def follow_fallback(
+        self, has_next: Callable[[], bool], warn: Callable[[str], None]
+    ) -> None:
+        """Restart a fallback that crashes, for as long as a newer version is pending.
+
+        If the tool exited with its child, it would never reach that version's trial.
+        """
+        crashes = 0
+        while True:
+            await wait_for(self._exited, math.inf)
+            if self._fallback_at is None or not self.have_crashed:
+                continue
+            if not (has_next() and any(c.core.trial_exit for c in self._children)):
+                self.release()
+                continue
+            crashes = crashes + 1 if self._now() - self._fallback_at < STEADY_S else 1
+            warn("the child fails with the previous version; waiting for the next one")
+            await asyncio.sleep(backoff_delay(crashes, RESTART_S, RESTART_MAX_S))
+            self._restart_fallback()
+
+    def _restart_fallback(self) -> None:
+        if self._fallback_at is not None:
+            self._fallback_at = self._now()
+            self.revive()
