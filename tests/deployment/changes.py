@@ -154,14 +154,16 @@ def break_release(d, state):
 @operation(when_settled=True, weight=2)
 def revert(d):
     require(d.model.is_halted and len(d.model.versions) == 1)
-    d.admin(
-        [
-            *printed("pyconsul rollout revert"),
-            "-token-file=pipeline/token",
-            "rollouts/web",
-        ]
-    )
+    d.admin([*printed("pyconsul rollout revert"), "rollouts/web"], token="pipeline")
     [d.model.keys["config/web/VERSION"]] = d.model.versions
+
+
+@operation()
+def release_fix(d):
+    """Ship a good version without a trial, as during an incident."""
+    require(not d.is_impaired(*WEB))
+    ship(d, "good")
+    d.admin(printed("pyconsul rollout release rollouts/web"), token="pipeline")
 
 
 @operation(*templates.STYLES)

@@ -48,14 +48,16 @@ def programs_keep_running(d):
 
 @always
 def traffic_is_served(d):
-    impaired = [
-        n for n in WEB if d.was_impaired(n) or f"disk of {n}" in d.period.disturbed
-    ]
-    # A rollout drains one more host, and a restore brings old checks back.
-    is_excused = (
-        d.period.disturbed & {"haproxy", "release", "restore"}
-        or len(impaired) + bool(d.period.reconfigured & {*WEB}) >= len(WEB)
-    ) and d.period.disturbed != {"quorum"}
+    """Requests succeed while HAProxy knows a working host, even without the servers."""
+    disturbed = d.period.disturbed
+    missing = sum(
+        bool(disturbed & {n, d.processes[n].agent, f"token of {n}", f"disk of {n}"})
+        for n in WEB
+    )
+    if missing or d.period.reconfigured & {*WEB}:
+        # A rollout drains one more host, and an outdated list can lack another.
+        missing += bool(d.period.reconfigured & {*WEB}) + d.was_impaired("haproxy")
+    is_excused = missing >= len(WEB) or disturbed & {"haproxy", "release"}
     if (steps := d.period.failed_requests) and not is_excused:
         yield f"{len(steps)} requests failed, from step {steps[0]} of this period"
 

@@ -4,6 +4,7 @@ import re
 import shlex
 
 from manual_policies import policy
+from typed_docs import ROOT
 
 SESSIONS = 'session_prefix "" { policy = "write" }\n'
 
@@ -22,6 +23,11 @@ def printed(command, replacements=None):
 def rule(resource, name, access):
     """Return a rule that the manual describes in a sentence instead of printing it."""
     return f'{resource} "{name}" {{ policy = "{access}" }}\n'
+
+
+def haproxy_server_line():
+    page = (ROOT / "docs/how-to/tools/template.md").read_text("utf-8")
+    return re.search(r"^( +server \{\{.*)", page, re.M)[1]
 
 
 def template_policy():

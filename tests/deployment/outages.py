@@ -63,14 +63,14 @@ def restart(d, target):
     _interrupt(d, target).restart()
 
 
-@operation(*PROCESSES, weight=4)
+@operation(*PROCESSES, weight=6)
 def kill(d, target):
     process = _interrupt(d, target)
     d.add_fault(process.name, process.start)
     process.stop(signal.SIGKILL)
 
 
-@operation(*PROCESSES, weight=4)
+@operation(*PROCESSES, weight=6)
 def pause(d, target):
     process = _interrupt(d, target)
     d.add_fault(process.name, process.resume)
@@ -84,11 +84,12 @@ def reload(d, target):
     name = resolve(d, target)
     # A process that is still starting has no handler for the signal.
     require(name not in d.period.disturbed and "release" not in d.period.disturbed)
-    d.period.reconfigured.add(name)
+    if name in ("worker", *WEB):  # envconsul restarts its child.
+        d.period.disturbed.add(name)
     d.processes[name].reload()
 
 
-@operation("2", "10", "40", weight=5)
+@operation("2", "10", "40", weight=2)
 def sleep(_, seconds):
     time.sleep(float(seconds))
 

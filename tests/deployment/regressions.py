@@ -90,7 +90,6 @@ EXPECTED_FAILURES = {
     "start-script-not-signalled": "edit_start_script",
     "fix-never-starts": "break_release:crashing",
     "required-key-deleted": "ship:incomplete",
-    "sick-host-halts-change": "fill_disk",
     "agent-replays-events": "restart:client-1 rotate_tls_ca",
     "events-reversed": "fire:pair",
     "stop-loses-event": "fire:slow",

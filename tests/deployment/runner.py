@@ -1,5 +1,6 @@
 """Build a deployment, apply a sequence of steps, and let the observers judge it."""
 
+import contextlib
 import shlex
 import time
 
@@ -29,17 +30,24 @@ from deployment.world import REPLICATORS, WEB, Deployment
 from pyconsul_client.errors import ClientError
 
 
+@contextlib.contextmanager
+def deployed(root, settings, programs):
+    """Provide a deployment that satisfies all observers."""
+    with Deployment(root, settings, programs) as d:
+        datacenters.start(d)
+        workloads.start(d)
+        _wait_for_observers(d)
+        _begin_period(d)
+        workloads.start_traffic(d)
+        yield d
+
+
 def run(steps, root, settings, seed=None):
     """Run the steps in the directory ``root``, and return those that did not apply."""
     programs = releases.previous() if "upgrade_agents" in steps else settings.programs
     begun, skipped, reached = time.monotonic(), [], []
     try:
-        with Deployment(root, settings, programs) as d:
-            datacenters.start(d)
-            workloads.start(d)
-            _wait_for_observers(d)
-            _begin_period(d)
-            workloads.start_traffic(d)
+        with deployed(root, settings, programs) as d:
             for step in (*steps, "settle"):
                 print(f"{time.monotonic() - begun:6.1f} s  {step}", flush=True)
                 reached.append(step)
@@ -119,10 +127,12 @@ def _wait_for_observers(d):
 
 def _resume_interrupted_rollout(d):
     """A good change can fail if its host is interrupted, and ``resume`` retries it."""
-    if d.was_impaired(*WEB) and not d.model.is_halted and not d.is_impaired(*WEB):  # noqa: SIM102
-        if truth.run_rollout_status(d).returncode == 2:
-            words = [*printed("pyconsul rollout resume"), "rollouts/web"]
-            d.run(words, d.environ("pipeline", d.leader.name))
+    if d.model.is_halted or d.is_impaired(*WEB) or not d.was_impaired(*WEB):
+        return
+    if truth.run_rollout_status(d).returncode == 2:
+        print("          (resuming the interrupted rollout)")
+        words = [*printed("pyconsul rollout resume"), "rollouts/web"]
+        d.run(words, d.environ("pipeline", d.leader.name))
 
 
 def _check_for_harm(d):

@@ -6,11 +6,14 @@ from deployment.regressions import EXPECTED_FAILURES
 from deployment.runner import OPERATIONS
 
 SHORT = """
-    register:api-1 put:app/c fire:one execute:1 ship:good rotate_token:haproxy settle
-    transfer_leadership rotate_token:worker renew_certificates reload:client-2 settle
-    rotate_gossip_key ship:crashing delete:app/a kill:active-replicator
-    restart:active-lock register:canary-1 settle
-    revert cut_link kill:leader put:app/a deregister:api-1 restart:event-watch fire:one
+    edit_template:guide register:api-1 register:api-2
+    put:app/c execute:1 ship:good restart:active-lock settle
+    transfer_leadership rotate_token:active-lock rotate_token:web-1
+    rotate_token:client-2 rotate_token:agent-watch renew_certificates
+    rotate_gossip_key narrow_policy:worker narrow_policy:haproxy fire:one observe settle
+    ship:crashing delete:app/a kill:active-replicator register:canary-1
+    revert cut_link kill:leader put:app/a deregister:api-1 restart:event-watch settle
+    lose_quorum restart:worker pause:london observe
 """
 """The sequence for CI. It is written out, so that new operations do not change it."""
 

@@ -1,5 +1,7 @@
 """HAProxy's template, in several styles that must all give the same servers."""
 
+from deployment import manual
+
 _TEMPLATE = """\
 global
     maxconn 100
@@ -15,16 +17,18 @@ defaults
 listen web
     bind {{ env('UNIT_IP') }}:8080
 {% for s in service('web') %}
-    server {{ s.node }}-{{ s.id }} {{ s.address }}:{{ s.port }}
+SERVER
 {% endfor %}
 backend api
 STYLE
 {% for s in api %}
-    server {{ s.node }}-{{ s.id }} {{ s.address }}:{{ s.port }}
+SERVER
 {% endfor %}
 """
 _PLAIN = "{% set api = service('api') | list + service('canary') | list %}\n"
+_SERVER = "    server {{ s.node }}-{{ s.id }} {{ s.address }}:{{ s.port }}"
 STYLES = {
+    "guide": _PLAIN,
     "plain": _PLAIN,
     "import": "{% from 'map.jinja' import api %}",
     "extend": "{% set api = service('api') %}"
@@ -36,4 +40,7 @@ STYLES = {
 
 def write(d, style):
     d.write("haproxy/map.jinja", _PLAIN)
-    d.write("haproxy/haproxy.cfg.j2", _TEMPLATE.replace("STYLE", STYLES[style]))
+    # The guide's line is not the default, because the previous release lacks a filter.
+    server = manual.haproxy_server_line() if style == "guide" else _SERVER
+    text = _TEMPLATE.replace("SERVER", server)
+    d.write("haproxy/haproxy.cfg.j2", text.replace("STYLE", STYLES[style]))

@@ -1,10 +1,12 @@
 """The deployment satisfies all observers throughout each sequence of operations."""
 
+import time
+
 import pytest
 from foreign import needs
 from scale import scaled, soak_only
 
-from deployment import releases, runner, sequences
+from deployment import harm, probes, releases, runner, sequences, workloads
 from deployment.registry import Violation
 from deployment.regressions import EXPECTED_FAILURES, REGRESSIONS
 from deployment.world import Settings
@@ -46,3 +48,29 @@ def test_a_sequence_that_has_found_a_fault(name, tmp_path):
             pytest.xfail(violation.problems[observer])
         raise
     assert name not in EXPECTED_FAILURES, "it passes: remove the expected failure"
+
+
+@soak_only()
+def test_observers_notice_harm_that_no_known_fault_causes(tmp_path):
+    with runner.deployed(tmp_path, Settings(), releases.Programs()) as d:
+
+        def expect(observer):
+            d.wait(observer.__name__, lambda: list(observer(d)))
+
+        d.wan.is_cut = True
+        d.put("app/c", "new")
+        time.sleep(5)
+        assert "app/c" not in probes.replica(d)
+
+        for name in ("lock-1", "lock-2"):
+            d.processes[name].words = workloads.app("job")
+            d.processes[name].restart()
+        expect(harm.locks_have_one_holder)
+
+        d.put("config/web/VERSION", "crashing-1")
+        for name in ("web-1", "web-2", "web-3"):
+            d.processes[name].words = ["envconsul", "-prefix=config/web", "./start.sh"]
+            d.processes[name].restart()
+        expect(harm.bad_versions_reach_one_host)
+        expect(harm.traffic_is_served)
+        expect(harm.programs_keep_running)

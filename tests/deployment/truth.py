@@ -79,12 +79,13 @@ def template_status(d):
 
 
 @eventually
-def envconsul_status(d):
+def envconsul_health(d):
     if _can_know(d, "worker"):
-        words = [*printed("envconsul status"), f"-http-addr={d.ip('worker')}:8800"]
-        result = d.run(words, d.environ("worker"))
-        failure = convergence.worker_differences(d)
-        yield from _compare(d, result.returncode, failure, result.stdout)
+        status, text = probes.get(d.ip("worker"), 8800, "/health")
+        if status != 404:  # The previous release lacks this endpoint.
+            yield from _compare(
+                d, status != 200, convergence.worker_differences(d), text
+            )
 
 
 def _replica_differences(d):
@@ -99,8 +100,8 @@ def replicator_health(d):
     responses = [probes.get(d.ip(name), 8800, "/health") for name in names]
     alarm = any(status != 200 for status, _ in responses)
     if failure := _replica_differences(d):
-        # /health tolerates five minutes of lag, during which the metrics must show it.
-        for name in names:
+        # /health tolerates five minutes of lag, which the leader's metrics must show.
+        for name in (n for n in names if probes.replicator_metric(d, n, "leading")):
             errors = probes.replicator_metric(d, name, "errors_total")
             alarm |= errors > d.period.replication_errors.get(name, 0)
             alarm |= probes.replicator_metric(d, name, "lag_seconds") > 0

@@ -184,11 +184,13 @@ class Deployment(contextlib.ExitStack):
             timeout=self.settings.timeout,
         )
 
-    def admin(self, words, node=None):
+    def admin(self, words, node=None, token=None):
         """Repeat a command with the variables of ``env.sh`` until it succeeds."""
 
         def attempt():
             environ = self.environ("admin") | self.admin_environ
+            if token:
+                environ["CONSUL_HTTP_TOKEN_FILE"] = f"{token}/token"
             if self.nodes:
                 address = node.url if node else f"https://{self.leader.ip}:8501"
                 environ["CONSUL_HTTP_ADDR"] = address
@@ -201,7 +203,15 @@ class Deployment(contextlib.ExitStack):
 
     def create_token(self, name, rules, **fields):
         """Create a policy and a token, and write the file ``NAME/token``."""
-        self.api("PUT", "acl/policy", {"Name": name, "Rules": rules})
+
+        def create_policy():
+            # A request that failed during an election might have created it.
+            listed = self.leader.request("GET", "/v1/acl/policies")
+            body = {"Name": name, "Rules": rules}
+            exists = any(policy["Name"] == name for policy in listed)
+            return exists or self.leader.request("PUT", "/v1/acl/policy", body)
+
+        self.wait(f"the policy {name}", create_policy)
         return self.issue_token(name, **fields)
 
     def issue_token(self, name, **fields):
