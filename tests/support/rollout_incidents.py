@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import json
 import subprocess
+from base64 import b64decode
 
 from envconsul_process import ENVCONSUL
 from rollout_commands import run_pyconsul, start_pyconsul
@@ -82,8 +83,10 @@ class Stage:
         return path.read_text().split() if path.exists() else []
 
     def until_ledger(self, text):
-        path = f"/v1/kv/{PREFIX}/.ledger?raw"
-        until(text, lambda: text in self.agent.request("GET", path)[1])
+        path = f"/v1/kv/{PREFIX}/.ledger"
+        until(
+            text, lambda: text.encode() in b64decode(self.agent.get(path)[0]["Value"])
+        )
 
     def until_all_run(self, mode):
         self.rollout("wait -timeout=100s")

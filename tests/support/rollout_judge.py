@@ -58,6 +58,10 @@ class Judge:
         if any(name == ROTATED for name, _ in before - self._current):
             self._rotated_at = self.fleet.now
 
+    def released(self):
+        """Note that an operator vouches for the present content."""
+        self._healthy_s.update(dict.fromkeys(self._current, math.inf))
+
     def restored(self):
         self._ledger_at = self.fleet.now
         for host in self.fleet.hosts:
@@ -89,7 +93,10 @@ class Judge:
             is_new = not before or not held <= before.items()
             exposed = self._exposed[self.epoch, held]
             exposed |= {host} if is_new else set()
-            if len(exposed) > self.fleet.rules.step(0).hosts(len(self.fleet.hosts)):
+            # Two hosts that were already unhealthy can try a change without a verdict.
+            unhealthy = sum(each.is_sick or bool(self.fleet.broken) for each in exposed)
+            step = self.fleet.rules.step(0).hosts(len(self.fleet.hosts))
+            if len(exposed) > step + min(unhealthy, 2):
                 raise Violation(2, "it has spread", [each.name for each in exposed])
 
     def accepted(self, host):

@@ -46,8 +46,10 @@ class Host:
 
     @property
     def is_between_turns(self):
-        """Whether the host has claimed its next change, and awaits the response."""
-        return bool(self.process.writes) and self.core.turn is not None
+        """Whether the host has claimed its next change, and is about to apply it."""
+        turn = self.core.turn
+        is_released = turn and turn.is_forced and not turn.is_applied
+        return bool(turn and (self.process.writes or is_released))
 
     def runs_any(self, values):
         return any(not values.isdisjoint(each) for each in self.running.values())

@@ -35,7 +35,7 @@ from .ledger import Shared
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
 from .records import HostRecord
 from .rules import GRANT_S, Rules
-from .stamps import Candidate, Inputs, Memory, grouped
+from .stamps import Candidate, Inputs, Marks, Memory, grouped
 
 T = TypeVar("T")
 
@@ -70,6 +70,8 @@ class Host(Generic[T]):
         self._holding: set[str] = set()
         """The sessions with which this host might hold a slot."""
         self._awaits_probe = False
+        self._missed: Marks = {}
+        """The last missed release that the host has looked for in KV history."""
         # The write that is under way
         self._sent_at = 0.0
         self._claim: tuple[Turn[T], str] | None = None
@@ -313,6 +315,11 @@ class Host(Generic[T]):
         """Report the data that a ``Recall`` has found, if any."""
         if self._own.start is not None:
             self._own.start.recalled = candidate
+            return
+        self._missed = self._own.missed_release(self.shared)
+        if candidate is not None and self._missed:
+            self._numbering.label(candidate.inputs)
+            self._own.add_missed(candidate)
 
     def unreachable(self, problem: str, *, is_write: bool = False) -> None:
         """Report that a request has failed, which must not block a start for long."""
@@ -352,6 +359,8 @@ class Host(Generic[T]):
         own.failure = own.finished = None
         if request := self._number() or self._admit():
             return request
+        if (missed := own.missed_release(self.shared)) and missed != self._missed:
+            return Recall(missed, self.wanted.members(missed))
         if not self.session:
             return Watch() if own.start else None
         return self._pursue(now, self._planner.plan(now, self.session))

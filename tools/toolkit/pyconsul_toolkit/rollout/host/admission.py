@@ -116,10 +116,10 @@ class Admission(Generic[T]):
     ) -> Recall | None:
         """Return the request for what the cache, or else the newest data, lacks."""
         if (cached := self.fallback) is not None:
-            marks = _released(shared, self._decide(shared, cached))
+            marks = released_states(shared, self._decide(shared, cached))
             if marks and not any(map(key_source, marks)):
                 return Recall(marks, uses_cache=True)
-        marks = _released(shared, decision)
+        marks = released_states(shared, decision)
         return Recall(marks, wanted.members(marks)) if marks else None
 
     @property
@@ -144,7 +144,7 @@ class Admission(Generic[T]):
         return earlier if decision.may_run else None
 
 
-def _released(shared: Shared, decision: Decision) -> Marks:
+def released_states(shared: Shared, decision: Decision) -> Marks:
     """Return the released states of the unproven sources, if all can be read."""
     ledger = shared.ledger
     marks: dict[str, Mark] = {}

@@ -43,6 +43,10 @@ class Backlog(Generic[T]):
             self._earlier.append(self.newest)
             self.newest = candidate
 
+    def add_missed(self, candidate: Candidate[T]) -> None:
+        """Record an earlier version that the host has read from KV history."""
+        self._earlier.append(candidate)
+
     def accepted(self, candidate: Candidate[T]) -> None:
         """Forget the versions up to ``candidate``, and the keys that have settled."""
         if candidate is self.newest:

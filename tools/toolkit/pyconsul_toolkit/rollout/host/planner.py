@@ -277,7 +277,11 @@ class Planner(Generic[T]):
         if live is not None and not state.hosts:
             state = replace(state, hosts=len(live))
         hosts = state.hosts or view.hosts
-        if len(state.holders) >= (limit := own.rules.slots(hosts)):
+        busy = set(state.holders)
+        if claim.is_forced and (trial := shared.ledger.trial) and trial.is_active:
+            # The healthy canary of a later change can keep its slot indefinitely.
+            busy -= {each.session for each in trial.members.values() if each.has_passed}
+        if len(busy) >= (limit := own.rules.slots(hosts)):
             return None
         number = state.number if claim.trial else 0
         slot = Slot(view.shared.index, number, own.rules.reserved_s)

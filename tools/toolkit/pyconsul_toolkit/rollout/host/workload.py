@@ -11,8 +11,8 @@ from ..ledger import Failure, Shared, text_of
 from ..messages import Accept, Action, Apply, Start, Stop
 from ..records import PROTOCOL, HostRecord, HostStatus, WaitsFor
 from ..rules import Rules
-from ..stamps import Candidate
-from .admission import Admission
+from ..stamps import Candidate, Marks
+from .admission import Admission, released_states
 from .backlog import Backlog
 from .baseline import Baseline
 from .pacing import Pacing
@@ -111,6 +111,19 @@ class Workload(Generic[T]):
             return False
         before = self.accepted.marks if self.accepted else {}
         return shared.is_forced(changes(self.wanted.marks, before))
+
+    def missed_release(self, shared: Shared) -> Marks:
+        """Return what an operator released and a write replaced before it was read."""
+        if not shared.has_release or self.accepted is None or self.turn or self.start:
+            return {}
+        if not (marks := released_states(shared, self.decide(shared))):
+            return {}
+        return marks if shared.is_forced(changes(marks, self.accepted.marks)) else {}
+
+    def add_missed(self, candidate: Candidate[T]) -> None:
+        """Offer the data of ``missed_release`` to the next ``choose``."""
+        self.backlog.add_missed(candidate)
+        self._chosen = None
 
     def needs_baseline(self, shared: Shared) -> bool:
         """Return whether the host runs its accepted data, and could begin a change."""

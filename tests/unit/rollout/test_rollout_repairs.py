@@ -1,0 +1,263 @@
+"""A rollout must not stand in the way of a repair, on simulated fleets."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+from rollout_fleet import SESSION_TTL, Fleet
+from rollout_operator import release, revert
+from rollout_tools import APP, VERSIONED, TemplateProcess
+from scale import scaled
+
+from pyconsul_toolkit.rollout.control import ControlError
+from pyconsul_toolkit.rollout.next_step import next_step
+from pyconsul_toolkit.rollout.rules import Rules, Step
+
+pytestmark = pytest.mark.long
+
+FOUND_FAULTS = 10, 62
+CANARY = Rules(steps=(Step(1, bake_s=20),), timeout_s=20, stable_s=1)
+PLANS = [(), (Step(1, bake_s=12),), (Step(1, bake_s=8), Step(50, True, 8))]
+
+
+def runners(fleet, value):
+    return [h for h in fleet.hosts if h.running and value in h.running[APP]]
+
+
+def reaches_all(fleet, value, seconds=300):
+    return fleet.run(seconds, lambda: runners(fleet, value) == fleet.hosts)
+
+
+def tried(fleet, value):
+    return {host for _, host, values in fleet.tried if value in values}
+
+
+def edit_texts(fleet, text):
+    """Give each host its own template, as configuration management does."""
+    for host in fleet.hosts:
+        host.text = f"{text}-{host.name}"
+        host.reload()
+
+
+class Incident:
+    """A fleet with random handicaps gets good and bad changes, and then breaks."""
+
+    def __init__(self, seed):
+        random = self.random = Random(seed)
+        steps = PLANS[seed % 3]
+        rules = replace(
+            CANARY,
+            limit=random.randint(1, 2),
+            steps=steps,
+            has_probe=bool(steps),
+            timeout_s=10,
+        )
+        has_texts = seed % 4 == 1
+        texts = (
+            {"tools": (TemplateProcess,), "has_templates": True} if has_texts else {}
+        )
+        has_caches = has_texts or random.random() < 0.7
+        fleet = self.fleet = Fleet(
+            4, rules, seed, has_history=True, has_caches=has_caches, probe_s=2, **texts
+        )
+        if has_texts:
+            edit_texts(fleet, "own")
+            self.settle()
+        random.choice(fleet.hosts).is_sick = random.random() < 0.5
+        self.has_busy_key, self.is_ticking = seed % 4 == 2, False
+
+    def settle(self):
+        self.fleet.run(2)
+        assert self.fleet.run(400, lambda: self.fleet.is_complete), self.fleet.overview
+
+    def tick(self):
+        if self.is_ticking:
+            self.fleet.put(f"tick{self.fleet.now:.3f}", "app/OTHER")
+            self.fleet.after(self.random.uniform(2, 6), self.tick)
+
+    def play(self):
+        self.a_bad_change_stays_within_its_step()
+        self.a_good_change_needs_no_operator()
+        self.one_command_repairs_the_fleet()
+
+    def a_bad_change_stays_within_its_step(self):
+        fleet = self.fleet
+        fleet.put("bad 1")
+        fleet.run(50)
+        assert 0 < len(tried(fleet, "bad 1")) <= fleet.rules.step(0).hosts(4)
+        assert (fleet.overview.word, runners(fleet, "bad 1")) == ("failed", [])
+
+    def a_good_change_needs_no_operator(self):
+        fleet, self.is_ticking = self.fleet, self.has_busy_key
+        fleet.put("slow")
+        self.tick()
+        assert reaches_all(fleet, "slow"), fleet.overview
+        self.is_ticking = False
+        self.settle()
+
+    def one_command_repairs_the_fleet(self):
+        fleet, random = self.fleet, self.random
+        random.choice([fleet.broken, fleet.broken, set()]).add("slow")
+        problem = random.choice(["errors", None])
+        fleet.fleet_probe = lambda: problem
+        for _ in range(random.randint(0, 6)):
+            self.disturb()
+            fleet.run(random.choice([0.1, 3, 25]) * random.random())
+        if self.has_busy_key or random.random() < 0.5:
+            fleet.put(good := "fix", lag=random.choice([0.3, 5]))
+            fleet.run(random.choice([0, 0, 20]))
+            self.is_ticking = self.has_busy_key
+            fleet.after(6, self.tick)
+            for _ in range(random.randint(1, 2)):
+                release(fleet)
+        else:
+            good = "good 0"
+            revert(fleet, previous=True)
+        assert reaches_all(fleet, good, 120), (fleet.running(), fleet.overview)
+        if not self.is_ticking:
+            self.settle()
+            assert fleet.all_run(good)
+
+    def disturb(self):
+        fleet, random = self.fleet, self.random
+        busy = [host for host in fleet.hosts if host.core and host.core.turn]
+        host = random.choice(busy or fleet.hosts)
+        match random.randrange(6):
+            case 0 | 1:
+                fleet.put(f"bad {fleet.raft_index}")
+            case 2:
+                host.stop(
+                    is_graceful=random.random() < 0.5, back_in=random.choice([1, 40])
+                )
+            case 3:
+                host.cut_off(random.uniform(1, 40))
+            case _:
+                fleet.operate(random.choice(["paused", "aborted", "resumed"]))
+
+
+@pytest.mark.parametrize("seed", sorted({*range(scaled(6, 1000)), *FOUND_FAULTS}))
+def test_an_incident_is_repaired(seed):
+    Incident(seed).play()
+
+
+# Hosts and probes that were already failing
+
+
+def test_the_fix_of_a_broken_release_passes_by_itself():
+    fleet = Fleet(3, CANARY)
+    fleet.broken.add("good 0")
+    fleet.put("fix")
+    assert reaches_all(fleet, "fix")
+
+
+def test_hosts_that_stay_unhealthy_prove_nothing_until_one_recovers():
+    fleet = Fleet(4, CANARY)
+    for host in fleet.hosts:
+        host.is_sick = True
+    fleet.put("good 1")
+    fleet.run(150)
+    assert (len(fleet.tried), fleet.all_run("good 0")) == (2, True)
+    assert fleet.overview.word == "waiting"
+    assert " release " in next_step(fleet.overview).command
+    fleet.hosts[0].is_sick = False
+    assert reaches_all(fleet, "good 1")
+
+
+def test_a_probe_that_was_already_failing_holds_the_canary_until_it_passes():
+    fleet = Fleet(3, replace(CANARY, has_probe=True))
+    fleet.fleet_probe = lambda: "errors"
+    fleet.put("fix")
+    fleet.run(100)
+    assert (len(runners(fleet, "fix")), fleet.overview.word) == (1, "waiting")
+    fleet.fleet_probe = lambda: ""
+    assert reaches_all(fleet, "fix")
+
+
+def test_a_bad_edit_of_each_hosts_own_template_is_tried_once():
+    fleet = Fleet(3, CANARY, tools=(TemplateProcess,), has_templates=True)
+    edit_texts(fleet, "first")
+    fleet.run(120)
+    fleet.tried.clear()
+    edit_texts(fleet, "bad")
+    fleet.run(120)
+    assert len(fleet.tried) == 1
+    edit_texts(fleet, "fixed")
+    assert fleet.run(200, lambda: all("fixed" in h.values["text"] for h in fleet.hosts))
+
+
+# Commands
+
+
+def test_a_release_does_not_wait_for_timeouts():
+    fleet = Fleet(4, replace(CANARY, timeout_s=600))
+    for host in fleet.hosts:
+        host.is_sick = True
+    fleet.put("bad 1")
+    assert fleet.run(60, lambda: runners(fleet, "bad 1"))
+    fleet.put("fix")
+    release(fleet)
+    assert reaches_all(fleet, "fix", 30)
+
+
+def test_a_release_includes_secrets_and_its_version_names_them():
+    fleet = Fleet(3, replace(CANARY, needs_promotion=True), secrets=(VERSIONED,))
+    labels = {fleet.overview.label}
+    for value in ("first", "second"):
+        fleet.put_secret(VERSIONED, value)
+        fleet.run(10)
+        labels.add(fleet.overview.label)
+    release(fleet)
+    fleet.run(30)
+    assert {host.running[VERSIONED] for host in fleet.hosts} == {("second",)}
+    assert len(labels) == 3
+
+
+def test_an_undo_does_not_wait_for_an_unhealthy_canary():
+    fleet = Fleet(2, replace(CANARY, timeout_s=600))
+    fleet.put("bad 1")
+    assert fleet.run(10, lambda: runners(fleet, "bad 1"))
+    fleet.put("good 0")
+    assert reaches_all(fleet, "good 0", 5)
+
+
+def test_a_fix_does_not_wait_for_a_killed_canary_after_an_abort():
+    fleet = Fleet(3, replace(CANARY, timeout_s=600))
+    fleet.put("bad 1")
+    assert fleet.run(10, lambda: runners(fleet, "bad 1"))
+    runners(fleet, "bad 1")[0].stop(is_graceful=False)
+    assert fleet.operate("aborted")
+    fleet.put("fix")
+    assert fleet.run(2 * SESSION_TTL + 10, lambda: runners(fleet, "fix"))
+
+
+@pytest.mark.parametrize("aborted", ["wrong", None], ids=["value", "deletion"])
+@pytest.mark.parametrize("unrelated", ["app/OTHER", "extra"])
+def test_an_unrelated_write_does_not_release_an_aborted_one(aborted, unrelated):
+    fleet = Fleet(2, CANARY, has_caches=True)
+    fleet.put("right", "app/FLAG")
+    fleet.run(60)
+    fleet.put(aborted, "app/FLAG")
+    fleet.run(10)
+    assert fleet.operate("aborted")
+    fleet.tried.clear()
+    fleet.put("new", unrelated)
+    for host in fleet.hosts:
+        fleet.run(30)
+        host.stop(is_graceful=True, back_in=1)
+    fleet.run(60)
+    assert (fleet.tried, fleet.overview.phase) == ([], "aborted")
+    fleet.put("corrected", "app/FLAG")
+    assert reaches_all(fleet, "corrected")
+
+
+def test_a_value_that_a_sync_writes_back_after_a_revert_is_held():
+    fleet = Fleet(3, CANARY, has_history=True)
+    fleet.put("wrong")
+    fleet.run(10)
+    fleet.after(1, fleet.put, "wrong")
+    with pytest.raises(ControlError, match="did not last"):
+        revert(fleet)
+    fleet.run(100)
+    assert (fleet.all_run("good 0"), fleet.shared.state.paused) == (True, False)
