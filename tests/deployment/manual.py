@@ -43,11 +43,8 @@ def replicator_policy():
 
 
 def lock_policy(prefix):
-    return (
-        rule("key_prefix", prefix, "write")
-        + SESSIONS
-        + rule("agent_prefix", "", "read")
-    )
+    rules = policy("docs/how-to/use/locks.md", "jobs/backup/")
+    return rules.replace("jobs/backup/", prefix)
 
 
 def doctor_policy():

@@ -1,4 +1,4 @@
-"""Short sequences that fail on the previous release, and the observer that notices."""
+"""Short sequences that have found a fault, and the observer that notices."""
 
 from typing import NamedTuple
 
@@ -21,6 +21,9 @@ REGRESSIONS = {
     ),
     "max-stale-without-leader": Regression(
         "applications_run", "lose_quorum restart:worker observe"
+    ),
+    "template-status-hides-denial": Regression(
+        "template_status", "narrow_policy:haproxy sleep:10 register:api-1 observe"
     ),
     "jinja-import-empty": Regression(
         "haproxy_servers", "edit_template:import settle register:api-1"
@@ -87,9 +90,7 @@ REGRESSIONS = {
 }
 
 EXPECTED_FAILURES = {
-    "start-script-not-signalled": "edit_start_script",
-    "fix-never-starts": "break_release:crashing",
-    "required-key-deleted": "ship:incomplete",
+    "template-status-hides-denial": "narrow_policy:haproxy revoke_token:haproxy",
     "agent-replays-events": "restart:client-1 rotate_tls_ca",
     "events-reversed": "fire:pair",
     "stop-loses-event": "fire:slow",
