@@ -82,7 +82,10 @@ def _can_be_forked(given: dict[str, Any], env: dict[str, str]) -> bool:
             name.startswith(("LD_", "PYTHON")) and os.environ.get(name) != value
             for name, value in env.items()
         )
-        and not any(name.startswith("LC_") for name in env)
+        and (
+            env.get("LC_ALL") == "C.UTF-8"
+            or not any(name.startswith("LC_") for name in env)
+        )
         and env.get("LANG", "C.UTF-8").upper().endswith(("UTF-8", "UTF8"))
     )
 
