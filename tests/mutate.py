@@ -114,7 +114,7 @@ def end_to_end_tests(path: Path) -> list[str]:
 
     An envconsul module that imports ``rollout`` gets test_rollout_envconsul.py.
     """
-    own = set(re.split(r"[/_]", str(path.with_suffix(""))))
+    own = set(re.split(r"[/_]", str(path.with_suffix("")))) - {"tools"}
     imports = re.findall(r"^ *from (pyconsul\S*)", path.read_text(), re.MULTILINE)
     known = own | set(re.split(r"[._]", ".".join(imports)))
     return [
