@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from .alarms import Alarms
 from .api.agent import AgentApi
 from .api.catalog import CatalogApi
 from .api.changes import ChangesApi
@@ -25,7 +26,7 @@ from .caller import Caller, decode
 from .errors import ArgumentError, OptionsError
 from .http.responses import error_of
 from .lock_keys import Mutex, Semaphore, holder
-from .locks import Lock, LockRules, Waiters, lead
+from .locks import CLOCK_CHECK_S, Lock, LockRules, Waiters, lead, now
 from .options import Options, resolve
 from .queries import Queries
 from .transport import HttpTransport, Transport
@@ -113,6 +114,7 @@ class Client:
         self.changes = ChangesApi(caller)
         self.status = StatusApi(caller)
         self._service = service
+        self._alarms = Alarms(now, CLOCK_CHECK_S)
         self._waiters = WeakValueDictionary[tuple[str, int], Waiters]()
         self._connect: Connect | None = None
 
@@ -248,6 +250,7 @@ class Client:
             timeout=timeout,
             rules=rules,
             waiters=waiters,
+            alarms=self._alarms,
         )
 
     def semaphore(
@@ -275,6 +278,7 @@ class Client:
             timeout=timeout,
             rules=rules,
             waiters=waiters,
+            alarms=self._alarms,
         )
 
     async def lead(

@@ -22,6 +22,7 @@ import msgspec
 from pyconsul_support.platform.host import boot_time_clock
 
 from .advice import is_denied
+from .alarms import Alarms
 from .errors import ApiError, ClientError, LockLostError, LockTimeoutError
 
 if TYPE_CHECKING:
@@ -140,7 +141,9 @@ class Lock:
         rules: LockRules | None = None,
         clock: Callable[[], float] = now,
         waiters: Waiters | None = None,
+        alarms: Alarms | None = None,
     ) -> None:
+        self._alarms = alarms or Alarms(clock, CLOCK_CHECK_S)
         self._waiters = waiters or Waiters()
         self._jobs: set[Future[Any]] = set()
         self._sessions = sessions
@@ -384,7 +387,7 @@ class Lock:
             if self._lease.left(at) <= 0:
                 return f"the session was not renewed in time{self._renewal_error}"
             if at < self._renew_at:
-                await anyio.sleep(min(self._renew_at - at, CLOCK_CHECK_S))
+                await self._alarms.sleep_until(self._renew_at)
                 continue
             self._renew_at = at + self._rules.retry
             exists = True
@@ -414,14 +417,16 @@ class Lock:
         while True:
             if self.session and self._lease.left(self._clock()) > 0:
                 await self._renew_loop()
-            await anyio.sleep(CLOCK_CHECK_S / 4)
+            # A session that is created now is not due before half of its TTL.
+            await self._alarms.sleep_until(self._clock() + self._rules.ttl / 4)
 
     async def _expire(self) -> str:
         while True:
-            left = self._lease.left(self._clock())
+            at = self._clock()
+            left = self._lease.left(at)
             if left <= 0:
                 return f"the session was not renewed in time{self._renewal_error}"
-            await anyio.sleep(min(left, CLOCK_CHECK_S))
+            await self._alarms.sleep_until(at + left)
 
     # -- the keys
 

@@ -29,6 +29,8 @@ POLLS_PER_S = Limit(1000, "client_polls_per_second")
 
 A fleet of clients must not overload the servers.
 """
+READ_POLLS_PER_S = 200
+"""The lower rate for blocking reads, which leaves CPU time for session renewals."""
 INDEX_AGE_S = 0.1
 """Seconds for which views share one response with the index of the KV store."""
 INDEX_TIMEOUT_S = 2.0
@@ -77,7 +79,7 @@ class OverflowPolls:
         """
         path, _, text = target.partition("?")
         pairs = parse_qsl(text, keep_blank_values=True)
-        given, rules = dict(pairs), Rules()
+        given, shortest = dict(pairs), Rules().overflow_interval
         query = Query(unquote(path), tuple(p for p in pairs if p[0] not in _BLOCKING))
         header, known = "x-consul-index", given.get("index")
         if "hash" in given:
@@ -86,6 +88,8 @@ class OverflowPolls:
         store_index = 0
         with anyio.CancelScope(deadline=started_at + within):
             while True:
+                interval = max(shortest, self._waiting / READ_POLLS_PER_S)
+                rules = Rules(overflow_interval=interval)
                 with anyio.CancelScope(deadline=ends_at) as waiting:
                     store_index = await self.wait(query, rules, store_index)
                 response = await self._fetch(query.target(), within)

@@ -23,9 +23,9 @@ def anyio_backend():
 async def renewed(lock):
     while True:
         left = lock.left
-        await anyio.sleep(0.5)
+        await anyio.sleep(2)
         lock.check()
-        if lock.left > left:
+        if lock.left > left - 1:
             return
 
 

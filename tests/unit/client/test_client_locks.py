@@ -16,6 +16,7 @@ from pyconsul_client import (
     TransportError,
 )
 from pyconsul_client import locks as locks_module
+from pyconsul_client.alarms import Alarms
 from pyconsul_client.lock_keys import (
     LOCK_FLAGS,
     SEMAPHORE_FLAGS,
@@ -400,5 +401,27 @@ def test_who_is_deposed_leads_again():
         assert await lead(partial(mutex, store), work) == "done"
         assert fences == sorted(set(fences))
         assert (store.pairs, store.sessions) == ({}, {})
+
+    run(main)
+
+
+def test_a_clock_jump_wakes_the_due_sleepers_whichever_checks_the_clock():
+    clock, woken = Clock(), []
+
+    async def main():
+        alarms = Alarms(clock, 0.01)
+
+        async def sleep(at):
+            await alarms.sleep_until(at)
+            woken.append(at)
+
+        async with anyio.create_task_group() as group:
+            for at in (2000, 1000, 3000):
+                group.start_soon(sleep, at)
+            for at in (1000, 2000, 3000):
+                await anyio.sleep(0.03)
+                assert at not in woken
+                clock.now = at
+                await until(lambda: clock.now in woken)
 
     run(main)
