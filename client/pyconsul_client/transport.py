@@ -67,6 +67,8 @@ _log = logging.getLogger("pyconsul_client")
 POOL_SIZE = 8
 CALLS_MAX = 32
 """The maximum number of concurrent API calls that do not block; others are queued."""
+YIELD_S = 0.25
+"""Seconds for which another request pauses while session renewals are queued."""
 _RENEWAL = "/v1/session/renew/"
 _BLOCKING = re.compile(r"[?&](?:index=0*[1-9]|hash=\w)").search
 LIMIT_CHECK_S = 15.0
@@ -248,6 +250,8 @@ class HttpTransport:
         target: str,
         within: float,
     ) -> Response:
+        if self._renewals.has_backlog and _RENEWAL not in target:
+            await self._yield_to_renewals()
         lines = b""
         if headers:
             lines = encode_headers(self._options, {"User-Agent": USER_AGENT, **headers})
@@ -261,6 +265,12 @@ class HttpTransport:
             )
         finally:
             await self._idle.put(connection)
+
+    async def _yield_to_renewals(self) -> None:
+        """Let queued renewals go first, because they also compete for CPU time."""
+        for _ in range(5):
+            if self._renewals.has_backlog:
+                await anyio.sleep(YIELD_S / 5)
 
     async def _block(self, target: str, within: float) -> Response:
         """Send one blocking query on a lane, or poll if no lane is free."""
@@ -301,6 +311,8 @@ class HttpTransport:
         if response is not None:
             return response
         async with self._slots:
+            if self._renewals.has_backlog:
+                await self._yield_to_renewals()
             connection = await self._idle.take()
             trims = self.trims
             try:

@@ -65,6 +65,11 @@ class Slots:
         self.requests = 0
         """The number of requests that are running or waiting."""
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether requests are waiting for a slot."""
+        return bool(self._queue)
+
     async def run(
         self, send: Callable[[float], Awaitable[Response]], within: float
     ) -> Response:
