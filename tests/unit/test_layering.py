@@ -86,7 +86,8 @@ INNER = {
         "http2": ".",
     },
     "pyconsul_toolkit": {
-        ".": "",
+        "signalling": "",
+        ".": "signalling",
         "rollout": ".",
         "vault": ".",
         "consul_token": ". vault",

@@ -106,7 +106,10 @@ def find(pid: int) -> Member | None:
 
 def leads_group() -> bool:
     """Return whether this process leads its group, as a shell's job does."""
-    return sys.platform != "win32" and os.getpgrp() == os.getpid()
+    if sys.platform == "win32":
+        return False
+    else:
+        return os.getpgrp() == os.getpid()
 
 
 def in_group(leader: int = 0) -> list[Member]:

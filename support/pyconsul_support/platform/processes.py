@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from subprocess import Popen
     from typing import Any, NoReturn
 
+    Process = Popen[bytes]
+
 CAN_EXEC = sys.platform != "win32"
 """Whether another program can replace this process."""
 
@@ -63,6 +65,16 @@ def popen(
             group, options["process_group"] = False, 0
         child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
         return child
+
+
+def start_watchdog(pid: int, grace_s: float) -> Process:
+    """Start the watchdog of a child, which outlives this process; raise OSError."""
+    from subprocess import PIPE, Popen
+
+    from .watchdog import command
+
+    argv, flags = command(pid, grace_s)
+    return Popen(argv, 0, stdin=PIPE, creationflags=flags, start_new_session=True)
 
 
 def peek_status(child: Popen[bytes]) -> int | None:

@@ -19,20 +19,8 @@ from pyconsul_toolkit.vault.subscription import Subscription
 if TYPE_CHECKING:
     from .config import Config
     from .sources import SourceQuery
-    from .state import State
 
     Results = dict[SourceQuery, Secret | None]
-
-
-def secret_store(state: State) -> SecretStore:
-    """Return the run's Vault client, which the first call starts."""
-    if state.secrets is None:
-        config, cache = state.config, state.config.variable_cache
-        cached = cache.read_secrets() if cache else {}
-        state.secrets = SecretStore(
-            config, cached, once=state.is_brief, is_dry=state.line.diff
-        )
-    return state.secrets
 
 
 class SecretStore:

@@ -274,9 +274,7 @@ class Service:
             self._report.health, self._awaits_consul = lambda: "", False
             state.set_results({})
         if state.uses_vault:
-            from .secret_store import secret_store
-
-            secret_store(state).on_change = self._update
+            state.start_secrets().on_change = self._update
             self._update()
 
     def _on_results(self, results: Results) -> None:

@@ -68,9 +68,7 @@ class Startup:
         results = await self._fetch_consul()
         secrets: Results = {}
         if state.uses_vault:
-            from .secret_store import secret_store
-
-            secrets = await secret_store(state).wait(self._on_wait)
+            secrets = await state.start_secrets().wait(self._on_wait)
         if results is None:
             state.results, state.from_consul = {}, state.cached() or {}
         else:

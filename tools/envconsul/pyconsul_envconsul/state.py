@@ -78,6 +78,18 @@ class State:
         """Whether a rollout chooses the variables."""
         return self.config.rollout is not None and not self.line.prints
 
+    def start_secrets(self) -> SecretStore:
+        """Return the Vault client, which the first call starts on the event loop."""
+        if self.secrets is None:
+            from .secret_store import SecretStore
+
+            cache = self.config.variable_cache
+            cached = cache.read_secrets() if cache else {}
+            self.secrets = SecretStore(
+                self.config, cached, once=self.is_brief, is_dry=self.line.diff
+            )
+        return self.secrets
+
     def reload_settings(self) -> bool:
         """Read the settings again; return ``False`` if they are invalid."""
         try:

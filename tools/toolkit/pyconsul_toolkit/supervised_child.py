@@ -20,11 +20,9 @@ from pyconsul_support.platform.watchdog import clock
 from .exits import FAILED, ToolError
 
 if TYPE_CHECKING:
-    from subprocess import Popen
-
     from pyconsul_support.platform.process_tree import Handling
 
-    from .process_group import ProcessGroup
+    from .signalling.process_group import ProcessGroup
 
 SHELL = PREFIX[0]
 ORPHAN_POLL_S = 0.05
@@ -62,7 +60,7 @@ class ChildProcess:
     """One run of a child, with the processes that it starts."""
 
     def __init__(
-        self, process: int | Popen[bytes], program: Program, *, has_group: bool
+        self, process: int | processes.Process, program: Program, *, has_group: bool
     ) -> None:
         """Adopt a process. A shell command's whole group gets each signal."""
         self.pid = process if isinstance(process, int) else process.pid
@@ -106,7 +104,7 @@ class ChildProcess:
 
     @cached_property
     def _group(self) -> ProcessGroup:
-        from .process_group import ProcessGroup
+        from .signalling.process_group import ProcessGroup
 
         return ProcessGroup(self.pid, self._started_at, has_group=self._has_group)
 

@@ -14,7 +14,7 @@ from pyconsul_support.platform import signals
 
 from .daemon import cancel
 from .exits import STOPPED, ToolError
-from .reload_pacing import ReloadPacing
+from .signalling.reload_pacing import ReloadPacing
 from .supervised_child import SHELL, ChildProcess, Program
 from .supervisor_rules import (
     DRAIN,

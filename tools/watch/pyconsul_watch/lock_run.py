@@ -275,15 +275,7 @@ async def run_watchdog(pid: int, lock: Lock) -> None:
 
     The watchdog kills the child ``pid`` if this process dies or stalls.
     """
-    argv, flags = watchdog.command(pid, GRACE_S)
-    guard = subprocess.Popen(  # noqa: ASYNC220
-        argv,
-        creationflags=flags,
-        stdin=subprocess.PIPE,
-        start_new_session=True,
-        bufsize=0,
-    )
-    with guard:
+    with processes.start_watchdog(pid, GRACE_S) as guard:
         assert guard.stdin is not None
         child_io.prepare(guard.stdin)
         try:

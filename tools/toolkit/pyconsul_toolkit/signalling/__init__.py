@@ -1,0 +1,1 @@
+"""Decide which of a child's processes gets a signal, and when."""
