@@ -95,7 +95,6 @@ EXPECTED_FAILURES = {
     "events-reversed": "fire:pair",
     "stop-loses-event": "fire:slow",
     "watch-ignores-default-token": "use_default_token",
-    "exec-election-kills-command": "execute:25",
     "restore-guard-lapses": "restore_snapshot",
     "empty-guard-lapses": "delete_prefix_by_mistake",
     "last-key-stays": "delete:deploy/freeze",

@@ -223,11 +223,12 @@ def test_nodes_that_die_or_hang_hold_nobody_up(cluster: Cluster) -> None:
                 lines.append(line.strip())
                 if line.strip() == "c3: go":
                     c3.kill()
-            assert time.monotonic() - began < 50
+            assert time.monotonic() - began < 90
     finally:
         c2.signal(signal.SIGCONT)
         c3.start()
     assert process.returncode == 2
     assert "c1: end" in lines
+    assert "==> c3: result unknown" in lines
     assert lines[-1] == "1 / 2 node(s) completed / acknowledged"
     nothing_is_left(cluster)

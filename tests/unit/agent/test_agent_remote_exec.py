@@ -155,7 +155,6 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "errors",
     [
-        [NoLeaderError() for _ in range(remote_exec.WRITES)],
         [PermissionDeniedError()],
         [ConsulError('invalid session "s"')],
     ],
@@ -174,7 +173,7 @@ def test_without_an_ack_nothing_is_run(
 @pytest.mark.usefixtures("no_pause")
 def test_a_change_of_leaders_is_waited_out() -> None:
     store = Store({"Command": "echo a"})
-    store.errors = [NoLeaderError(), NoLeaderError()]
+    store.errors = [NoLeaderError() for _ in range(50)]
     assert answers(store) == {"ack": b"", "out/00000": b"a\n", "exit": b"0"}
 
 
@@ -219,10 +218,13 @@ def test_stopping_kills_and_jobs_are_limited(tmp_path: Path) -> None:
                 await asyncio.sleep(0.005)
 
         idle = RemoteExec("n1", Store(None), lambda: "")
-        for _ in range(MAX_JOBS + 5):
-            idle.receive(EVENT)
+        idle.receive(EVENT)
+        idle.receive(EVENT)
+        assert idle.running == 1
+        for number in range(MAX_JOBS + 5):
+            payload = b'{"Prefix":"_rexec","Session":"%d"}' % number
+            idle.receive(replace(EVENT, payload=payload))
         assert idle.running == MAX_JOBS
-        await asyncio.sleep(0)
         idle.stop()
         await asyncio.sleep(0.01)
 

@@ -136,6 +136,8 @@ class StubAgent:
                     if gone.done() or not answer.done():
                         return
                     index, status, text = answer.result()
+                    if method == "DELETE" and text[:1] == b"[":
+                        text = b"true"  # The list is the response to a GET.
                 finally:
                     for task in both:
                         task.cancel()

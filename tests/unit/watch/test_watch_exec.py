@@ -1,5 +1,6 @@
 """``pyconsul exec``: its job, its sums, its output, against a stub agent."""
 
+import asyncio
 import base64
 import io
 import json
@@ -9,8 +10,10 @@ import pytest
 from client_stub import StubAgent
 from watch_mains import exec_main
 
-from pyconsul_client.options import resolve
-from pyconsul_watch.exec_job import MAX_SCRIPT, Agent, encode_job, make_job
+from pyconsul_client import Client
+from pyconsul_watch import exec_collector
+from pyconsul_watch.exec_job import MAX_SCRIPT, encode_job, make_job
+from pyconsul_watch.exec_nodes import expected_nodes
 from pyconsul_watch.exec_results import NodeResponse, Results, by_node
 
 KEYS = "/v1/kv/_rexec/id/"
@@ -109,7 +112,8 @@ def test_a_command_from_its_job_to_the_last_key(agent, capfdbinary):
     assert writes[-2:] == ["/v1/session/destroy/id", f"{KEYS}?recurse="]
 
 
-def test_a_failure_and_a_silence_are_status_2(agent, capfd):
+def test_a_failure_and_a_silence_are_status_2(agent, capfd, monkeypatch):
+    monkeypatch.setattr(exec_collector, "NODE_SILENCE_S", 0.0)
     answer(agent, n1__ack=b"", n1__exit=b"7")
     code, out, _ = run(capfd, "-wait-repl=0", "false")
     assert code == 2
@@ -117,7 +121,8 @@ def test_a_failure_and_a_silence_are_status_2(agent, capfd):
         "==> n1: finished with exit code 7\n1 / 1 node(s) completed / acknowledged\n"
     )
     answer(agent, n1__ack=b"")
-    code, out, _ = run(capfd, "-wait-repl=0", "-wait=20ms", "sleep 9")
+    code, out, err = run(capfd, "-wait-repl=0", "-wait=20ms", "sleep 9")
+    assert err == "==> n1: result unknown\n"
     assert (code, out) == (2, "0 / 1 node(s) completed / acknowledged\n")
 
 
@@ -160,11 +165,18 @@ def test_without_the_catalog_silence_is_the_end(agent, capfd):
     assert out.endswith("1 / 1 node(s) completed / acknowledged\n")
 
 
-@pytest.mark.parametrize(("acls", "known"), [("0", ["n1"]), ("1", []), (None, ["n1"])])
+@pytest.mark.parametrize(
+    ("acls", "known"), [("0", {"n1"}), ("1", None), (None, {"n1"})]
+)
 def test_acls_may_hide_nodes(agent, acls, known):
     tags = None if acls is None else {"acls": acls}
     agent.put("/v1/agent/members", [{"Name": "n1", "Status": 1, "Tags": tags}])
-    assert Agent(resolve(address=agent.address)).alive_members() == known
+
+    async def main():
+        async with Client(agent.address) as client:
+            return await expected_nodes(client, {})
+
+    assert asyncio.run(main()) == known
 
 
 def test_who_acknowledged_has_to_finish():
@@ -217,7 +229,7 @@ def test_nodes_that_do_not_answer_are_named(agent, capfd):
 
 def test_another_datacenter(agent, capfd):
     answer(agent)
-    agent.put("/v1/health/service/consul", [{"Node": {"Node": "s9"}}])
+    agent.put("/v1/health/service/consul", [{"Node": {"Node": "s9"}, "Service": {}}])
     code, out, _ = run(
         capfd, "-verbose", "-datacenter=dc2", "-wait-repl=0", "-wait=20ms", "true"
     )

@@ -11,14 +11,14 @@ applies only if the expected nodes are unknown or some of them do not respond.
 
 from __future__ import annotations
 
-import queue
+import asyncio
 import signal
 import sys
-import threading
 import time
-from types import FrameType
+from functools import partial
 
 from pyconsul_client.advice import read_permission
+from pyconsul_client.client import Client
 from pyconsul_client.commandline import (
     BOOL,
     CLIENT_FLAGS,
@@ -37,11 +37,13 @@ from pyconsul_client.errors import (
 )
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.formats.goregex import Regex, RegexError, compile_regex
-from pyconsul_support.platform.signals import set_handler
+from pyconsul_support.platform.signals import add_handler, remove_handler
 from pyconsul_support.system.terminal import hint, write
 
-from .exec_job import EVENT, Agent, Session, Updates, make_job
-from .exec_results import NodeResponse, Results
+from .exec_collector import Collector
+from .exec_job import EVENT, Session, make_job
+from .exec_nodes import LocalAgent, any_server, expected_nodes, local_agent
+from .exec_results import NodeResponse
 from .messages import (
     fail,
     fail_to_connect,
@@ -65,8 +67,7 @@ Usage: pyconsul exec [options] [-|command...]
 NODE_FAILED = 2
 SILENT_SHOWN = 10
 """Maximum number of unresponsive nodes to list."""
-SILENCE_S = 20.0
-"""Seconds to wait for the agent's key listing, long enough for a leader election."""
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def _run(flags: Flags) -> int:
@@ -89,7 +90,7 @@ def _run(flags: Flags) -> int:
         return fail(str(error))
     except OptionsError as error:
         return fail_to_connect(error)
-    return _Execution(flags, options, patterns).run(job)
+    return asyncio.run(_Execution(flags, options, patterns).run(job))
 
 
 _FLAGS = (
@@ -105,7 +106,8 @@ _FLAGS = (
     Flag("shell", "Use a shell to run the command.", BOOL, True),
     Flag(
         "wait",
-        "Stop waiting for nodes after none has responded for this long.",
+        "Stop waiting for more nodes after none has responded for this long. A node "
+        "that has started the command gets twice as long, and at least 30 seconds.",
         DURATION,
         2.0,
     ),
@@ -120,10 +122,6 @@ _FLAGS = (
 )
 
 
-class _Stopped(Exception):
-    """Raised on SIGINT or SIGTERM."""
-
-
 class _Execution:
     """One remote execution, from the first request to the cleanup of its keys."""
 
@@ -131,7 +129,8 @@ class _Execution:
         self, flags: Flags, options: Options, patterns: dict[str, Regex]
     ) -> None:
         self._flags = flags
-        self._agent = Agent(options)
+        self._client = Client(options=options)
+        self._session = Session(self._client, flags.text("prefix"))
         self._patterns = patterns
         self._verbose = flags.switch("verbose")
         self._wait = max(flags.seconds("wait"), 0.01)
@@ -139,151 +138,93 @@ class _Execution:
         self._permission = ""
         """The ACL permission that the current step needs."""
 
-    def run(self, job: dict[str, object]) -> int:
+    async def run(self, job: dict[str, object]) -> int:
         """Run the job on the matching nodes and return the exit status.
 
         The job's session and KV keys are removed afterwards, even on an error.
         """
+        async with self._client:
+            work = asyncio.create_task(self._run(job))
+            # Signals cancel only the work, so a second Ctrl-C leaves no keys behind.
+            for number in _STOP_SIGNALS:
+                add_handler(work.get_loop(), number, work.cancel)
+            try:
+                return await work
+            except ClientError as error:
+                return fail_with_advice(str(error), error, self._permission)
+            except asyncio.CancelledError:
+                return fail("Interrupted")
+            finally:
+                try:
+                    await self._session.clean()
+                except ClientError as error:
+                    print_stderr(f"The job's keys expire with its session: {error}")
+                for number in _STOP_SIGNALS:
+                    remove_handler(work.get_loop(), number)
+
+    async def _run(self, job: dict[str, object]) -> int:
         try:
             # Query the agent first, to distinguish connection errors from failed jobs.
-            datacenter, node = self._agent.whoami()
+            agent = await local_agent(self._client)
         except ClientError as error:
             return fail_to_query(error, read_permission("/v1/agent/self"))
-        session = Session(self._agent, self._flags.text("prefix"))
-        previous_handlers = {
-            number: set_handler(number, _stop)
-            for number in (signal.SIGINT, signal.SIGTERM)
-        }
-        try:
-            try:
-                return self._run(job, session, datacenter, node)
-            finally:
-                # A second Ctrl-C must not leave keys behind.
-                for number in previous_handlers:
-                    set_handler(number, signal.SIG_IGN)
-                session.clean()
-        except ClientError as error:
-            return fail_with_advice(str(error), error, self._permission)
-        except _Stopped:
-            return fail("Interrupted")
-        finally:
-            for number, handler in previous_handlers.items():
-                set_handler(number, handler)
-
-    def _run(
-        self, job: dict[str, object], session: Session, datacenter: str, node: str
-    ) -> int:
+        session = self._session
+        datacenter, node = agent.config.datacenter, agent.config.node_name
         wanted = self._flags.text("datacenter") or datacenter
         try:
             if wanted != datacenter:
                 self._info("Remote exec in foreign datacenter, using Session TTL")
-                where = self._agent.any_server()
+                where = await any_server(self._client)
                 self._permission = f'session:write on "{where}"'
                 self._info(f"Binding session to remote node {where}@{wanted}")
-                session.create(f"Remote Exec via {node}@{datacenter}", where)
+                await session.create(f"Remote Exec via {node}@{datacenter}", where)
             else:
                 self._permission = f'session:write on "{node}"'
-                session.create("Remote Exec")
+                await session.create("Remote Exec")
         except ClientError as error:
             raise ClientError(f"Failed to create session: {error}") from error
         self._permission = f'key:write on "{self._flags.text("prefix")}/"'
         self._info(f"Created remote execution session: {session.id}")
         try:
-            session.upload(job, self._wait)
+            await session.upload(job, self._wait)
         except ClientError as error:
             raise ClientError(f"Failed to upload remote exec spec: {error}") from error
         self._info("Uploaded remote execution spec")
-        time.sleep(max(self._flags.seconds("wait-repl"), 0.0))
+        await asyncio.sleep(max(self._flags.seconds("wait-repl"), 0.0))
         self._permission = f'event:write on "{EVENT}"'
         filters = {name: self._flags.text(name) for name in self._patterns}
         try:
-            event = session.fire(filters)
+            event = await session.fire(filters)
         except ClientError as error:
             raise ClientError(f"Failed to fire event: {error}") from error
         self._info(f"Fired remote execution event: {event}")
-        return self._gather(session, foreign=wanted != datacenter)
+        return await self._gather(agent, foreign=wanted != datacenter)
 
-    def _find_expected_nodes(self, updates: Updates) -> None:
-        """Work out which nodes should respond, and put their names on ``updates``.
-
-        Nothing is queued if the nodes cannot be determined.
-        """
+    async def _gather(self, agent: LocalAgent, *, foreign: bool) -> int:
+        """Print the nodes' responses, and return the exit status."""
+        self._permission = f'key:write on "{self._flags.text("prefix")}/"'
+        # A reader that pauses the output must not stop the session's renewals.
+        show = partial(asyncio.to_thread, self._show)
+        collector = Collector(self._session, self._wait, show)
+        results = collector.results
         try:
-            names = self._agent.alive_members()
-            if not names:
-                return
-            if "service" in self._patterns:
-                # Nodes match their local services, which the catalog mirrors promptly.
-                chosen = {
-                    node
-                    for node, service, tags in self._agent.instances()
-                    if self._selects(service, tags)
-                }
-                names = [name for name in names if name in chosen]
-        except ClientError:
-            # Fall back to the ``-wait`` timeout, as Consul does.
-            return
-        pattern = self._patterns.get("node")
-        updates.put(
-            frozenset(name for name in names if pattern is None or pattern.search(name))
-        )
-
-    def _selects(self, service: str, tags: list[str]) -> bool:
-        """Return whether an instance matches the ``-service`` and ``-tag`` filters."""
-        tag = self._patterns.get("tag")
-        return bool(self._patterns["service"].search(service)) and (
-            tag is None or any(tag.search(name) for name in tags)
-        )
-
-    def _gather(self, session: Session, *, foreign: bool) -> int:
-        """Print the nodes' responses, and return the exit status.
-
-        The method returns when all nodes have finished or ``-wait`` expires. Pass
-        ``foreign=True`` if the command runs in another datacenter.
-        """
-        results = Results()
-        expected: frozenset[str] | None = None
-        updates: Updates = queue.SimpleQueue()
-        threads = [
-            threading.Thread(target=session.follow, args=(updates, self._wait)),
-            threading.Thread(target=session.renew_until_cleanup, args=(updates,)),
-        ]
-        if not foreign:
-            threads.append(
-                threading.Thread(target=self._find_expected_nodes, args=(updates,))
+            await collector.run(
+                None if foreign else expected_nodes(self._client, self._patterns)
             )
-        for thread in threads:
-            thread.daemon = True
-            thread.start()
-        last_response = time.monotonic()
-        while not results.complete(expected or frozenset()):
-            # Wait longer for nodes that acknowledged: they might be between heartbeats.
-            wait_s = self._wait * (2 if results.unfinished else 1)
-            left = max(last_response + wait_s - time.monotonic(), 0.0)
-            try:
-                update = updates.get(timeout=left)
-            except queue.Empty:
-                # If the agent itself is unresponsive, the nodes might still be working.
-                silent = time.monotonic() - session.last_response_at
-                if 1.5 * wait_s + 0.5 < silent < SILENCE_S:
-                    last_response = time.monotonic()
-                    continue
-                break
-            if isinstance(update, ClientError):
-                raise update
-            if isinstance(update, frozenset):
-                expected = update
-                continue
-            last_response = time.monotonic()
-            results.record(update)
-            self._show(update)
+        except (ClientError, asyncio.CancelledError):
+            # Any expected node might have started without being seen.
+            _name_unknown(
+                (results.acked | (collector.expected or set())) - results.exited
+            )
+            raise
+        _name_unknown(results.unfinished)
         done, acked = len(results.exited), len(results.acked)
         _print(f"{done} / {acked} node(s) completed / acknowledged")
         # With ACLs, an agent that may not read the job fails without a trace here.
-        is_unreached = self._agent.has_acls and not results.acked
+        is_unreached = agent.member.has_acls and not results.acked
         if is_unreached:
             print_stderr(self._unreached_message())
-        elif reason := self._no_response_hint(expected, results.acked):
+        elif reason := self._no_response_hint(collector.expected, results.acked):
             (_print if self._verbose else hint)(reason)
         self._info(f"Completed in {time.monotonic() - self._began:0.2f} seconds")
         return NODE_FAILED if results.failed or is_unreached else 0
@@ -336,8 +277,9 @@ class _Execution:
             _print(text)
 
 
-def _stop(number: int, frame: FrameType | None) -> None:
-    raise _Stopped
+def _name_unknown(nodes: set[str]) -> None:
+    for node in sorted(nodes):
+        print_stderr(f"==> {node}: result unknown")
 
 
 def _print(text: str) -> None:

@@ -5,7 +5,8 @@ A user event called ``_rexec`` announces a job, which is stored in the KV store 
 ``<prefix>/<session>/<node>/``: first ``ack``, then ``out/00000`` and so on (five hex
 digits), and finally ``exit``. Every write acquires its key with the job's session, so
 the keys are deleted when the session ends. At that point the sender has stopped
-listening, and the command is terminated.
+listening, and the command is terminated. Other errors say nothing about the sender,
+so the command continues through an election or the rotation of the agent token.
 
 Remote execution requires ``disable_remote_exec = false``. The protocol matches the
 observed behaviour of Consul 1.10.11.
@@ -19,7 +20,7 @@ import logging
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -40,12 +41,12 @@ QUIET_S = 0.5
 MIN_WAIT_S = 0.1
 GRACE_S = 5.0
 """Seconds between SIGTERM and SIGKILL for an abandoned job."""
-WRITES = 5
 RETRY_S = 1.0
-"""Seconds between attempts to write a result to the KV store.
-
-Each write is attempted up to ``WRITES`` times, to survive a leader change.
-"""
+"""Seconds between the attempts of a failed KV request."""
+START_S = 120.0
+"""Seconds for which a request is retried before the command has started."""
+RESULT_S = 3600.0
+"""Seconds for which a result is retried, after which its sender has long given up."""
 MAX_JOBS = Limit(64, "remote_exec_jobs")
 """Concurrent `pyconsul exec` jobs. Additional jobs are ignored, and their senders get
 no response from this node.
@@ -91,9 +92,8 @@ class RemoteExec:
 
     def __init__(self, node: str, caller: Caller, token: Callable[[], str]) -> None:
         self._node = node
-        self._caller = caller
-        self._token = token
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._kv = _RetryingCaller(caller, token)
+        self._tasks: dict[RemoteExecEvent, asyncio.Task[None]] = {}
 
     @property
     def running(self) -> int:
@@ -110,19 +110,21 @@ class RemoteExec:
         if MAX_JOBS.is_full(len(self._tasks)):
             log.error("too many remote exec jobs, ignoring one: limit=%d", MAX_JOBS)
             return
-        self._start(self._handle(announcement))
+        if announcement not in self._tasks:
+            self._start(announcement)
 
     def stop(self) -> None:
         """Cancel all jobs and kill their commands."""
-        for task in list(self._tasks):
+        for task in list(self._tasks.values()):
             task.cancel()
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, announcement: RemoteExecEvent) -> None:
+        work = self._handle(announcement)
         task = asyncio.get_running_loop().create_task(work, name="remote-exec")
-        self._tasks.add(task)
+        self._tasks[announcement] = task
 
         def ended(done: asyncio.Task[None]) -> None:
-            self._tasks.discard(done)
+            del self._tasks[announcement]
             if not done.cancelled() and (error := done.exception()) is not None:
                 log.error("remote exec failed", exc_info=error)
 
@@ -135,10 +137,7 @@ class RemoteExec:
             if job is None or await self._was_started(f"{base}/{self._node}/ack"):
                 return
             results = _ResultWriter(
-                self._caller,
-                f"{base}/{self._node}/",
-                announcement.session,
-                self._token(),
+                self._kv, f"{base}/{self._node}/", announcement.session
             )
             await results.write("ack", b"")
             log.info("remote exec: session=%s", announcement.session)
@@ -176,23 +175,42 @@ class RemoteExec:
         return True
 
     async def _get(self, key: str, *, stale: bool) -> Any:
-        request = KeyRequest(
-            key=key,
-            token=self._token(),
-            allow_stale=stale,
-            require_consistent=not stale,
-        )
-        return (await await_call(self._caller, "KVS.Get", request)).value
+        request = KeyRequest(key=key, allow_stale=stale, require_consistent=not stale)
+        return await self._kv.call("KVS.Get", request, is_started=False)
+
+
+class _RetryingCaller:
+    """Sends KV requests with the agent's current token, and retries failed ones."""
+
+    def __init__(self, caller: Caller, token: Callable[[], str]) -> None:
+        self._caller = caller
+        self._token = token
+
+    async def call(
+        self, method: str, request: KeyRequest | KVSRequest, *, is_started: bool
+    ) -> Any:
+        """Return the reply's value. A denial is final before the command starts."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (RESULT_S if is_started else START_S)
+        while True:
+            request = msgspec.structs.replace(request, token=self._token())
+            try:
+                return (await await_call(self._caller, method, request)).value
+            except ConsulError as error:
+                is_denied = isinstance(error, PermissionDeniedError) and not is_started
+                is_gone = "invalid session" in str(error)
+                if is_denied or is_gone or loop.time() > deadline:
+                    raise
+            await asyncio.sleep(RETRY_S)
 
 
 class _ResultWriter:
     """Writes this node's results for one job to the KV store."""
 
-    def __init__(self, caller: Caller, base: str, session: str, token: str) -> None:
-        self._caller = caller
+    def __init__(self, kv: _RetryingCaller, base: str, session: str) -> None:
+        self._kv = kv
         self._prefix = base
         self._session = session
-        self._token = token
         self._chunks = 0
 
     async def write(self, name: str, value: bytes) -> None:
@@ -202,20 +220,16 @@ class _ResultWriter:
         """
         key = self._prefix + name
         entry = DirEntry(key=key, value=value, session=self._session)
-        request = KVSRequest(op="lock", dir_ent=entry, token=self._token)
-        # Retrying is safe, because a session can reacquire its own lock.
-        for left in reversed(range(WRITES)):
-            try:
-                written = (await await_call(self._caller, "KVS.Apply", request)).value
-            except ConsulError as error:
-                gone = "invalid session" in str(error)
-                if gone or not left or isinstance(error, PermissionDeniedError):
-                    raise _AbandonedError(f"failed to write {key}: {error}") from error
-                await asyncio.sleep(RETRY_S)
-                continue
-            if not written:
-                raise _AbandonedError(f"failed to acquire {key}")
-            return
+        request = KVSRequest(op="lock", dir_ent=entry)
+        try:
+            # Retrying is safe, because a session can reacquire its own lock.
+            written = await self._kv.call(
+                "KVS.Apply", request, is_started=name != "ack"
+            )
+        except ConsulError as error:
+            raise _AbandonedError(f"failed to write {key}: {error}") from error
+        if not written:
+            raise _AbandonedError(f"failed to acquire {key}")
 
     async def output(self, data: bytes) -> None:
         """Write the next chunk of output; an empty chunk is a heartbeat."""

@@ -1,0 +1,167 @@
+"""``exec`` on many nodes, through generated outages, in virtual time.
+
+The caller, each agent's ``RemoteExec``, the HTTP API and the state store are the real
+code. Only the network and the command itself are emulated.
+"""
+
+import asyncio
+import json
+from collections import Counter, defaultdict
+from random import Random
+
+import pytest
+from endpoints_fakes import Cluster
+from http_fakes import opened
+from jumping_time import run
+from scale import scaled
+
+from pyconsul.agent.api import remote_exec
+from pyconsul.http.app import HttpApp
+from pyconsul.http.options import HttpOptions
+from pyconsul.http.routes.all import build_routes
+from pyconsul.types.errors import ConsulError, NoLeaderError, PermissionDeniedError
+from pyconsul.types.records import UserEvent
+from pyconsul_client import Client
+from pyconsul_client.errors import ClientError
+from pyconsul_client.http.responses import Response
+from pyconsul_watch.exec_collector import Collector
+from pyconsul_watch.exec_job import Session
+
+OPTIONS = HttpOptions(node_name="n1", datacenter="dc1")
+ROUTES = build_routes(OPTIONS)
+LINES = [b"1", b"2", b"3"]
+
+
+class Servers(Cluster):
+    """The caller's transport. Without a leader, it holds requests and fails them."""
+
+    surplus = False
+
+    def __init__(self, random):
+        super().__init__()
+        self.app = HttpApp(self.server, ROUTES, OPTIONS)
+        self.random, self.term = random, 1
+
+    def set_leader(self, has_leader):
+        self.term += has_leader
+        self.log.is_leader = has_leader
+        self.log.leader_address = f"127.0.0.{self.term}:8300" if has_leader else ""
+        for callback in self.log.on_leader_change:
+            callback(has_leader)
+
+    async def find_leader(self):
+        await asyncio.sleep(self.random.uniform(0.001, 0.02))
+        for _ in range(self.random.choice((1, 14))):
+            if self.log.is_leader:
+                return
+            await asyncio.sleep(0.5)
+        raise NoLeaderError
+
+    async def request(self, method, target, *, body=b"", **_):
+        try:
+            await self.find_leader()
+            response = self.app.handle(opened(self.app, f"{method} {target}", body))
+            if isinstance(response, asyncio.Future):
+                response = await response
+        except ConsulError as error:
+            return Response(500, {}, str(error).encode())
+        lines = response.headers.decode().lower().splitlines()
+        headers = dict(line.split(": ", 1) for line in lines)
+        return Response(response.status, headers, bytes(response.body))
+
+    async def get(self, target, within):
+        return await self.request("GET", target)
+
+    fetch = get
+
+    def lane(self):
+        return self
+
+    async def aclose(self):
+        pass
+
+
+class Node:
+    """An agent's connection to the servers, whose token can be denied for a while."""
+
+    def __init__(self, servers, name, is_doomed):
+        self.servers, self.is_doomed = servers, is_doomed
+        self.denials = servers.random.choice((0, 0, 8))
+        self.agent = remote_exec.RemoteExec(name, self, str)
+
+    def call(self, method, args):
+        return asyncio.ensure_future(self._call(method, args))
+
+    async def _call(self, method, args):
+        await self.servers.find_leader()
+        if method == "KVS.Apply" and "/out/" in args.dir_ent.key:
+            if self.is_doomed:
+                await asyncio.Future()
+            if self.denials:
+                self.denials -= 1
+                raise PermissionDeniedError
+        reply = await self.servers.ask(method, args)
+        await self.servers.find_leader()  # The reply to an applied write can be lost.
+        return reply
+
+
+def execute(monkeypatch, random, names, outages, doomed=()):
+    """Return the caller's results, each node's output, and counts of the commands."""
+    commands, output = Counter(), defaultdict(list)
+
+    async def command(job, results):
+        commands["started"] += 1
+        for line in LINES:
+            await asyncio.sleep(random.uniform(0, 2))
+            await results.output(line)
+        commands["finished"] += 1
+        return 0
+
+    async def show(response):
+        if response.data:
+            output[response.node].append(response.data)
+
+    async def main():
+        servers = Servers(random)
+        await servers.node()
+        session = Session(Client(transport=servers, environ={}), "_rexec")
+        await session.create("test")
+        await session.upload({"Command": "true"}, 2.0)
+        payload = json.dumps({"Prefix": "_rexec", "Session": session.id}).encode()
+        loop = asyncio.get_running_loop()
+        for start, end in outages:
+            loop.call_later(start, servers.set_leader, False)
+            loop.call_later(end, servers.set_leader, True)
+        for name in names:
+            agent = Node(servers, name, name in doomed).agent
+            for _ in range(2):  # Gossip can deliver an event again.
+                event = UserEvent(name="_rexec", payload=payload)
+                loop.call_later(random.random(), agent.receive, event)
+        collector = Collector(session, 2.0, show)
+        await collector.run(None)
+        return collector.results
+
+    monkeypatch.setattr(remote_exec, "_execute", command)
+    return run(main), output, commands
+
+
+@pytest.mark.parametrize("seed", range(scaled(20, 500)))
+def test_every_command_runs_once_to_its_end(seed, monkeypatch):
+    random = Random(seed)
+    names = [f"n{n}" for n in range(random.randint(1, 6) if seed % 20 else 200)]
+    doomed = set(random.sample(names, random.randint(0, 1)))
+    outages, end = [], 0.0
+    for _ in range(random.randint(1, 3)):
+        start = end + random.uniform(0, random.choice((0.5, 5)))
+        end = start + random.uniform(0.5, random.choice((3, 30)))
+        outages.append((start, end))
+    results, output, commands = execute(monkeypatch, random, names, outages, doomed)
+    assert output == dict.fromkeys(set(names) - doomed, LINES)
+    assert commands == Counter(started=len(names), finished=len(output))
+    assert (results.exited, results.unfinished) == (output.keys(), doomed)
+    assert results.failed == bool(doomed)
+
+
+def test_a_lasting_outage_is_an_error(monkeypatch):
+    with pytest.raises(ClientError, match="No cluster leader"):
+        execute(monkeypatch, Random(1), ["n1"], [(0, 1e6)])
