@@ -165,8 +165,12 @@ class Cluster:
     The properties raise ``UnavailableError`` if their request fails.
     """
 
-    def __init__(self, get: Callable[[str], Response]) -> None:
-        """``get`` sends a GET request for a path and waits for the response."""
+    def __init__(self, get: Callable[[str], Response], key_prefix: str = "") -> None:
+        """``get`` sends a GET request for a path and waits for the response.
+
+        ``key_prefix`` limits ``key_names``, for a caller that runs the checks often.
+        """
+        self._key_listing = f"kv/{quote(key_prefix)}?keys"
         self._request = get
         self._responses: dict[str, Response] = {}
 
@@ -339,9 +343,9 @@ class Cluster:
     @property
     def key_names(self) -> list[str]:
         """The names of the KV entries that the token can list."""
-        if self._get("kv/?keys")[0] in (403, 404):
+        if self._get(self._key_listing)[0] in (403, 404):
             return []
-        return self._read("kv/?keys", list[str] | None, "key:read") or []
+        return self._read(self._key_listing, list[str] | None, "key:read") or []
 
     def keys(self, prefix: str) -> list[KVPair]:
         """Return the KV entries under a prefix that the token can read."""

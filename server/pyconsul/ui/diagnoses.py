@@ -28,6 +28,7 @@ from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul_support.limits import Limit
+from pyconsul_toolkit.rollout.records import USUAL_PREFIX
 
 _log = logging.getLogger("agent")
 REFRESH_S = 30.0
@@ -133,7 +134,9 @@ class Diagnoses:
             changed.fire()
 
         def run() -> None:
-            diagnosis = _diagnose(Cluster(lambda path: _get(loop, app, token, path)))
+            diagnosis = _diagnose(
+                Cluster(lambda path: _get(loop, app, token, path), USUAL_PREFIX)
+            )
             with suppress(RuntimeError):  # The agent has stopped.
                 loop.call_soon_threadsafe(finish, diagnosis)
 

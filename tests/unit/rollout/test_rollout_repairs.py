@@ -175,6 +175,18 @@ def test_a_probe_that_was_already_failing_holds_the_canary_until_it_passes():
     assert reaches_all(fleet, "fix")
 
 
+def test_each_change_has_its_own_baseline():
+    fleet = Fleet(1, replace(CANARY, has_probe=True, stable_s=0))
+    fleet.put("slow")
+    fleet.run(1)
+    release(fleet)
+    assert fleet.run(10, lambda: fleet.is_complete)
+    fleet.fleet_probe = lambda: "errors"
+    fleet.put("fix")
+    fleet.run(60)
+    assert fleet.all_run("fix")
+
+
 def test_a_bad_edit_of_each_hosts_own_template_is_tried_once():
     fleet = Fleet(3, CANARY, tools=(TemplateProcess,), has_templates=True)
     edit_texts(fleet, "first")

@@ -27,13 +27,11 @@ from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_toolkit.rollout.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.overview import Overview, may_be_halted
-from pyconsul_toolkit.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.records import USUAL_PREFIX, prefixes_of
 from pyconsul_toolkit.rollout.stamps import KeySource
 
 T = TypeVar("T")
 
-USUAL_PREFIX = "rollouts/"
-"""Where pages look for rollouts without hosts. Listing all keys would be too slow."""
 LISTED = 100
 """The number of rollouts that a page reads."""
 _PAGE = 1000

@@ -176,6 +176,7 @@ class Host(Generic[T]):
         own = self._own
         if candidate is not self.wanted or is_quiet != own.is_quiet:
             trial, own.is_quiet = self.shared.ledger.trial, is_quiet
+            own.baseline.forget_fleet()
             own.backlog.add(candidate, is_during_trial=bool(trial and trial.members))
             self._view.is_outdated = False
             self._pacing.reread()

@@ -27,6 +27,8 @@ from .stamps import Mark, key_source
 
 SESSION_NAME = "rollout "
 """The start of the name of a host's session; the rollout's KV prefix follows."""
+USUAL_PREFIX = "rollouts/"
+"""Where the web UI looks for rollouts without hosts. Listing all keys is too slow."""
 LEDGER_SUFFIX = "/.ledger"
 FAILED_VERSIONS = 8
 """How many failed versions are remembered, for hosts whose data is out of date."""

@@ -56,6 +56,10 @@ class Baseline:
         """Report a result of the fleet-wide probe from outside a trial."""
         self._fleet_at, self.is_fleet_failing = now, is_failing
 
+    def forget_fleet(self) -> None:
+        """Require a new result, because a change can be the response to new errors."""
+        self._fleet_at = -math.inf
+
     def knows_fleet(self, now: float) -> bool:
         """Return whether ``is_fleet_failing`` is recent."""
         return now - self._fleet_at <= FLEET_VALID_S
