@@ -90,7 +90,6 @@ REGRESSIONS = {
 }
 
 EXPECTED_FAILURES = {
-    "template-status-hides-denial": "narrow_policy:haproxy revoke_token:haproxy",
     "agent-replays-events": "restart:client-1 rotate_tls_ca",
     "events-reversed": "fire:pair",
     "stop-loses-event": "fire:slow",

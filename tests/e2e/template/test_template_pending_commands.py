@@ -72,3 +72,27 @@ def test_status_fails_until_the_value_is_reverted(
     assert status(tmp_path).returncode == 14
     agent.put("/v1/kv/app/v", b"1")
     until("status succeeds", lambda: status(tmp_path).returncode == 0)
+
+
+def test_status_fails_while_a_childs_reload_does(agent, start, configure, tmp_path):
+    configure("true")
+    child = {
+        "command": "echo started; exec sleep 99",
+        "reload_command": "test -f works",
+    }
+    (tmp_path / "child.json").write_text(json.dumps({"exec": child}))
+    tool = start("-config=c.json", "-config=child.json")
+    tool.said("started")
+    agent.put("/v1/kv/app/v", b"2")
+    tool.said("retrying in")
+    assert status(tmp_path).returncode == 14
+    (tmp_path / "works").touch()
+    until("status succeeds", lambda: status(tmp_path).returncode == 0)
+
+
+def test_status_fails_while_a_lookup_is_denied(start, configure, tmp_path):
+    configure("true")
+    start("-config=c.json", CONSUL_HTTP_TOKEN="").said("key app/v")
+    denied = status(tmp_path)
+    assert denied.returncode == 14
+    assert " failed\n" in denied.stdout

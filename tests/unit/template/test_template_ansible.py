@@ -85,6 +85,7 @@ def test_documented_differences_and_consul_data(text, expected):
         ("lookup('env', 'A')", "env("),
         ("salt['pillar.get']('a')", "key("),
         ("ansible_eth0.ipv4.address", "node()"),
+        ("60 | random(seed=inventory_hostname)", "node()"),
         ("ansible_managed | comment", "{% set"),
         ("'a' | unvault", "secret("),
         ("'a' is exists", "file("),

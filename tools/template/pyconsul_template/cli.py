@@ -161,7 +161,7 @@ def _status(call: ToolArguments) -> int:
         print(json.dumps(document, indent=2))
     else:
         print(overview(status), end="")
-    return FAILED if any(t.has_failed for t in status.templates) else OK
+    return FAILED if status.has_failed else OK
 
 
 def _run_loop(work: Coroutine[Any, Any, int]) -> int:

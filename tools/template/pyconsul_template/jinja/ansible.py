@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jinja2 import Environment, pass_environment
+from jinja2 import Environment, Undefined, pass_environment
 
 from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.functions.generated import GeneratedValues
@@ -90,6 +90,9 @@ def _lazy(module: str, name: str, generated: GeneratedValues) -> Callable[..., A
         try:
             return function(*args, **kwargs)
         except Exception as error:
+            for value in (*args, *kwargs.values()):
+                if isinstance(value, Undefined) and name != "mandatory":
+                    str(value)  # An undefined name raises the more helpful error.
             raise HelperError(f"{name}: {error}") from None
 
     return propagate_pending(call)

@@ -96,6 +96,8 @@ class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
     restarts: int
     name: str = ""
+    reload_error: str = ""
+    """Why the last ``reload_command`` failed; empty when it did not."""
 
 
 class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,6 +134,15 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     watches: WatchStatus | None = None
     vault: VaultStatus | None = None
     rollout: RolloutStatus | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a query, template, command or child's reload command is failing."""
+        return (
+            self.failing > 0
+            or any(template.has_failed for template in self.templates)
+            or any(child.reload_error for child in self.children)
+        )
 
     @property
     def failing(self) -> int:
@@ -193,7 +204,12 @@ def status_of(
         for entry in engine.wanted()
     ]
     running = [
-        ChildStatus(pid=child.pid, restarts=child.restarts, name=child.plan.name)
+        ChildStatus(
+            pid=child.pid,
+            restarts=child.restarts,
+            name=child.plan.name,
+            reload_error=child.reload_error,
+        )
         for child in children
     ]
     dependencies.sort(key=lambda dependency: dependency.name)
@@ -281,6 +297,11 @@ def explanation(status: Status) -> str:
             lines.append(f"{template.source}: {template.error}")
         if template.command_error:
             lines.append(f"{template.source}: command {template.command_error}")
+    lines += [
+        f"{child.name or 'exec'}: {child.reload_error}"
+        for child in status.children
+        if child.reload_error
+    ]
     lines += [f"reloads wait for {name}" for name in status.reloads_wait_for]
     lines += [
         f"{dependency.name}: {dependency.error or dependency.warning}"
@@ -294,9 +315,10 @@ def overview(status: Status) -> str:
     """Format a running instance's status as human-readable text."""
     now = time.time()
     rows = [("TEMPLATE", "DESTINATION", "WRITTEN", "STATE")]
+    stale = {name for d in status.dependencies if d.error for name in d.templates}
     for template in status.templates:
         state = "ok" if template.complete else "waits"
-        if template.has_failed:
+        if template.has_failed or template.source in stale:
             state = "failed"
         written = _ago(now - template.written_at) if template.written_at else "never"
         rows.append((template.source, template.destination, written, state))
