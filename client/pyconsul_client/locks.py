@@ -12,6 +12,7 @@ acquire it. ``lock_keys.py`` describes the KV layout.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
@@ -45,6 +46,14 @@ The clock is checked repeatedly because timers stop while a machine is suspended
 BLOCKING_WAIT_S = 15.0
 """Wait time in seconds of the blocking queries that watch the lock."""
 THREAD_CHECK_S = 0.02
+HOLDER_RENEWAL = 0.2
+"""The fraction of the TTL after which a holder renews its session.
+
+The rest must outlast an election of the servers, which can take over 10 s.
+"""
+WAITER_RENEWAL = 0.5
+
+_log = logging.getLogger("pyconsul_client")
 
 
 class LockRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,7 +164,8 @@ class Lock:
         self._lease = Lease(0.0, 0.0)
         self._renew_at = 0.0
         self._renewal_error = ""
-        self._was_allowed = False
+        self.was_allowed = False
+        """Whether ACLs allowed an attempt during the last ``acquire``."""
         self._denied_at: float | None = None
         self._context: AbstractAsyncContextManager[Lock] | None = None
         self._held = False
@@ -373,7 +383,7 @@ class Lock:
             behavior=self._claim.behavior,
         )
         self._lease = Lease(rules.ttl, sent_at)
-        self._renew_at = sent_at + rules.ttl / 2
+        self._renew_at = sent_at + rules.ttl * WAITER_RENEWAL
         await self._claim.enter(self.session)
 
     async def _try_close(self) -> None:
@@ -403,7 +413,8 @@ class Lock:
                 if exists:
                     self._renewal_error = ""
                     self._lease.renewed(at)
-                    self._renew_at = at + self._rules.ttl / 2
+                    part = HOLDER_RENEWAL if self._held else WAITER_RENEWAL
+                    self._renew_at = at + self._rules.ttl * part
             if not exists:
                 self._lease.end()
                 return "the session no longer exists"
@@ -432,7 +443,7 @@ class Lock:
 
     async def _attempts(self, once: bool = False) -> bool:
         failures = index = 0
-        self._was_allowed = False
+        self.was_allowed = False
         while True:
             try:
                 if not self.session or self._lease.left(self._clock()) <= 0:
@@ -451,10 +462,11 @@ class Lock:
                 index = 0
                 await anyio.sleep(self._rules.retry)
                 continue
-            failures, self._denied_at, self._was_allowed = 0, None, True
+            failures, self._denied_at, self.was_allowed = 0, None, True
             if outcome.held and self._lease.left(self._clock()) > 0:
                 self.fence = outcome.index
                 self._held = True
+                self._renew_at -= self._rules.ttl * (WAITER_RENEWAL - HOLDER_RENEWAL)
                 return True
             if once:
                 return False
@@ -463,7 +475,7 @@ class Lock:
                 await anyio.sleep(self._rules.retry)
 
     def _may_retry(self, error: ClientError, failures: int) -> bool:
-        if is_denied(error) and self._was_allowed:
+        if is_denied(error) and self.was_allowed:
             # A rotation can delete the old token before it delivers the new one.
             if self._denied_at is None:
                 self._denied_at = self._clock()
@@ -493,6 +505,41 @@ class Lock:
                 return "the lock was released or acquired by another client"
 
 
+class Candidate:
+    """Decides which errors end a program's participation in a leader election.
+
+    A denial at the start means a wrong configuration. A later one hits all candidates
+    together, and if they gave up, none would lead after the policy is corrected.
+    """
+
+    RETRY_S = 2.0
+
+    def __init__(self) -> None:
+        self._lock: Lock | None = None
+        self._was_allowed = False
+        self._logged = ""
+
+    def track(self, lock: Lock) -> Lock:
+        """Record and return the new lock of the next attempt."""
+        if self._lock is not None and self._lock.was_allowed:
+            self._was_allowed, self._logged = True, ""
+        self._lock = lock
+        return lock
+
+    def survives(self, error: ApiError) -> bool:
+        """Return whether to try again after ``error``, and log it if so."""
+        lock = self._lock
+        # With a fence, the lock was acquired, so the error is from the leader's work.
+        if lock is None or lock.fence or not is_denied(error):
+            return False
+        if not (self._was_allowed or lock.was_allowed):
+            return False
+        if lock.was_allowed or str(error) != self._logged:
+            _log.warning("cannot compete for leadership, retrying: %s", error)
+        self._logged = str(error)
+        return True
+
+
 async def lead(
     make_lock: Callable[[], Lock], work: Callable[[Lock], Awaitable[T]]
 ) -> T:
@@ -501,12 +548,17 @@ async def lead(
     If the lock is lost, ``work`` is cancelled, and it restarts when the lock is
     acquired again. An exception from ``work`` releases the lock and propagates.
     """
+    candidate = Candidate()
     while True:
         try:
-            async with make_lock() as lock:
+            async with candidate.track(make_lock()) as lock:
                 return await work(lock)
         except LockLostError:
             continue
+        except ApiError as error:
+            if not candidate.survives(error):
+                raise
+            await anyio.sleep(candidate.RETRY_S)
 
 
 async def _alongside(

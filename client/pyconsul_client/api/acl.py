@@ -166,6 +166,13 @@ class ACLTokensApi(ACLObjectsApi[ACLToken]):
         """Return the client's own token."""
         return (await self._caller.read("/v1/acl/token/self", _TOKEN)).value
 
+    async def delete(self, id: str, *, dc: str = "") -> None:
+        """Delete a token; raise ApiError 404 if no token has this accessor ID."""
+        # An agent can report success for a secret ID, although the token stays valid.
+        if (await self.get(id, Read(dc=dc, consistent=True))).value is None:
+            raise ApiError(404, "no token has this accessor ID; do not pass a secret")
+        await super().delete(id, dc=dc)
+
     async def clone(self, id: str, description: str = "", *, dc: str = "") -> ACLToken:
         """Create a token with the same permissions as another one."""
         path = name_in("/v1/acl/token/", id) + "/clone"

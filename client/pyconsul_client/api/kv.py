@@ -128,9 +128,9 @@ class KVApi:
             params.append(("flags", str(flags)))
         if cas is not None:
             params.append(("cas", str(cas)))
-        if acquire:
+        if text("acquire", acquire):
             params.append(("acquire", acquire))
-        if release:
+        if text("release", release):
             params.append(("release", release))
         if ttl is not None:
             params.append(("ttl", f"{ttl:f}s"))

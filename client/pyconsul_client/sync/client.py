@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Self, TypeVar
 
-from ..errors import LockLostError
-from ..locks import LockRules
+from ..errors import ApiError, LockLostError
+from ..locks import Candidate, LockRules
 from ..queries import Query
 from ..view import Rules
 from .generated import GeneratedClient
-from .handles import HeldLock, SyncView
+from .handles import HeldLock, SyncLock, SyncView
 
 T = TypeVar("T")
 
@@ -64,9 +64,18 @@ class SyncClient(GeneratedClient):
         ``work`` runs in the calling thread, and must call the lock's ``check``
         regularly. If leadership is lost, it is called again once that is regained.
         """
+        candidate = Candidate()
+        election = SyncLock(
+            self._portal,
+            lambda c: candidate.track(c.lock(key, value, name=name, rules=rules)),
+        )
         while True:
-            with (
-                suppress(LockLostError),
-                self.lock(key, value, name=name, rules=rules) as lock,
-            ):
-                return work(lock)
+            try:
+                with election as lock:
+                    return work(lock)
+            except LockLostError:
+                continue
+            except ApiError as error:
+                if not candidate.survives(error):
+                    raise
+                time.sleep(candidate.RETRY_S)

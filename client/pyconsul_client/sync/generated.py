@@ -91,6 +91,10 @@ class SyncACLTokensApi(SyncACLObjectsApi[ACLToken]):
         """Return the client's own token."""
         return self._call("self")
 
+    def delete(self, id: str, *, dc: str = "") -> None:
+        """Delete a token; raise ApiError 404 if no token has this accessor ID."""
+        return self._call("delete", id, dc=dc)
+
     def clone(self, id: str, description: str = "", *, dc: str = "") -> ACLToken:
         """Create a token with the same permissions as another one."""
         return self._call("clone", id, description, dc=dc)

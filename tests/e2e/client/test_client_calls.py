@@ -77,6 +77,11 @@ def test_misleading_arguments_raise(consul):
         (ArgumentError, lambda: consul.request("PUT", "/v1/kv/a?cas=0")),
         (TypeError, lambda: consul.kv.put("tenants/ann", 0)),
         (TypeError, lambda: consul.kv.put(None, "")),
+        (TypeError, lambda: consul.kv.put("tenants/ann", "", acquire=None)),
+        (TypeError, lambda: consul.kv.put("tenants/ann", "", release=None)),
+        (TypeError, lambda: consul.catalog.deregister("far", service_id=None)),
+        (TypeError, lambda: consul.catalog.deregister("far", check_id=None)),
+        (TypeError, lambda: consul.agent.maintenance(True, service_id=None)),
         (TypeError, lambda: consul.kv.get(b"tenants/ann")),
         (TypeError, lambda: consul.kv.delete("tenants", recurse="false")),
         (TypeError, lambda: consul.event.fire("deploy", 0)),
@@ -119,6 +124,8 @@ def test_acl_objects(server, consul):
     role = acl.role.create({"Name": "readers", "Policies": [{"ID": policy.id}]})
     token = acl.token.create({"Roles": [{"Name": "readers"}], "ExpirationTTL": "1h"})
     assert token.secret_id not in repr(token)
+    with pytest.raises(ApiError, match="no token has this accessor ID"):
+        acl.token.delete(token.secret_id)
     assert acl.token.clone(token.accessor_id).roles == token.roles
     objects = [
         (acl.token, token.accessor_id),
@@ -220,3 +227,35 @@ def test_a_test_agent_leaves_the_root_log_level_alone(caplog):
     with run_agent() as agent:
         assert logging.getLogger().level == logging.ERROR
         assert "[INFO]" in agent.log
+
+
+def test_a_leader_returns_after_a_policy_is_corrected(server, consul, caplog):
+    rules = 'key "chief" { policy = "write" } session_prefix "" { policy = "write" }'
+    policy = consul.acl.policy.create({"Name": "chief", "Rules": rules})
+    token = consul.acl.token.create({"Policies": [{"ID": policy.id}]})
+    terms = []
+
+    def work(lock):
+        terms.append(lock.fence)
+        if len(terms) == 1:
+            consul.acl.policy.update(policy.id, {"Rules": ""})
+            consul.kv.delete("chief")
+            raise pyconsul_client.LockLostError
+        return len(terms)
+
+    def correct(record):
+        if "cannot compete" in record.getMessage():
+            consul.acl.policy.update(policy.id, {"Rules": rules})
+        return True
+
+    with SyncClient(server.address, token.secret_id) as job:
+        with pytest.raises(ApiError, match="403"):
+            job.lead("forbidden", work)
+        caplog.handler.addFilter(correct)
+        try:
+            assert job.lead("chief", work) == 2
+        finally:
+            caplog.handler.removeFilter(correct)
+        with pytest.raises(ApiError, match="403"):
+            job.lead("chief", lambda _: job.kv.get("forbidden"))
+    assert "cannot compete for leadership" in caplog.text

@@ -190,8 +190,7 @@ def test_holders_that_sleep(cluster: Cluster, tmp_path: Path) -> None:
     more = (len(ticks.read_text()) - before) // 2
     print(f"ended {took:.2f} s after it woke, {more} ticks later")
     # Whoever is awake first, the keeper or its guard, ends the child.
-    ends = ("Lock lost, killing child", "Error running handler: signal: ")
-    assert out.startswith(ends), out
+    assert "Lock lost, killing child" in out, out
     assert more <= 20
     second["whole"].send_signal(signal.SIGTERM)
     second["whole"].communicate(timeout=30)

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from urllib.request import ProxyHandler, build_opener
@@ -76,6 +77,12 @@ def test_an_application_of_the_guide(secured, program):
                 lambda: all(call("greeting") == {"text": program} for _ in range(10))
             )
             assert call("report", b"")["fence"] < call("report", b"")["fence"]
+            if program == "gunicorn":
+                with (folder / "shop_gunicorn.py").open("a") as file:
+                    file.write("open('reloaded', 'w').close()\n")
+                process.send_signal(signal.SIGHUP)
+                eventually((folder / "reloaded").exists)
+                eventually(lambda: call("greeting") == {"text": program})
         finally:
             process.terminate()
     assert list(agent.get("/v1/agent/services")) == ["db"]

@@ -425,3 +425,44 @@ def test_a_clock_jump_wakes_the_due_sleepers_whichever_checks_the_clock():
                 await until(lambda: clock.now in woken)
 
     run(main)
+
+
+def test_a_holder_keeps_enough_of_its_lease_for_an_election():
+    store, clock = Store(), Clock()
+
+    async def main():
+        async with mutex(store, clock=clock) as lock:
+            for _ in range(10):
+                clock.now += 1.1
+                await until(lambda: lock.left >= 12.0)
+
+    run(main)
+
+
+def test_a_standby_outlasts_a_long_denial(monkeypatch, caplog):
+    monkeypatch.setattr(locks_module.Candidate, "RETRY_S", 0.01)
+    store, clock, led = Store(), Clock(), []
+    create = store.session.create
+
+    async def refuse(*args, **kwargs):
+        clock.now += 20.0
+        raise ApiError(403, "Permission denied")
+
+    async def work(lock):
+        led.append(lock.held)
+
+    async def main():
+        first = mutex(store)
+        assert await first.acquire()
+        async with anyio.create_task_group() as group:
+            group.start_soon(lead, partial(mutex, store, clock=clock), work)
+            await until(lambda: len(store.sessions) == 2)
+            store.session.create = refuse
+            clock.now += 20.0
+            await first.release()
+            await until(lambda: clock.now > 300.0)
+            store.session.create = create
+
+    run(main)
+    assert led == [True]
+    assert "cannot compete for leadership" in caplog.text

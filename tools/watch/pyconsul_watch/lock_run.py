@@ -248,7 +248,10 @@ class LockHolder:
         self.say(f"Killing child pid {pid}")
 
     async def _terminate(self, child: Supervisor) -> None:
-        if child.done.done():
+        if not (self._lost or self._lock.held):
+            self._lost = "the session was not renewed in time"
+        # The watchdog can end the child before this process notices the loss.
+        if child.done.done() and not self._lost:
             self.say("Child terminated, releasing lock")
             return
         if self._lost:
