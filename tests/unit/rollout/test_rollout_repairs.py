@@ -17,7 +17,7 @@ from pyconsul_toolkit.rollout.rules import Rules, Step
 
 pytestmark = pytest.mark.long
 
-FOUND_FAULTS = 10, 62
+FOUND_FAULTS = 10, 62, 918
 CANARY = Rules(steps=(Step(1, bake_s=20),), timeout_s=20, stable_s=1)
 PLANS = [(), (Step(1, bake_s=12),), (Step(1, bake_s=8), Step(50, True, 8))]
 

@@ -131,7 +131,9 @@ class Planner(Generic[T]):
             if self._was_unhealthy(is_forced=False) is None:
                 return Plan(view.shared)
             return self._tried(shared, decision.unproven)
-        undone = self._undone() if turn is None and shared.state.halt else None
+        # Only the newest data can be verified.
+        is_idle = turn is None and wanted is own.backlog.newest
+        undone = self._undone() if is_idle and shared.state.halt else None
         if undone is not None:
             return Plan(shared.recovered(wanted.version or 0), verify=undone)
         if decision.action == "keep" or own.accepted is None:
