@@ -62,8 +62,18 @@ def test_the_examples_are_found():
     }
 
 
-@pytest.mark.parametrize("instances", [INSTANCES, []], ids=["odd", "none"])
-@pytest.mark.parametrize("text", [pytest.param(t, id=name) for name, t in examples()])
+def cases():
+    for name, text in examples():
+        yield pytest.param(text, INSTANCES, id=f"{name}-odd")
+        yield pytest.param(text, [], id=f"{name}-none")
+        if name == "template.md":
+            weights = zip(INSTANCES, ("1000", "-1", "x", "", "1.5"), strict=True)
+            invalid = [{**i, "meta": {"weight": weight}} for i, weight in weights]
+            invalid.append({"node": "e", "address": "127.0.0.4", "port": 0})
+            yield pytest.param(text, invalid, id=f"{name}-invalid")
+
+
+@pytest.mark.parametrize(("text", "instances"), list(cases()))
 def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeypatch):
     monkeypatch.setenv("DEMO_SOCKET", "/run/admin.sock")
     monkeypatch.setenv("DEMO_PORT", "8080")
@@ -73,7 +83,7 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     if output.startswith("location"):
         output = f"server {{ listen 127.0.0.1:{free_port()}; {output} }}"
     else:
-        assert output.count(":8001") == len(instances)
+        assert output.count(":8001") == sum(1 for i in instances if i["port"])
     if output.rstrip().endswith("}"):
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         output += "".join(f"{kind}_temp_path {kind};" for kind in kinds)

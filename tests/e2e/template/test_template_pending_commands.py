@@ -52,6 +52,26 @@ def test_a_failed_command_survives_reloads(start, configure, tmp_path, kind):
     until("status succeeds", lambda: status(tmp_path).returncode == 0)
 
 
+@pytest.mark.parametrize("kind", ["template", "notify", "atomic_dir"])
+def test_a_failed_command_survives_restarts(start, configure, tmp_path, kind):
+    configure("false", kind)
+    for stop in (signal.SIGTERM, signal.SIGKILL):
+        tool = start("-config=c.json")
+        tool.said("retrying in")
+        tool.send(stop)
+        tool.process.wait(60)
+    configure("cp d/out live", kind)
+    start("-config=c.json").wrote("live", "1")
+    until("no marker is left", lambda: not any(tmp_path.rglob(".pyconsul-pending-*")))
+
+
+def test_a_command_that_ends_the_tool_is_resumed_once(start, configure, tmp_path):
+    configure("printf x >> runs; kill -9 $PPID")
+    codes = [start("-once", "-config=c.json").process.wait(60) for _ in range(3)]
+    assert codes == [-9, -9, 0]
+    assert (tmp_path / "runs").read_text() == "xx"
+
+
 def test_a_command_that_a_reload_interrupts_runs_again(start, configure, tmp_path):
     configure("if mkdir started; then sleep 25; else cp d/out live; fi")
     tool = start("-config=c.json")

@@ -20,6 +20,7 @@ from msgspec import Struct, field
 
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
+from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.haproxy import Update
 from pyconsul_template.actions.haproxy_socket import Haproxy
 from pyconsul_template.actions.health import HealthGate
@@ -55,6 +56,8 @@ class Change(Struct, frozen=True):
     """Whether the file did not exist before."""
     update: Update | None = None
     """A runtime update for HAProxy that can replace the command."""
+    is_resumed: bool = False
+    """Whether the file was written before the tool restarted."""
 
 
 class _ScheduledCommand(Struct):
@@ -105,6 +108,7 @@ class Commands:
             return
         if error:
             self.errors[plan.command] = error
+        pending_marker.create(plan)
         self._unapplied.setdefault(plan.command, {}).setdefault(
             change.target.path, change
         )
@@ -162,7 +166,7 @@ class Commands:
             error = await self._run(command, environment, pending)
             if error is not None and pending.rolls_back:
                 await self._roll_back(command, pending, environment)
-                del self._unapplied[command]
+                self._forget_changes(command)
                 outdated = self._rolled_back.setdefault(command, set())
                 outdated.update(change.plan.destination for change in pending.changes)
             if error is not None and (pending.is_fatal or self._once):
@@ -197,11 +201,18 @@ class Commands:
     async def _run(
         self, command: Command, environment: dict[str, str], due: _ScheduledCommand
     ) -> CommandError | None:
+        resumed = [change.plan for change in due.changes if change.is_resumed]
         try:
             if command.splay_s:
                 await anyio.sleep(random.uniform(0, command.splay_s))
+            if command not in self.errors and len(resumed) == len(due.changes):
+                # Otherwise, a command that restarts the tool would run forever.
+                for plan in resumed:
+                    pending_marker.remove(plan)
             await self._execute(command, environment, due)
         except CommandError as error:
+            for plan in resumed:
+                pending_marker.create(plan)
             self.errors[command] = str(error)
             self.failures += 1
             if due.rolls_back:
@@ -215,13 +226,17 @@ class Commands:
             log.error("command %s; retrying in %gs", error, delay)
             return error
         self._retries.pop(command, None)
-        self._unapplied.pop(command, None)
+        self._forget_changes(command)
         self._rolled_back.pop(command, None)
         self.errors.pop(command, None)
         self.ran_at[command] = time.time()
         log.info("ran %s", command)
         self.gate.close(due.health)
         return None
+
+    def _forget_changes(self, command: Command) -> None:
+        for change in self._unapplied.pop(command, {}).values():
+            pending_marker.remove(change.plan)
 
     async def _execute(
         self, command: Command, environment: dict[str, str], due: _ScheduledCommand

@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 import anyio
 from msgspec.structs import replace
 
+from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups
 from pyconsul_template.actions.haproxy_socket import HaproxyError
@@ -144,6 +145,18 @@ class Delivery:
             plan = replace(plan, rolls_back=plan.rolls_back and old.rolls_back)
             self.commands.add(replace(change, plan=plan), last.command_error(old))
 
+    def _resume_command(self, plan: TemplatePlan) -> None:
+        """Schedule a template's command if it had not succeeded before a restart."""
+        plan = self._atomic_dirs.plans().get(plan.atomic_dir, plan)
+        if (target := plan.target) is None or not pending_marker.exists(plan):
+            return
+        if all(
+            c.plan.destination != plan.destination for c in self.commands.unapplied()
+        ):
+            log.warning("%s: resuming the pending command", plan.destination)
+            plan = replace(plan, rolls_back=False, child_action=NONE)
+            self._changed(Change(plan, target, lambda: None, is_resumed=True))
+
     def command_error(self, plan: TemplatePlan) -> str:
         """Return why the command of a template or its ``atomic_dir`` failed, if so."""
         command = self._atomic_dirs.plans().get(plan.atomic_dir, plan).command
@@ -171,6 +184,8 @@ class Delivery:
             return
         plan = self._settings.templates[index]
         output, retry = Output(index, plan, made), self._retries[index]
+        if is_first and not self._settings.dry:
+            self._resume_command(plan)
         if unwritten := self._unwritten.pop(index, None):
             is_first |= unwritten[1]
         try:
@@ -191,9 +206,13 @@ class Delivery:
         retry.succeeded()
         if not changes:
             self.commands.forget_rollback(plan)
+            return
+        pending_marker.create(plan)
         try:
             while changes and await self._update_haproxy(index, changes[0]):
                 del changes[0]
+            if not changes:
+                pending_marker.remove(plan)
         finally:  # The files are written, even if a reload interrupts the update.
             for change in changes:
                 self._changed(change)
