@@ -15,7 +15,7 @@ import msgspec
 from pyconsul_client.advice import CLI_SETTINGS, advice_for
 from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
-from pyconsul_client.errors import ClientError
+from pyconsul_client.errors import ClientError, LockLostError
 from pyconsul_client.locks import Lock, LockRules
 from pyconsul_toolkit.logger import ToolLogger
 from pyconsul_toolkit.prometheus import Metric, attribute_metrics
@@ -118,9 +118,13 @@ class Sender:
         host, is_first = self._host.encode(), True
         while True:
             try:
-                await self._client.lead(
-                    self._lock_key, self._lead, host, name="alerts", rules=_LOCK_RULES
-                )
+                # ``lead`` would retry a denial, which the status page must show.
+                async with self._client.lock(
+                    self._lock_key, host, name="alerts", rules=_LOCK_RULES
+                ) as lock:
+                    await self._lead(lock)
+            except LockLostError:
+                continue
             except ClientError as error:
                 if is_first and not (self._has_led or error.retryable):
                     return error
