@@ -176,6 +176,26 @@ def test_released_keys_in_history_win_over_an_outdated_cache():
     assert fleet.run(200, lambda: fleet.all_run("good 1"))
 
 
+class StartsWithoutConsul(EnvconsulProcess):
+    def settings(self):
+        return super().settings() | {"start_without_consul": True}
+
+
+def test_released_keys_in_history_replace_an_empty_offline_start():
+    fleet = Fleet(
+        1, RULES, has_caches=True, has_history=True, tools=[StartsWithoutConsul]
+    )
+    fleet.judge.checks_trials = False  # The user has asked for a start without keys.
+    halt(fleet)
+    (host,) = fleet.hosts
+    host.cut_off(30)
+    restart(fleet, seconds=0.5)
+    host.disk["cache"] = None
+    fleet.run(10)
+    assert fleet.running() == [()]
+    assert fleet.run(60, lambda: fleet.all_run("good 0"))
+
+
 def test_a_host_reads_a_secret_without_a_version_when_another_has_numbered_it():
     fleet = Fleet(2, replace(RULES, steps=()), secrets=(COUNTED,))
     fleet.put_secret(COUNTED, "new", lag=1e9)
@@ -209,7 +229,11 @@ def test_restarted_hosts_run_with_current_membership_in_any_state(seed):
         requires_mode=True,
         backends=("first",),
     )
-    fleet.judge.checks_trials = not fleet.has_templates  # It knows only keys.
+    if fleet.has_templates:
+        # The judge knows only keys, but a failed key with another text is a new trial.
+        fleet.judge.began = lambda *_: None
+    # A release can fall between two samples while membership restarts the canary.
+    fleet.judge._proof_s -= 1
     for count in range(8):
         host = random.choice(fleet.hosts)
         match random.randrange(5):
