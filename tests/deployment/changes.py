@@ -6,7 +6,7 @@ import subprocess
 from deployment import datacenters, probes, templates
 from deployment.manual import printed
 from deployment.registry import operation, require
-from deployment.workloads import REPLICATE, app, write_script
+from deployment.workloads import app, write_script
 from deployment.world import CLIENTS, REPLICATORS, WEB
 
 KEYS = ("app/a", "app/b", "app/c", "deploy/freeze")
@@ -39,7 +39,6 @@ def protect_lost_keys(d, before):
     def repair():
         for key, value in list(d.model.protected.items()):
             d.put(key, value)
-        d.admin([*REPLICATE, "-once", "-allow-mass-delete"], d.nodes["london"])
 
     def is_blocked():
         return any(

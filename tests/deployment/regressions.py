@@ -94,11 +94,6 @@ EXPECTED_FAILURES = {
     "events-reversed": "fire:pair",
     "stop-loses-event": "fire:slow",
     "watch-ignores-default-token": "use_default_token",
-    "restore-guard-lapses": "restore_snapshot",
-    "empty-guard-lapses": "delete_prefix_by_mistake",
-    "last-key-stays": "delete:deploy/freeze",
-    "standby-hides-failure": "revoke_token:active-replicator",
-    "verify-ignores-hidden": "hide_from_replicators",
     "add-server-drops-client-settings": "add_server replace_server",
     "doctor-wrong-server-certificate": "install_wrong_certificate",
 }

@@ -2,6 +2,9 @@
 
 What the agents are asked is seen by a face in front of each (``wan_front.py``).
 The fixtures are those of ``tests/e2e/conftest.py``.
+
+The agents deny by default, and the tool gets tokens with the manual's policy. The mark
+``grants`` adds permissions. With ``open_agent``, it gets no token and may do anything.
 """
 
 from __future__ import annotations
@@ -11,21 +14,44 @@ import contextlib
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 import time
 import urllib.request
+import uuid
 from collections.abc import Callable, Generator, Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
-from running_agent import RunningAgent, free_port
+from manual_policies import for_any_name, policy
+from running_agent import free_port
+from secured_agent import MANAGEMENT, SecuredAgent
 from wan_front import WanFront
 
 REPLICATE = [sys.executable, "-m", "pyconsul_replicate.cli"]
 ENVIRON = {k: v for k, v in os.environ.items() if not k.startswith("CONSUL_")}
+PAGE = "docs/how-to/tools/replicate.md"
+_GRANTS = {
+    "session:write": policy(PAGE, "session_prefix"),
+    "key:write": for_any_name(policy(PAGE, "conflicts/"), "write"),
+}
+_token_flags: list[str] = []
+"""The flags that the ``world`` fixture adds to each command."""
+
+
+def side_rules(*grants: str) -> tuple[str, str]:
+    """Return the manual's policy for the source and the destination, for any prefix."""
+    more = "".join(_GRANTS[name] for name in grants)
+    rules = for_any_name(policy(PAGE))
+    return rules + more, for_any_name(rules, "write") + more
+
+
+def _command(flags: tuple[str, ...]) -> list[str]:
+    verbs = 1 if flags and not flags[0].startswith("-") else 0
+    return [*REPLICATE, *flags[:verbs], *_token_flags, *flags[verbs:]]
 
 
 def until(ready: Callable[[], Any], seconds: float = 120.0) -> Any:
@@ -42,7 +68,7 @@ class Place:
 
     def __init__(self, folder: Path, name: str) -> None:
         self.name = name
-        self.agent = RunningAgent(folder, "-dev", f"-datacenter={name}", node=name)
+        self.agent = SecuredAgent(folder, "-dev", f"-datacenter={name}", node=name)
 
     def connect(self, timeout: float) -> HTTPConnection:
         return HTTPConnection("127.0.0.1", self.agent.ports["http"], timeout=timeout)
@@ -76,7 +102,8 @@ class Place:
 class World:
     """dc1 to read from, dc2 to write to, and their faces while one test runs."""
 
-    def __init__(self, one: Place, two: Place) -> None:
+    def __init__(self, one: Place, two: Place, token: str = "") -> None:
+        self._token = token
         self.one = one
         self.two = two
         self.ways = {"dc1": one.connect, "dc2": two.connect}
@@ -91,10 +118,14 @@ class World:
             f"-consul-addr={self.into.address}",
         )
 
+    def front(self, datacenter: str, tls: ssl.SSLContext | None = None) -> WanFront:
+        """Return another address of a datacenter."""
+        return WanFront(datacenter, self.ways, tls, self._token)
+
     @contextlib.contextmanager
     def faced(self) -> Generator[World]:
         """Put the faces in front while entered."""
-        with WanFront("dc1", self.ways) as source, WanFront("dc2", self.ways) as into:
+        with self.front("dc1") as source, self.front("dc2") as into:
             self.source, self.into = source, into
             yield self
 
@@ -112,10 +143,22 @@ def places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Place, Pl
 
 
 @pytest.fixture
-def world(places: tuple[Place, Place]) -> Iterator[World]:
+def world(
+    places: tuple[Place, Place], request: pytest.FixtureRequest
+) -> Iterator[World]:
     """Put faces in front of them for one test."""
-    with World(*places).faced() as made:
+    is_open = request.node.get_closest_marker("open_agent")
+    if not is_open:
+        marks = request.node.iter_markers("grants")
+        sides = side_rules(*(name for mark in marks for name in mark.args))
+        for flag, rules in zip(("source", "consul"), sides, strict=True):
+            secret = str(uuid.uuid4())
+            for place in places:  # Like a global token of a federation.
+                place.agent.new_token(rules, secret)
+            _token_flags.append(f"-{flag}-token={secret}")
+    with World(*places, MANAGEMENT if is_open else "").faced() as made:
         yield made
+    _token_flags.clear()
 
 
 def started(
@@ -123,7 +166,7 @@ def started(
 ) -> subprocess.Popen[bytes]:
     """Start it."""
     env = {**ENVIRON, **(environ or {})}
-    return subprocess.Popen([*REPLICATE, *flags], env=env, stderr=stderr)
+    return subprocess.Popen(_command(flags), env=env, stderr=stderr)
 
 
 class Instance:
@@ -149,7 +192,7 @@ class Instance:
 
 def run(*flags: str, **environ: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [*REPLICATE, *flags], env={**ENVIRON, **environ},
+        _command(flags), env={**ENVIRON, **environ},
         capture_output=True, text=True, check=False, timeout=90,
     )  # fmt: skip
 

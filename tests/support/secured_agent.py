@@ -62,9 +62,9 @@ class SecuredAgent(RunningAgent):
             if not self._accepts(secret):
                 self._create(secret, rules)
 
-    def new_token(self, rules: str) -> str:
+    def new_token(self, rules: str, secret: str = "") -> str:
         """Return the secret of a new token that has only these rules."""
-        secret = str(uuid.uuid4())
+        secret = secret or str(uuid.uuid4())
         self._tokens[secret] = rules
         self._create(secret, rules)
         return secret

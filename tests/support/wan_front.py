@@ -42,6 +42,7 @@ class _Server(ThreadingHTTPServer):
         self.own = own
         self.ways = ways
         self.refuse = False
+        self.token = ""
         self.asked: list[Asked] = []
         if tls is not None:
             self.socket = tls.wrap_socket(
@@ -86,9 +87,11 @@ class _Handler(BaseHTTPRequestHandler):
         if self.server.refuse and self.command == "PUT":
             self._answer(500, {}, b"No cluster leader")
             return
+        token = self.server.token or headers.get("x-consul-token")
+        passed = {"X-Consul-Token": token} if token else {}
         connection = self.server.ways[where](PATIENCE_S)
         try:
-            connection.request(self.command, f"{url.path}?{query}", body)
+            connection.request(self.command, f"{url.path}?{query}", body, passed)
             answer = connection.getresponse()
             data = answer.read()
             headers = {
@@ -113,15 +116,20 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class WanFront:
-    """Serves while entered; ``address`` is ``HOST:PORT``."""
+    """Serves while entered; ``address`` is ``HOST:PORT``.
+
+    ``token`` replaces the token of each request, which is otherwise passed on.
+    """
 
     def __init__(
         self,
         own: str,
         ways: Mapping[str, Connect],
         tls: ssl.SSLContext | None = None,
+        token: str = "",
     ) -> None:
         self._server = _Server(own, ways, tls)
+        self._server.token = token
         self._thread = threading.Thread(target=self._server.serve_forever)
         self.address = f"127.0.0.1:{self._server.server_address[1]}"
 

@@ -22,11 +22,10 @@ from pyconsul_support.http2 import hpack
 
 from ..errors import ConnectionRefusedByLimitError, TransportError, UnansweredError
 from .asyncio_connection import encode_target
-from .http2_connection import Http2Connection
 from .responses import Response
 
 if TYPE_CHECKING:
-    from .http2_connection import Connect
+    from .http2_connection import Connect, Http2Connection
 
 FETCHES_MAX = 32
 """The maximum number of concurrent non-blocking requests.
@@ -156,6 +155,9 @@ class Http2Pool:
         usable = sum(candidate.is_usable for candidate in self._connections)
         if usable >= max(self._connection_limit(), 1):
             raise ConnectionRefusedByLimitError("too many concurrent requests")
+        # A program that uses only HTTP/1.1 starts faster without this module.
+        from .http2_connection import Http2Connection
+
         self._connections.append(Http2Connection(self._connect))
         return self._connections[-1]
 

@@ -230,7 +230,7 @@ def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
 
 
 def test_replicate_with_its_documented_policy(secured):
-    (rules,) = policies_of("tools/replicate.md")
+    rules, *_ = policies_of("tools/replicate.md")
     env = secured.in_dc2 | secured.token(rules)
     words = ("-prefix=app@dc1:backup/app", "-once")
     secured.api("PUT", "kv/backup/app/obsolete?dc=dc2", b"1")

@@ -299,7 +299,7 @@ def test_an_error_hides_the_password_of_a_url(cluster, capfd):
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         assert main(["kv", "sync", f"http://u:hunter2@{address}/r.git", "apps"]) == 1
     error = capfd.readouterr().err
-    assert f"http://{address}/r.git: git fetch" in error
+    assert f"http://{address}/r.git: git ls-remote" in error
     assert "hunter2" not in error
 
 

@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 from recorded_cases import run_recorded
-from replicate_world import REPLICATE, until
-from running_agent import RunningAgent, free_port
+from replicate_world import REPLICATE, side_rules, until
+from running_agent import free_port
+from secured_agent import SecuredAgent
 
 STATUS = "service/consul-replicate/statuses/"
 
@@ -25,13 +26,14 @@ class Side:
     """A durable server of one datacenter."""
 
     def __init__(self, folder: Path, datacenter: str) -> None:
-        self.agent = RunningAgent(
+        self.agent = SecuredAgent(
             folder, "-server", "-bootstrap-expect=1",
             f"-data-dir={folder / datacenter}", f"-datacenter={datacenter}",
             node=f"n-{datacenter}",
         )  # fmt: skip
         self.address = f"127.0.0.1:{self.agent.ports['http']}"
         self._wait_for_writes()
+        self.reader, self.writer = map(self.agent.new_token, side_rules())
 
     def _wait_for_writes(self) -> None:
         until(lambda: self.agent.request("PUT", "/v1/kv/ready", b"1")[0] == 200)
@@ -102,6 +104,7 @@ def sides(tmp_path: Path) -> Iterator[Sides]:
 def command(source: Side, destination: Side, *flags: str) -> list[str]:
     return [
         *REPLICATE, f"-source-addr={source.address}",
+        f"-source-token={source.reader}", f"-consul-token={destination.writer}",
         f"-dest-addr={destination.address}", *flags,
     ]  # fmt: skip
 
@@ -226,6 +229,14 @@ def test_deletes_that_are_refused(sides: Sides) -> None:
     assert empty.returncode == 14
     assert "is empty" in empty.stderr
     assert len(destination.rows("app/")) == 11
+    source.put_key("app/heartbeat", "1")
+    assert run(source, destination, "-once", "-prefix=app/@dc1").returncode == 14
+    words = command(source, destination, "-prefix=app/@dc1")
+    words.insert(len(REPLICATE), "accept-deletes")
+    for more, status, left in ([], 2, 12), (["-yes"], 0, 1):
+        done = subprocess.run(words + more, input="", capture_output=True, text=True)
+        assert (done.returncode, done.stdout.count("\n- app/")) == (status, 11)
+        assert len(destination.rows("app/")) == left
 
 
 def test_a_source_whose_index_went_back_deletes_nothing(
@@ -269,9 +280,14 @@ def test_two_directions_are_a_loop(sides: Sides) -> None:
     assert "a loop" in back.stderr
     allowed = ("-once", "-prefix=copy/@dc2:app/", "-allow-loop")
     assert run(destination, source, *allowed).returncode == 0
-    same = run(source, source, "-once", "-prefix=app/@dc1:x/")
-    assert same.returncode == 14
-    assert "local datacenter" in same.stderr
+    token = source.agent.new_token('agent_prefix "" { policy = "read" }')
+    for flags in (
+        ["-prefix=app/@dc1:app/x/"],
+        ["-prefix=app/@dc1:x/", f"-consul-token={token}"],
+    ):
+        same = run(source, source, "-once", *flags)
+        assert same.returncode == 14
+        assert "local datacenter" in same.stderr
 
 
 def test_several_destinations_with_a_status_page(sides: Sides, tmp_path: Path) -> None:
@@ -284,9 +300,12 @@ def test_several_destinations_with_a_status_page(sides: Sides, tmp_path: Path) -
     config = tmp_path / "c.hcl"
     config.write_text(
         f"""
-        source {{ address = "{source.address}" }}
-        destination {{ address = "{destination.address}" }}
-        destination {{ address = "{third.address}" }}
+        source {{ address = "{source.address}", token = "{source.reader}" }}
+        destination {{
+          address = "{destination.address}"
+          token = "{destination.writer}"
+        }}
+        destination {{ address = "{third.address}", token = "{third.writer}" }}
         prefix {{
           source = "app/"
           datacenter = "dc1"

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from replicate_world import World, daemon, file, good, page, run, started, until
 from running_agent import free_port
+from secured_agent import MANAGEMENT
 
 pytestmark = pytest.mark.timeout(300)
 LOCK_FLAGS = 3304740253564472344
@@ -85,7 +86,7 @@ def test_values_that_are_no_text_are_rewritten(world: World, tmp_path: Path) -> 
     good("-once", "-prefix=bytes/", *world.both, config)
     connection = world.two.connect(20)
     with contextlib.closing(connection):
-        connection.request("GET", "/v1/kv/bytes/a?raw")
+        connection.request("GET", f"/v1/kv/bytes/a?raw&token={MANAGEMENT}")
         assert connection.getresponse().read() == raw.replace(b"dc1", b"two")
 
 
@@ -182,6 +183,7 @@ def test_deletes_wait_for_their_grace(
     assert "delete_after" in refused.stderr
 
 
+@pytest.mark.open_agent
 def test_pushing_from_the_agent_at_hand(world: World, tmp_path: Path) -> None:
     world.one.put("push/a", "1")
     here = f"-consul-addr={world.source.address}"

@@ -25,7 +25,7 @@ from replicate_world import (
     until,
 )
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.grants("key:write")]
 KEPT = "service/consul-replicate/conflicts/"
 FAST = ("-consul-retry-backoff=50ms", "-consul-retry-max-backoff=300ms")
 
@@ -62,8 +62,8 @@ def test_conflicts(world: World, tmp_path: Path, policy: str, as_flag: bool) -> 
     before = world.one.rows(""), world.two.rows("")
     good(*once)
     assert (world.one.rows(""), world.two.rows("")) == before
-    world.one.put(f"{tree}a", "left")
     world.two.put(f"{tree}a", "right")
+    world.one.put(f"{tree}a", "left")
     seen = run(*once, "-dry-run")
     assert seen.returncode == 2
     done = run(*once)
@@ -248,6 +248,7 @@ def until_writes(place: Place, count: int) -> None:
     until(lambda: index() >= start + count)
 
 
+@pytest.mark.grants("session:write")
 def test_two_instances_of_which_one_leads(world: World) -> None:
     flags = (
         "-prefix=led/", *world.both, "-conflict=last", "-leader", "-leader-ttl=10s",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import subprocess
@@ -170,7 +171,9 @@ def test_a_full_destination_ends_once_and_the_next_run_goes_on(
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 14
     assert "the log cannot be written" in done.stderr
-    assert not rows(destination, "service/consul-replicate/")
+    # The small status key might still fit, but it must not claim any progress.
+    for status in rows(destination, "service/consul-replicate/").values():
+        assert json.loads(base64.b64decode(status["Value"]))["LastReplicated"] == 0
     disk.free()
     until(lambda: destination.request("PUT", "/v1/kv/ready", b"1")[0] == 200)
     # What a broken off run had under way may still have come through.

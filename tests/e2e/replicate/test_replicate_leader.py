@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from replicate_world import Instance, World, daemon, file, good, page, run, until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.grants("session:write")]
 
 
 def test_one_works_and_the_other_takes_over(world: World) -> None:
@@ -26,8 +26,9 @@ def test_one_works_and_the_other_takes_over(world: World) -> None:
         first = started()
         until(lambda: world.two.pairs("lead/") == {"a": "1"})
         second = started()
-        until(lambda: second.status().get("leading") is False)
+        until(lambda: second.status().get("failure") == "")
         assert first.leads
+        assert not second.leads
         # A standby is as healthy as it should be, and reads nothing.
         assert page(second.port, "health") == "ok\n"
         assert second.status()["passes"] == 0

@@ -30,15 +30,16 @@ from replicate_world import (
     good,
     page,
     run,
+    side_rules,
     started,
     until,
 )
 from running_agent import free_port
-from wan_front import WanFront
 
 pytestmark = pytest.mark.timeout(300)
 
 
+@pytest.mark.open_agent
 def test_tokens_and_passwords_of_each_side(world: World, tmp_path: Path) -> None:
     world.one.put("tokens/a")
     (tmp_path / "one").write_text("of-file-one\n")
@@ -89,6 +90,21 @@ def test_tokens_and_passwords_of_each_side(world: World, tmp_path: Path) -> None
         assert not any("authorization" in one.headers for one in read)
 
 
+def test_a_rotated_token_file_is_reread(world: World, tmp_path: Path) -> None:
+    agent, path = world.one.agent, tmp_path / "token"
+    old, new = (agent.new_token(side_rules()[0]) for _ in range(2))
+    path.write_text(old)
+    world.one.put("rotated/a", "1")
+    flags = "-source-token=", f"-source-token-file={path}", "-consul-retry=false"
+    with daemon("-prefix=rotated/", *world.both, *flags):
+        until(lambda: sum("index" in one.query for one in world.source.asked()))
+        path.write_text(new)
+        accessor = agent.get(f"/v1/acl/token/self?token={old}")["AccessorID"]
+        assert agent.request("DELETE", f"/v1/acl/token/{accessor}")[0] == 200
+        world.one.put("rotated/a", "2")
+        until(lambda: world.two.pairs("rotated/") == {"a": "2"})
+
+
 def test_agents_by_environment_file_and_flag(world: World, tmp_path: Path) -> None:
     world.one.put("where/a", "1")
     prefix = ("-once", "-prefix=where/@dc1:where-env/")
@@ -119,9 +135,10 @@ def test_agents_by_environment_file_and_flag(world: World, tmp_path: Path) -> No
     assert {one.datacenter for one in world.source.asked("PUT")} == {"dc2"}
 
 
+@pytest.mark.open_agent
 def test_several_destinations_by_flags(world: World) -> None:
     world.one.put("each/a", "1")
-    with WanFront("dc2", world.ways) as third:
+    with world.front("dc2") as third:
         flags = (f"-dest-addr={world.into.address}", f"-dest-addr={third.address}")
         good("-once", "-prefix=each/", f"-source-addr={world.source.address}", *flags)
         for front in (world.into, third):
@@ -180,7 +197,7 @@ def test_tls_to_the_destination(world: World, tmp_path: Path) -> None:
         (name, trust),
         ("-consul-ssl=false", *own, name, trust),
     ]
-    with WanFront("dc2", world.ways, context) as into:
+    with world.front("dc2", context) as into:
         both = (world.both[0], f"-consul-addr={into.address}")
         once = ("-once", "-prefix=tls/", *both, "-consul-retry=false")
         for flags in fine:
@@ -190,6 +207,7 @@ def test_tls_to_the_destination(world: World, tmp_path: Path) -> None:
     assert world.two.pairs("tls/") == {"a": "v"}
 
 
+@pytest.mark.open_agent
 def test_tls_to_the_source_and_to_one_of_the_destinations(
     world: World, tmp_path: Path
 ) -> None:
@@ -197,7 +215,7 @@ def test_tls_to_the_source_and_to_one_of_the_destinations(
     context.verify_mode = ssl.CERT_NONE
     world.one.put("tls2/a", "1")
     text = TLS_KEYS.replace("FOLDER", str(tmp_path))
-    with WanFront("dc1", world.ways, context) as source:
+    with world.front("dc1", context) as source:
         addresses = (
             f"-source-addr=https://{source.address}",
             f"-consul-addr={world.into.address}",
@@ -213,7 +231,7 @@ def test_tls_to_the_source_and_to_one_of_the_destinations(
         named = 'source { ssl { server_name = "server.dc1.consul" } }'
         good(*once, trusting, file(tmp_path, named))
         assert run(*once, file(tmp_path, named)).returncode == 14
-    with WanFront("dc2", world.ways, context) as into:
+    with world.front("dc2", context) as into:
         block = text.replace(
             "consul {", f'destination {{\n  address = "{into.address}"'
         )
@@ -445,6 +463,7 @@ def test_safety_by_keys(world: World, tmp_path: Path) -> None:
     assert refused.returncode == 14
     assert "refusing 5 deletes: the limit is 4" in refused.stderr
     good(*once, file(tmp_path, "max_deletes = 4\ndelete = false"))
+    assert run(*once).returncode == 14  # The block is still stored.
     assert len(world.two.pairs("safe/")) == 6
     good(*once, file(tmp_path, "max_deletes = 4\nallow_mass_delete = true"))
     assert world.two.pairs("safe/") == {"a": "v"}

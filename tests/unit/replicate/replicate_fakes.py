@@ -156,8 +156,13 @@ class FakeAgent:
         self._fire()
         return Response(200, {}, b"true")
 
-    def close(self) -> None:
-        """Nothing is open."""
+    has_token = True
+
+    async def request(self, method: str, target: str, within: float = 60.0) -> Response:
+        return await self.get(target, within)
+
+    def note_omission(self, path: str, response: Response) -> None:
+        """Nothing is hidden."""
 
     def _index_of(self, prefix: str) -> int:
         return self.index

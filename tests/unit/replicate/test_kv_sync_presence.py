@@ -3,6 +3,7 @@
 Use ``--scale`` to generate more repositories.
 """
 
+import asyncio
 import random
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ from scale import scaled
 from pyconsul_replicate.sync import directory as directory_module
 from pyconsul_replicate.sync import writers
 from pyconsul_replicate.sync.directory import Directory
+from pyconsul_replicate.sync.remote import Remote
 from pyconsul_replicate.sync.selection import Selection
 from pyconsul_replicate.sync.snapshot import BusyError, SourceError
 
@@ -173,7 +175,21 @@ def test_nothing_is_read_while_git_changes_files(tmp_path, monkeypatch, place):
     assert set(snapshot(root).values.values()) == {b"1"}
 
 
-def test_a_stopped_rebase_is_not_read(tmp_path):
+@pytest.mark.parametrize(("theirs", "ours"), [("sha1", "sha256"), ("sha256", "sha1")])
+def test_a_url_can_have_another_hash_algorithm(tmp_path, monkeypatch, theirs, ours):
+    monkeypatch.setenv("GIT_DEFAULT_HASH", theirs)
+    head = commit(tmp_path / "d", {"a": "1"})
+    monkeypatch.setenv("GIT_DEFAULT_HASH", ours)
+    (clone := tmp_path / "clone").mkdir()
+    url = (tmp_path / "d").as_uri()
+    remote = Remote(url, Selection(), str(clone), ref="", path="", interval_s=1)
+    found = asyncio.run(remote.read())
+    assert (found.commit, found.values) == (head, {"a": b"1"})
+
+
+@pytest.mark.parametrize("references", ["files", "reftable"])
+def test_a_stopped_rebase_is_not_read(tmp_path, monkeypatch, references):
+    monkeypatch.setenv("GIT_DEFAULT_REF_FORMAT", references)  # Git 2.45 and later.
     root = tmp_path / "d"
     for name in "abc":
         commit(root, {name: "1"})

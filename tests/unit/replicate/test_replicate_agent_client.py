@@ -44,7 +44,7 @@ def serve(answers: list[bytes], work: Work, *, keep: bool = True) -> list[bytes]
             async with asyncio.timeout(60):
                 await work(agent)
         finally:
-            agent.close()
+            await agent.aclose()
             server.close()
             await asyncio.sleep(0)
 

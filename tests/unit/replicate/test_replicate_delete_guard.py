@@ -17,7 +17,7 @@ from pyconsul_replicate.errors import IncompletePassError, LeadershipLostError
 from pyconsul_replicate.model import Rules, parse_pair
 from pyconsul_replicate.plan import Delete
 from pyconsul_replicate.report import Counters, size
-from pyconsul_replicate.store import Status, Store
+from pyconsul_replicate.store import Store
 
 PAIR = parse_pair("app/@dc1")
 
@@ -73,16 +73,21 @@ def test_deletes_in_pieces_count_together() -> None:
         source.set("app/left", "1")
         clock = Clock()
         guard = guarded(source, clock, max_deletes=10)
-        sight = PassContext(50, 60, Status(), "")
-        some = deletes(*"abcdefg")
-        assert await guard.confirm(some, sight) == (some, "")
+
+        async def decide(names, block=None):
+            keys = [f"app/{name}" for name in names]
+            context = PassContext(source_keys=50, copies=keys, absent=keys, block=block)
+            return await guard.decide(deletes(*names), context)
+
+        assert (await decide("abcdefg")).allowed == deletes(*"abcdefg")
         guard.record_deletes(7)
-        found, reason = await guard.confirm(deletes(*"hijk"), sight)
-        assert found == []
-        assert "the limit is 10 in one pass, and there were 7 just before" in reason
-        assert (await guard.confirm(deletes("h"), sight))[1] == ""
+        first = await decide("hijk")
+        assert first.allowed == []
+        assert "is 10 in one pass, and there were 7 just before" in first.block.reason
+        assert (await decide("h")).allowed == deletes("h")
         clock.now += WINDOW_S + 1
-        assert (await guard.confirm(deletes(*"hijk"), sight))[1] == ""
+        later = await decide("hijklmno", first.block)
+        assert (later.blocked, later.allowed) == (deletes(*"hijk"), deletes(*"lmno"))
 
     run(work())
 
@@ -117,6 +122,34 @@ def test_another_cluster_of_the_same_name_deletes_nothing() -> None:
         await job.check()
         await job.sync()
         assert destination.values("app/") == {"app/a": "new"}
+
+    run(work())
+
+
+def test_origins_with_one_mapping_keep_separate_blocks() -> None:
+    async def work() -> None:
+        source, destination = two()
+        third = FakeAgent("third", "dc3", index=900)
+
+        async def sync(agent):
+            rules = Rules(status_dir="status", origin=True)
+            job = make_job(agent, destination, f"app/@{agent.own}", rules)
+            await job.check()
+            await job.sync()
+
+        for agent, names in (source, "ab"), (third, "cd"):
+            for name in names:
+                agent.set(f"app/{name}", "1")
+            await sync(agent)
+        source.drop("app/a")
+        source.drop("app/b")
+        for name in "cd":
+            with pytest.raises(IncompletePassError, match=r"2 deletes.*is empty"):
+                await sync(source)
+            source.set("app/new", "1")
+            third.drop(f"app/{name}")
+            await sync(third)
+        assert set(destination.values("app/")) == {"app/a", "app/b", "app/new"}
 
     run(work())
 

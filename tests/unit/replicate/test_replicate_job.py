@@ -201,8 +201,11 @@ def test_an_empty_source_and_one_that_went_back() -> None:
         await make_job(back, destination, rules=allowed).sync()
         assert destination.values("app/") == {"app/a": "0"}
         back.drop("app/a")
+        await make_job(back, destination).sync()
+        assert not destination.values("app/")
+        destination.set("other/only", "1")
         with pytest.raises(IncompletePassError, match="empty"):
-            await make_job(back, destination).sync()
+            await make_job(back, destination, "mistyped/@dc1:other/").sync()
 
     run(work())
 
@@ -238,12 +241,14 @@ def test_a_daemon_refuses_to_empty_the_destination() -> None:
     async def work() -> None:
         source, destination = two()
         source.set("app/a", "1")
+        source.set("app/b", "2")
         job = make_job(source, destination)
 
         async def changes() -> None:
             source.drop("app/a")
-            await until(lambda: job.counters.refused_deletes == 1)
-            assert destination.values("app/") == {"app/a": "1"}
+            source.drop("app/b")
+            await until(lambda: job.counters.refused_deletes == 2)
+            assert destination.values("app/") == {"app/a": "1", "app/b": "2"}
 
         await with_follower(job, changes)
 

@@ -215,13 +215,12 @@ def test_a_bad_pattern_is_named(pattern: str) -> None:
 def reason(**given: int) -> str:
     facts = {
         "deletes": 1, "source_keys": 5, "destination_keys": 10,
-        "source_index": 9, "last_index": 9, "recent": 0,
+        "recent": 0,
     } | given  # fmt: skip
     return delete_block_reason(
         pair_of("app/@dc1"), RULES,
         deletes=facts["deletes"], source_keys=facts["source_keys"],
         destination_keys=facts["destination_keys"],
-        source_index=facts["source_index"], last_index=facts["last_index"],
         recent=facts["recent"],
     )  # fmt: skip
 
@@ -230,14 +229,13 @@ def test_deletes_that_may_not_happen() -> None:
     assert not reason()
     assert not reason(deletes=0, source_keys=0)
     assert "empty" in reason(source_keys=0)
-    assert "was at 9" in reason(source_index=8)
     assert not reason(deletes=100)
     assert "the limit is 100" in reason(deletes=101)
     assert not reason(deletes=101, destination_keys=2000)
     permitted = Rules(allow_mass_delete=True)
     assert not delete_block_reason(
         pair_of("app/@dc1"), permitted, deletes=9000, source_keys=0,
-        destination_keys=9000, source_index=1, last_index=9,
+        destination_keys=9000,
     )  # fmt: skip
 
 

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from pyconsul_replicate.continuity import Position, discontinuity
 from pyconsul_replicate.model import (
     CONFLICT_DIR,
     LEADER_DIR,
@@ -25,6 +26,7 @@ from pyconsul_replicate.plan import (
     plan,
     plan_changes,
 )
+from pyconsul_replicate.store import Status
 
 ORIGIN, OTHER = Origin("dc1", "dc2"), Origin("dc3", "dc2")
 NAMES = ["a", "b", "c", "d", "private/e", "f.tmp", "status/g", "leader", "unselected"]
@@ -139,6 +141,11 @@ def test_a_full_pass():
                 wanted.locked.append(there.key)
             elif case.rules.delete:
                 wanted.deletes.append(Delete(there.key, there.modify_index))
+        wanted.absent = [
+            key
+            for key, there in case.destination.items()
+            if case.is_copy(there) and f"src/{case.name_of(key)}" not in case.source
+        ]
         planned = plan(case.filter, case.source.values(), case.destination)
         assert planned == wanted, seed
         assert planned.changes == len([*wanted.writes, *wanted.deletes])
@@ -187,10 +194,6 @@ def test_the_default_limit_is_100_deletes_or_a_tenth():
         ({}, ""),
         ({"deletes": 0, "source_keys": 0}, ""),
         ({"source_keys": 0}, 'the source "src/" is empty (no keys)'),
-        ({"source_index": 6}, "is at index 6, and was at 7"),
-        ({"clusters": ("a", "a")}, ""),
-        ({"clusters": ("", "a")}, ""),
-        ({"clusters": ("a", "b")}, "is a different cluster"),
         ({"deletes": 101}, "the limit is 100 in one pass;"),
         ({"recent": 1}, "the limit is 100 in one pass, and there were 1 just before"),
         ({"recent": 10, "destination_keys": 1090}, ""),
@@ -198,7 +201,7 @@ def test_the_default_limit_is_100_deletes_or_a_tenth():
 )
 def test_deletes_are_blocked_just_past_each_limit(change, reason):
     facts = {"deletes": 100, "source_keys": 1, "destination_keys": 500}
-    facts |= {"source_index": 7, "last_index": 7} | change
+    facts |= change
     pair, rules = parse_pair("src/"), Rules()
     found = delete_block_reason(pair, rules, **facts)
     assert reason in found
@@ -206,3 +209,20 @@ def test_deletes_are_blocked_just_past_each_limit(change, reason):
     assert not delete_block_reason(
         pair, replace(rules, allow_mass_delete=True), **facts
     )
+
+
+@pytest.mark.parametrize(
+    ("cluster", "now", "prefix_index", "reason"),
+    [
+        ("a", Position(7, "a", 1.0), 5, ""),
+        ("", Position(7, "a", 0.0), 0, ""),
+        ("a", Position(6, "a", 1.0), 5, "is at index 6, and was at 7"),
+        ("a", Position(7, "b", 1.0), 5, "is a different cluster"),
+        ("a", Position(7, "a", 2.0), 5, "was restored from a snapshot"),
+        ("a", Position(9, "a", 1.0), 4, "has no record of the deletes"),
+    ],
+)
+def test_each_sign_of_a_restore(cluster, now, prefix_index, reason):
+    status = Status(source_index=7, cluster=cluster, newest=5, restored_at=1.0)
+    found = discontinuity(status, now, prefix_index)
+    assert found.startswith(reason) if reason else not found

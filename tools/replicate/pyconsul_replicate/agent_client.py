@@ -1,4 +1,4 @@
-"""An HTTP client for one agent, with one keep-alive connection per active request."""
+"""Requests to one agent on the client's transport, with advice in their errors."""
 
 from __future__ import annotations
 
@@ -20,13 +20,29 @@ from pyconsul_client.http.asyncio_connection import (
 )
 from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
+from pyconsul_client.transport import HttpTransport
+
+from .partition import MAX_PIECES
 
 RESPONSE_TIMEOUT_S = 60.0
-MAX_IDLE = 64
 
 
 def _path_of(target: str) -> str:
     return unquote(target.partition("?")[0])
+
+
+class RenewingTransport(HttpTransport):
+    """Reads the TLS files for each connection, because they might have been renewed."""
+
+    def __init__(self, options: Options) -> None:
+        # A job also watches its prefix's own key and the list of key names.
+        super().__init__(options, MAX_PIECES + 2, http2=False)
+        self._headers = header_lines(options, "pyconsul-replicate")
+        self._connect = connector(options, options.ssl_context)
+
+    def connection(self) -> FastConnection:
+        """Create a connection to the agent, without opening it yet."""
+        return FastConnection(self._connect, self._headers)
 
 
 class Agent:
@@ -52,11 +68,12 @@ class Agent:
         """Sent as ``dc`` with every request; ``""`` means the agent's own
         datacenter.
         """
-        self._idle: list[FastConnection] = []
-        self._closed = False
-        # Read the TLS files for each connection, because they might have been renewed.
-        self._connect = connector(options, options.ssl_context)
-        self._headers = header_lines(options, "pyconsul-replicate")
+        self._transport = RenewingTransport(options)
+
+    @property
+    def has_token(self) -> bool:
+        """Whether requests carry an ACL token."""
+        return bool(self._options.token or self._options.token_source)
 
     @property
     def name(self) -> str:
@@ -72,16 +89,16 @@ class Agent:
         """
         response = await self.request("GET", target, within=within)
         if response.status not in (200, 404):
-            raise self._error(response, read_permission(_path_of(target)))
-        # A single key is denied rather than filtered, and may well be missing.
-        if self._omissions is not None and "?recurse" in target:
-            has_token = bool(self._options.token)
-            kind = omission(
-                response.headers, response.body, has_token=has_token, is_key=False
-            )
-            path = _path_of(target)
-            self._omissions.note(kind, path, f"{self.name}: {path}")
+            raise self.explained(error_of(response), read_permission(_path_of(target)))
         return response
+
+    def note_omission(self, path: str, response: Response) -> None:
+        """Warn once if ACLs might have removed keys from the listing of ``path``."""
+        if self._omissions is not None:
+            kind = omission(
+                response.headers, response.body, has_token=self.has_token, is_key=False
+            )
+            self._omissions.note(kind, path, f"{self.name}: {path}")
 
     async def put(self, target: str, body: bytes) -> Response:
         """Send a PUT request and return the response, which has status 200 or 409.
@@ -91,50 +108,40 @@ class Agent:
         response = await self.request("PUT", target, body)
         if response.status not in (200, 409):
             key = _path_of(target).partition("/v1/kv/")[2]
-            raise self._error(response, f'key:write on "{key}"' if key else "key:write")
+            raise self.explained(
+                error_of(response), f'key:write on "{key}"' if key else "key:write"
+            )
         return response
 
-    def _error(self, response: Response, permission: str) -> ApiError:
-        error = error_of(response)
+    def explained(self, error: ApiError, permission: str) -> ApiError:
+        """Return the error with advice, for a request that needs ``permission``."""
         if advice := advice_for(error, permission, self._settings):
-            return ApiError(error.status, f"{error.text}; {advice}")
+            return type(error)(error.status, f"{error.text}; {advice}")
         return error
 
     async def request(
         self,
         method: str,
         target: str,
-        body: bytes | None = None,
+        body: bytes = b"",
         within: float = RESPONSE_TIMEOUT_S,
     ) -> Response:
         """Send a request; return a response of any status, or raise TransportError."""
         if self.datacenter:
             mark = "&" if "?" in target else "?"
             target = f"{target}{mark}dc={self.datacenter}"
-        connection = (
-            self._idle.pop()
-            if self._idle
-            else FastConnection(self._connect, self._headers)
-        )
         try:
-            path = self._options.prefix + target
-            token = self._options.issued_token()
-            response = await connection.ask(method, path, within, body)
-            if await self._options.should_repeat(response.status, response.body, token):
-                return await connection.ask(method, path, within, body)
-            return response
+            return await self._transport.request(
+                method, target, body=body, within=within
+            )
         except (TransportError, OptionsError) as error:
-            advice = advice_for(error, settings=self._settings)
-            text = f"{self.name}: {error}"
+            # Name the agent instead of the URL, which differs for each request.
+            cause = error.__cause__
+            cause = cause if isinstance(cause, TransportError) else error
+            advice = advice_for(cause, settings=self._settings)
+            text = f"{self.name}: {cause}"
             raise type(error)(f"{text}; {advice}" if advice else text) from error
-        finally:
-            if self._closed or len(self._idle) >= MAX_IDLE:
-                connection.close()
-            elif connection.is_open:
-                self._idle.append(connection)
 
-    def close(self) -> None:
-        """Close idle connections now, and busy ones when their request completes."""
-        self._closed = True
-        while self._idle:
-            self._idle.pop().close()
+    async def aclose(self) -> None:
+        """Close all connections."""
+        await self._transport.aclose()

@@ -4,23 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from pyconsul_client.blocking.trust import Trust
+from pyconsul_client.watches.debounce import Burst
+from pyconsul_replicate.delete_guard import Decision, DeleteGuard
+from pyconsul_replicate.errors import IncompletePassError, write_error
 from pyconsul_replicate.model import PrefixMapping, Rules
-from pyconsul_replicate.plan import KeyFilter
+from pyconsul_replicate.plan import Delete, KeyFilter
 from pyconsul_replicate.report import Counters, JobSettings
-from pyconsul_replicate.store import Store
+from pyconsul_replicate.store import Listing, Store
 from pyconsul_toolkit.daemon import background
 from pyconsul_toolkit.logger import ToolLogger
 
 T = TypeVar("T")
 
 
+class BlockedDeletes(NamedTuple):
+    """The blocked deletes in one cluster."""
+
+    store: Store
+    guard: DeleteGuard
+    deletes: list[Delete]
+    reason: str
+
+
 @dataclass(eq=False, repr=False)
-class BaseJob:
+class BaseJob(ABC):
     """The settings and counters of a job that replicates one prefix."""
 
     pair: PrefixMapping
@@ -37,6 +51,80 @@ class BaseJob:
         self.counters = Counters(behind_since=time.time())
         self.key_filter = KeyFilter(self.pair, self.rules)
         self._datacenters = (self.pair.datacenter, "")
+        self._unwritable: dict[str, str] = {}
+        """The keys whose writes were rejected since the last full pass began."""
+        self._warnings: set[str] = set()
+        self._logged = ""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """A description of the job's source and destination, for log messages."""
+
+    @abstractmethod
+    async def check(self) -> None:
+        """Raise SetupError if the sides are the same cluster or form a loop."""
+
+    @abstractmethod
+    async def check_loop(self) -> None:
+        """Raise SetupError if another replicator copies in the opposite direction."""
+
+    @abstractmethod
+    async def sync(self) -> None:
+        """Replicate all differences; raise IncompletePassError if some remain."""
+
+    @abstractmethod
+    async def verify(self) -> bool:
+        """Print how the sides differ; return whether they are known to be equal."""
+
+    @abstractmethod
+    async def dry_run(self) -> bool:
+        """Print the planned changes; return whether there are none."""
+
+    @abstractmethod
+    async def blocked_deletes(self) -> list[BlockedDeletes]:
+        """Return the deletes that a pass would block now, without writing."""
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self.logger.warn(text)
+
+    def _shows_hidden(self, listings: Sequence[Listing]) -> bool:
+        """Print each side that has hidden keys; return whether there is one."""
+        sides = (
+            (self.source, self.pair.source),
+            (self.destination, self.pair.destination),
+        )
+        for listing, (store, root) in zip(listings, sides, strict=True):
+            if listing.trust is not Trust.COMPLETE:
+                self.show(
+                    f"! {root or '/'} (not fully compared: the token needs key:read on "
+                    f"all of its keys at {store.agent.name})"
+                )
+        return any(listing.trust is not Trust.COMPLETE for listing in listings)
+
+    def _report(self, decisions: Sequence[Decision], *others: str) -> None:
+        """Record a pass's outcome; raise IncompletePassError if it has problems."""
+        counters = self.counters
+        problems = [text for decision in decisions for text in decision.problems()]
+        if self._unwritable:
+            error = write_error(*min(self._unwritable.items()))
+            count = len(self._unwritable)
+            problems.append(f"{count} keys cannot be written, including {error.text}")
+        counters.refused_deletes = sum(decision.refused for decision in decisions)
+        counters.unwritable_keys = len(self._unwritable)
+        counters.last_success, counters.failure = time.time(), ""
+        counters.problem = "; ".join((*problems, *others))
+        if counters.problem:
+            raise IncompletePassError(f"{self.name}: {counters.problem}")
+        self._logged = ""
+
+    def log_incomplete(self, error: IncompletePassError) -> None:
+        """Log the problems of a pass, unless they were the last to be logged."""
+        if self._logged != str(error):
+            self._logged = self.counters.last_error = str(error)
+            self.logger.error(str(error))
 
     @asynccontextmanager
     async def following(
@@ -52,16 +140,16 @@ class BaseJob:
 
     async def debounce(self, updates: asyncio.Queue[T]) -> list[T]:
         """Collect watch responses until the quiet period or the maximum delay ends."""
-        least, longest = self.settings.settle
         clock = asyncio.get_running_loop().time
-        end = clock() + longest
+        burst = Burst(*self.settings.settle, clock())
         collected: list[T] = []
-        while (now := clock()) < end:
+        while burst.left(clock()) > 0:
             try:
-                async with asyncio.timeout(min(least, end - now)):
+                async with asyncio.timeout_at(burst.ends_at()):
                     collected.append(await updates.get())
             except TimeoutError:
                 break
+            burst.changed(clock())
         while not updates.empty():
             collected.append(updates.get_nowait())
         return collected

@@ -26,9 +26,7 @@ Operation = Write | Delete
 class UnconditionalWrite(msgspec.Struct, frozen=True):
     """A KV write without check-and-set.
 
-    The replicator uses it for the status key, which records replication progress. In
-    two-way replication, it also backs up the value that a conflict resolution
-    overwrites.
+    Two-way replication uses it to back up the value that loses a conflict.
     """
 
     key: str
@@ -119,9 +117,7 @@ def batches(
         yield batch
 
 
-def fits(
-    batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
-) -> bool:
+def fits(batch: Sequence[Operation], mark: Write, most: int = MAX_OPERATIONS) -> bool:
     """Return whether one more KV write fits into the transaction ``batch``.
 
     That write, ``mark``, updates the key that records the replication progress. A

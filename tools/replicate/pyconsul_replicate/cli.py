@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 from typing import TYPE_CHECKING
 
 from pyconsul_client.commandline import run
+from pyconsul_client.errors import FlagError
 from pyconsul_support.platform.service import run_program
 from pyconsul_toolkit import common, exits
 from pyconsul_toolkit.commandline import Tool
@@ -27,10 +29,12 @@ NAME = "pyconsul-replicate"
 USAGE = """\
 Usage: pyconsul-replicate [options]
        pyconsul-replicate status -status-addr=HOST:PORT
+       pyconsul-replicate accept-deletes -prefix=SRC@DC
 
   Replicates KV trees from one datacenter or cluster to others, and keeps them
   in sync. Keys outside the trees are never touched. The status subcommand
   shows the state of a running replicator, which it contacts at -status-addr.
+  accept-deletes lists the blocked deletes and asks before it applies them.
 
       $ pyconsul-replicate -prefix=app@dc1
       $ pyconsul-replicate -prefix=app@dc1:backup/app -once
@@ -55,7 +59,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(call: ToolArguments) -> int:
     config = load(call, os.environ)
     call.journal = common.make_logger(config.values, NAME)
-    if call.verb:
+    if call.switch("yes") and call.verb != "accept-deletes":
+        raise FlagError("-yes can be used only with accept-deletes")
+    if call.verb == "status":
         return _show_status(config.status_addr, call.text("format"))
     if not config.pairs:
         text = "no prefix to replicate: give -prefix SRC@DC or a prefix block"
@@ -66,7 +72,10 @@ def _run(call: ToolArguments) -> int:
         logins.apply((s.options for s in sides), config.vault, call.journal.log_at)
         return config
 
+    gc.freeze()  # Collections, including the one at exit, then skip the loaded code.
     with Logins() as logins:
+        if call.verb:
+            return asyncio.run(_accept(log_in(config), call))
         daemon = serve(
             log_in(config),
             lambda: log_in(load(call, os.environ)),
@@ -75,6 +84,11 @@ def _run(call: ToolArguments) -> int:
             call.journal,
         )
         return asyncio.run(daemon)
+
+
+async def _accept(config: Config, call: ToolArguments) -> int:
+    is_confirmed = call.switch("yes") and not config.dry_run
+    return await Runner(config, call.journal).accept_deletes(is_confirmed=is_confirmed)
 
 
 def _show_status(address: str, form: str) -> int:
@@ -92,7 +106,10 @@ REPLICATE = Tool(
     FLAGS,
     version=f"{NAME} v{{}}",
     common=COMMON,
-    verbs={"status": "Show the status of a running instance."},
+    verbs={
+        "status": "Show the status of a running instance.",
+        "accept-deletes": "Show the blocked deletes, and apply them.",
+    },
 )
 
 

@@ -31,7 +31,15 @@ from pyconsul_toolkit.vault_settings import VaultKeys, VaultSettings, vault_sett
 
 from .content import Content
 from .election import Election, default_key
-from .model import LOCK_POLICIES, PrefixMapping, Rules, make_pair, overlap, parse_pair
+from .model import (
+    LOCK_POLICIES,
+    PrefixMapping,
+    Rules,
+    key_path,
+    make_pair,
+    overlap,
+    parse_pair,
+)
 from .report import JobSettings
 from .twoway.merge import POLICIES
 
@@ -140,15 +148,15 @@ class Keys(VaultKeys, group=GROUP):
         boolean,
         False,
         "Turn off delete protection. By default, the tool blocks deletes if the "
-        "source is empty, the source's index has decreased, or the number of deletes "
-        "exceeds -max-deletes.",
+        "source was emptied, restored or replaced, or if the number of deletes "
+        "exceeds -max-deletes. To release one block, use accept-deletes instead.",
         group=SAFETY,
     )
     conflict = maybe(
         one_of(*POLICIES),
         "Replicate in both directions with this conflict policy. If a key changed on "
         "both sides, 'source' or 'destination' keeps that side's version, 'last' "
-        "keeps the version seen most recently, and 'refuse' changes neither side.",
+        "keeps the later edit, and 'refuse' changes neither side.",
     )
     delete = field(boolean, True, flag="")
     delete_after = field(
@@ -219,7 +227,8 @@ class Keys(VaultKeys, group=GROUP):
     verify = field(
         boolean, False,
         "Compare the source and the destination with consistent reads, and exit. The "
-        "exit status is 2 if they differ. With -once, replicate before comparing.",
+        "exit status is 2 if they differ or ACLs hide keys. "
+        "With -once, replicate before comparing.",
     )  # fmt: skip
 
 
@@ -261,6 +270,12 @@ FLAGS = [
         "dest-addr", "Agent to write to; may be repeated.", multiple=True, group=GROUP
     ),
     Flag("no-delete", "Never delete anything.", BOOL, group=SAFETY),
+    Flag(
+        "yes",
+        "With accept-deletes, delete the keys without asking.",
+        BOOL,
+        group=SAFETY,
+    ),
 ]
 
 
@@ -306,8 +321,10 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     election = _election(config, pairs)
     status_dir = config.status_dir or DEFAULT_STATUS_DIR
     rules = Rules(
-        excludes=tuple(rule.source for rule in config.exclude if rule.source),
-        patterns=tuple(rule.pattern for rule in config.exclude_matches),
+        excludes=tuple(key_path(rule.source) for rule in config.exclude if rule.source),
+        patterns=tuple(
+            key_path(rule.pattern, is_pattern=True) for rule in config.exclude_matches
+        ),
         status_dir=status_dir,
         max_deletes=config.max_deletes,
         allow_mass_delete=config.allow_mass_delete,
@@ -319,6 +336,8 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
         delete_after=config.delete_after,
         origin=config.origin,
     )
+    if "" in rules.excludes:
+        raise SettingsError('exclude: "/" would exclude all keys; name a prefix')
     _check_directions(config, pairs, rules)
     try:
         compile_patterns(rules.patterns)
@@ -451,7 +470,7 @@ def _election(given: Keys, pairs: list[PrefixMapping]) -> Election | None:
     if not 10 <= leader.ttl <= 86400:
         raise SettingsError("leader.ttl: 10s to 24h")
     retries = given.consul.retry.max_retries(once=given.once)
-    key = leader.key or default_key(pairs)
+    key = key_path(leader.key) or default_key(pairs)
     return Election(key=key, ttl=leader.ttl, retries=retries)
 
 

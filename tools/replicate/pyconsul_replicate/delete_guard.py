@@ -1,7 +1,7 @@
 """Safety checks that run before the replicator deletes destination keys.
 
 A delete must wait for a grace period, and a consistent read must confirm that the
-source key is missing. The number of deletes is also limited.
+source key is missing. Suspicious deletes enter a ``Block``, which the job stores.
 """
 
 from __future__ import annotations
@@ -9,38 +9,77 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
+from itertools import chain
 
 import msgspec
 
 from pyconsul_client.errors import ApiError
-from pyconsul_replicate.model import is_directory
 
+from .blocks import Block, block_of
+from .concurrency import for_each
 from .model import PrefixMapping, Rules
-from .plan import Delete, delete_block_reason
-from .store import Status, Store
+from .plan import Delete, exceeded_limit
+from .store import Store
 
-SINGLE_READS_MAX = 16
-"""Up to this many deletes are confirmed with one read per key."""
+CONCURRENT_READS = 16
 WINDOW_S = 60.0
 """Deletes within this many seconds count toward one limit, so that the gradual deletion
 of a tree is also caught.
 """
 
 
-class PassContext(msgspec.Struct, frozen=True):
-    """The state of the source and destination during one replication pass.
-
-    ``DeleteGuard`` uses it to decide whether the planned deletes are safe.
-    """
+class PassContext(msgspec.Struct, frozen=True, kw_only=True):
+    """What a full pass knows about the source and the destination."""
 
     source_keys: int
     """The number of source keys that are replicated."""
-    destination_keys: int
-    """The number of keys in the destination tree."""
-    status: Status
-    cluster: str
-    """The source cluster's trust domain, or ``""`` if it is unknown."""
+    copies: Collection[str]
+    """All keys in the destination tree."""
+    new_copies: Iterable[str] = ()
+    absent: Collection[str]
+    """The destination keys that have no replicated source key."""
+    block: Block | None = None
+    """The stored block."""
+    is_first: bool = False
+    """Whether this source was never replicated before."""
+    has_survivors: bool = True
+    """Whether any source key already existed during the previous pass."""
+    is_complete: bool = True
+    """Whether the source's listing did not report hidden keys."""
+    doubt: str = ""
+    """Why a missing key proves no deletion now, as a predicate of the source."""
+
+
+class Decision(msgspec.Struct, kw_only=True):
+    """What happens to the planned deletes of a pass."""
+
+    allowed: list[Delete] = []
+    blocked: list[Delete] = []
+    hidden: list[str] = []
+    """The source keys that have a copy, but that the token cannot read."""
+    block: Block | None = None
+    """The block to store before any other write."""
+
+    @property
+    def refused(self) -> int:
+        """The number of deletes that need an operator."""
+        return len(self.blocked) + len(self.hidden)
+
+    def problems(self) -> list[str]:
+        """Return what an operator must resolve."""
+        problems: list[str] = []
+        if self.block and self.blocked:
+            problems.append(
+                f"refusing {len(self.blocked)} deletes: {self.block.reason}; to review "
+                "them, run pyconsul-replicate accept-deletes with the same options"
+            )
+        if self.hidden:
+            problems.append(
+                f"refusing {len(self.hidden)} deletes: the source may not be read; the "
+                f'ACL token needs key:read on "{min(self.hidden)}"'
+            )
+        return problems
 
 
 class RecentDeletes:
@@ -66,8 +105,8 @@ class RecentDeletes:
 class DeleteGuard:
     """Decides which destination keys a replication job can safely delete.
 
-    The constructor accepts two callbacks. ``includes(key)`` returns whether the job
-    replicates a given source key, and ``clock()`` returns the current time in seconds.
+    The constructor accepts two callbacks. ``manages(key)`` returns whether the job
+    replicates a destination key, and ``clock()`` returns the current time in seconds.
     """
 
     def __init__(
@@ -75,13 +114,13 @@ class DeleteGuard:
         pair: PrefixMapping,
         rules: Rules,
         source: Store,
-        includes: Callable[[str], bool],
-        clock: Callable[[], float] = time.monotonic,
+        manages: Callable[[str], bool],
+        clock: Callable[[], float] = lambda: asyncio.get_running_loop().time(),
     ) -> None:
         self._pair = pair
         self._rules = rules
         self._source = source
-        self._includes = includes
+        self._manages = manages
         self._clock = clock
         self._missing: dict[str, float] = {}
         """Destination keys that are missing at the source, with the time first
@@ -138,57 +177,75 @@ class DeleteGuard:
         """
         self._recent.add(count)
 
-    async def confirm(
-        self, deletes: list[Delete], context: PassContext
-    ) -> tuple[list[Delete], str]:
-        """Check whether the planned ``deletes`` of destination keys are safe to apply.
+    def limit_reason(self, deletes: int, copies: int) -> str:
+        """Return why that many deletes among ``copies`` keys are too many, or ""."""
+        if self._rules.allow_mass_delete:
+            return ""
+        return exceeded_limit(self._rules, deletes, self._recent.count(), copies)
 
-        Consistent reads must confirm that each key is missing at the source, and the
-        deletes must pass the checks against mass deletion. Returns a pair: the
-        confirmed deletes and ``""``, or an empty list and the reason why the deletes
-        are blocked.
-        """
-        if not deletes:
-            return [], ""
-        pair, source = self._pair, self._source
-        index = await source.kv_index()
-        keys = [pair.to_source(delete.key) for delete in deletes]
-        # Read each key or a sample: a listing silently omits keys that the token cannot
-        # read, but a single-key read is denied.
-        sample = keys[:: max(1, len(keys) // SINGLE_READS_MAX)]
-        try:
-            there = await asyncio.gather(*map(source.exists, sample))
-        except ApiError as error:
-            if error.status != 403:
-                raise
-            return [], f"refusing {len(keys)} deletes: the source may not be read"
-        alive = {key for key, exists in zip(sample, there, strict=True) if exists}
-        left = context.source_keys
-        if len(keys) > SINGLE_READS_MAX:
-            names = await self._names()
-            alive |= names
-            left = sum(map(self._includes, names))
-        confirmed = [
-            delete
-            for delete, key in zip(deletes, keys, strict=True)
-            if key not in alive
-        ]
-        reason = delete_block_reason(
-            pair,
-            self._rules,
-            deletes=len(confirmed),
-            recent=self._recent.count(),
-            source_keys=left,
-            destination_keys=context.destination_keys,
-            source_index=index,
-            last_index=context.status.source_index,
-            clusters=(context.cluster, context.status.cluster),
+    async def decide(self, deletes: list[Delete], context: PassContext) -> Decision:
+        """Decide on all planned deletes of a full pass, and update the block."""
+        is_protected = not self._rules.allow_mass_delete
+        source = f'the source "{self._pair.source or "/"}"'
+        keys, reason = set[str](), ""
+        if is_protected and (old := context.block):
+            keys, reason = set(filter(old.covers, context.absent)), old.reason
+        if is_protected and context.doubt:
+            lost = set(filter(self._manages, context.absent)) - keys
+            keys |= lost
+            reason = f"{source} {context.doubt}" if lost else reason
+        fresh = [delete for delete in deletes if delete.key not in keys]
+        hidden: list[str] = []
+        if not context.is_complete:  # Hidden keys must not count toward a limit.
+            fresh, hidden = await self.confirm(fresh)
+        # An emptied source is judged now, as it can have new keys after a grace period.
+        noticed = [delete for delete in fresh if delete.key not in self._missing]
+        if is_protected and (emptied := _emptied(len(noticed), context)):
+            keys.update(delete.key for delete in noticed)
+            reason = f"{source} {emptied}"
+        due = self.due([d for d in fresh if d.key not in keys], whole=True)
+        if too_many := self.limit_reason(len(due), len(context.copies)):
+            keys.update(delete.key for delete in due)
+            due, reason = [], too_many
+        if context.is_complete:
+            due, hidden = await self.confirm(due)
+        for key in keys:
+            self.cancel(key)
+        return Decision(
+            allowed=due,
+            blocked=[delete for delete in deletes if delete.key in keys],
+            hidden=hidden,
+            block=block_of(reason, keys, chain(context.copies, context.new_copies)),
         )
-        return ([], reason) if reason else (confirmed, "")
 
-    async def _names(self) -> set[str]:
-        root = self._pair.source
-        if is_directory(root):
-            return await self._source.names(root)
-        names = await self._source.names(f"{root}/")
-        return names | {root} if await self._source.exists(root) else names
+    async def confirm(self, deletes: list[Delete]) -> tuple[list[Delete], list[str]]:
+        """Return the deletes whose source keys are missing, and the unreadable keys.
+
+        Each key is read, because that is denied for a hidden key. A listing is no
+        proof: it does not report hidden keys before Consul 1.11, or without a token.
+        """
+        confirmed: list[Delete] = []
+        hidden: list[str] = []
+
+        async def read(delete: Delete) -> None:
+            key = self._pair.to_source(delete.key)
+            try:
+                if not await self._source.exists(key):
+                    confirmed.append(delete)
+            except ApiError as error:
+                if error.status != 403 or "ACL not found" in error.text:
+                    raise
+                hidden.append(key)
+
+        await for_each(deletes, read, CONCURRENT_READS)
+        return sorted(confirmed, key=lambda delete: delete.key), hidden
+
+
+def _emptied(missing: int, context: PassContext) -> str:
+    """Describe a source that has lost all of its keys together, or return ``""``."""
+    # A single key is an ordinary deletion, unless the prefix might be mistyped.
+    if not context.source_keys:
+        return "is empty (no keys)" if missing > (0 if context.is_first else 1) else ""
+    if context.is_first or context.has_survivors or missing <= context.source_keys:
+        return ""
+    return "was emptied, and has only new keys"

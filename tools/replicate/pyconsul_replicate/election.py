@@ -18,10 +18,9 @@ import msgspec
 
 from pyconsul_toolkit.logger import ToolLogger
 
+from .base_job import BaseJob
 from .batches import Fence
-from .job import Job
 from .model import LEADER_DIR, PrefixMapping
-from .twoway.sync import TwoWayJob
 
 if TYPE_CHECKING:
     from pyconsul_client.locks import Lock
@@ -56,11 +55,24 @@ def default_key(pairs: Sequence[PrefixMapping]) -> str:
     return f"{LEADER_DIR}/{name}"
 
 
+def stand_down(jobs: Sequence[BaseJob]) -> None:
+    """Mark jobs as neither leading nor standing by, until the election is joined."""
+    for job in jobs:
+        counters = job.counters
+        counters.leading = False
+        counters.failure = "has not joined the leader election"
+        counters.tolerated_until = counters.last_success = 0.0
+        # The next leader reports these.
+        counters.problem = ""
+        counters.refused_deletes = counters.open_conflicts = 0
+        counters.unwritable_keys = counters.seen_index = 0
+
+
 async def lead(
     election: Election,
     options: Options,
     datacenter: str,
-    jobs: Sequence[Job | TwoWayJob],
+    jobs: Sequence[BaseJob],
     journal: ToolLogger,
     work: Callable[[], Awaitable[int]],
 ) -> int:
@@ -72,10 +84,11 @@ async def lead(
     """
     # Imported lazily, so that runs without an election do not load the lock library.
     from pyconsul_client.client import Client
-    from pyconsul_client.lock_keys import Mutex
     from pyconsul_client.locks import Lock as MakeLock
     from pyconsul_client.locks import LockRules
     from pyconsul_client.locks import lead as while_leading
+
+    from .candidacy import Candidacy, CandidateMutex, CandidateTransport
 
     where = copy.copy(options)
     where.datacenter = datacenter
@@ -83,12 +96,13 @@ async def lead(
     # Fencing stops the previous leader's writes, so no lock delay is needed.
     rules = LockRules(ttl=election.ttl, lock_delay=0.0, retries=election.retries)
 
-    async with Client(options=where) as client:
+    candidacy = Candidacy(election.key, jobs, journal)
+    transport = CandidateTransport(where, candidacy)
+
+    async with Client(options=where, transport=transport) as client:
 
         def make_lock() -> Lock:
-            for job in jobs:
-                job.counters.leading = False
-            mutex = Mutex(client.kv, election.key, identity.encode())
+            mutex = CandidateMutex(client.kv, identity.encode(), candidacy)
             return MakeLock(client.session, mutex, name="replicate", rules=rules)
 
         async def leading(lock: Lock) -> int:
@@ -96,9 +110,11 @@ async def lead(
             for job in jobs:
                 job.destination.fence = Fence(election.key, lock.session)
                 job.counters.leading = True
+                job.counters.source_changed(0)  # The lag is unknown until a pass ends.
             try:
                 return await work()
             finally:
+                stand_down(jobs)
                 if not lock.held:
                     journal.warn(f"lost leadership at {election.key}")
 

@@ -16,7 +16,7 @@ class ReplyError(ProtocolError):
 
 
 class IncompletePassError(ClientError):
-    """A replication pass finished with blocked deletes or unresolved conflicts.
+    """A replication pass finished with blocked deletes, conflicts or skipped keys.
 
     The error message gives the reason.
     """
@@ -33,13 +33,18 @@ class SetupError(ClientError):
 class ConcurrentWriterError(ClientError):
     """A transaction failed because another replicator updated the status key first.
 
-    This happens only in two-way replication. The transaction wrote nothing.
+    The transaction wrote nothing.
     """
+
+
+def is_unwritable(reason: str) -> bool:
+    """Return whether an operation's error means that repeating it would not help."""
+    return "ermission denied" in reason or "too large" in reason
 
 
 def write_error(key: str, reason: str) -> ApiError:
     """Return the error for a transaction that was not allowed to write a key."""
-    if "ermission denied" in reason:
+    if "ermission denied" in reason and "key:write on" not in reason:
         reason += f'; the ACL token needs key:write on "{key}"'
     return ApiError(403, f"{key}: {reason}")
 

@@ -6,52 +6,62 @@ written. Every write uses check-and-set. A failed check or another inconsistency
 triggers a new full pass.
 
 A pass writes up to three concurrent transactions, and values that do not fit into one
-individually. The last transaction updates the status key, which has consul-replicate's
-``LastReplicated``, ``Source`` and ``Destination``, plus ``Datacenter``, ``Into`` and
-``SourceIndex``.
+individually. The first transaction stores the blocked deletes and the source's position
+in the status key, so a crash cannot lose them. The last one updates consul-replicate's
+``LastReplicated``.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
+from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ApiError
-from pyconsul_replicate.base_job import BaseJob
 from pyconsul_support.limits import Limit
 
-from .batches import (
-    MAX_OPERATIONS,
-    Operation,
-    UnconditionalWrite,
-    batches,
-    fits,
-    too_large,
+from .base_job import BaseJob, BlockedDeletes
+from .batches import MAX_OPERATIONS, Operation, batches, fits, too_large
+from .concurrency import for_each
+from .continuity import Position, discontinuity, position_of
+from .delete_guard import Decision, DeleteGuard, PassContext
+from .errors import (
+    ConcurrentWriterError,
+    IncompletePassError,
+    SetupError,
+    is_unwritable,
+    write_error,
 )
-from .delete_guard import SINGLE_READS_MAX, DeleteGuard, PassContext
-from .errors import IncompletePassError, SetupError, write_error
-from .model import DestinationKey, Entry
+from .model import DestinationKey, Entry, is_directory
 from .origin import Origin
-from .plan import (
-    Delete,
-    Plan,
-    Write,
-    delete_block_reason,
-    plan,
-    plan_changes,
-)
+from .plan import Delete, Plan, Write, plan, plan_changes
 from .preflight import check_loop, check_sides
 from .report import Warner, differences, size
-from .store import Listing, Status, status_value
+from .status_key import StatusKey
+from .store import Listing, Status
 
+FEW_DELETES = 16
+"""More deletes than this in one change are judged by a full pass."""
 IN_FLIGHT = 3
 MAX_PASSES = Limit(5, "replicate_passes")
 """Consecutive passes that conflict with concurrent writes at the destination; the job
 then fails and is retried.
 """
+
+
+class _Comparison(msgspec.Struct):
+    """Both sides' keys, and the plan that makes them equal."""
+
+    source: Listing
+    destination: Listing
+    held: dict[str, Entry]
+    planned: Plan
+    position: Position
+    doubt: str
+    """Why the source's history does not continue that of the status key."""
 
 
 class Job(BaseJob):
@@ -63,16 +73,16 @@ class Job(BaseJob):
         """The replicated source keys, with their modify indexes."""
         self.index = 0
         self._destination_keys: dict[str, DestinationKey] = {}
-        self._status = Status()
-        self._status_key = (
-            f"{self.settings.status_dir.strip('/')}/{self.pair.status_name}"
+        self._stored = StatusKey(
+            self.destination,
+            f"{self.settings.status_dir.strip('/')}/{self.pair.status_name}",
         )
-        self._cluster = ""
+        self._decision = Decision()
         self._warn = Warner(self.logger, self.rules)
         self._filtered_out: set[str] = set()
         """Source keys that the filter excluded when they were last seen."""
         self.guard = DeleteGuard(
-            self.pair, self.rules, self.source, self.key_filter.includes
+            self.pair, self.rules, self.source, self.key_filter.manages
         )
 
     @property
@@ -98,7 +108,6 @@ class Job(BaseJob):
             except ValueError as error:
                 raise SetupError(f"origin: {error}") from error
         await self.check_loop()
-        self._cluster = await self.source.cluster()
 
     async def check_loop(self) -> None:
         """Raise SetupError if the source is itself replicated from the destination.
@@ -111,7 +120,7 @@ class Job(BaseJob):
         if not settings.allow_loop:
             await check_loop(
                 self.pair, self.source, self._datacenters, settings.status_dir,
-                marked=self.rules.origin,
+                warn=self._warn_once, marked=self.rules.origin,
             )  # fmt: skip
 
     async def verify(self) -> bool:
@@ -120,37 +129,46 @@ class Job(BaseJob):
 
         The comparison uses consistent reads.
         """
-        source_listing, held, planned = await self._compare(consistent=True)
-        self._print_plan(planned, held)
-        total = sum(size(entry.value) for entry in source_listing.entries)
-        if not planned.changes:
-            self.show(f"# {self.name}: {planned.unchanged} keys equal, {total} bytes")
-        return not planned.changes
+        found = await self._compare(consistent=True)
+        planned = found.planned
+        self._print_plan(planned, found.held)
+        is_hidden = self._shows_hidden((found.source, found.destination))
+        # A locked copy that differs from its source key is a difference.
+        if is_hidden or planned.changes or set(planned.locked) - set(planned.absent):
+            return False
+        total = sum(size(entry.value) for entry in found.source.entries)
+        self.show(f"# {self.name}: {planned.unchanged} keys equal, {total} bytes")
+        return True
 
     async def dry_run(self) -> bool:
         """Print the changes that replication would make, without applying them.
 
         Returns ``True`` if there are no changes.
         """
-        _, held, planned = await self._compare()
-        self._print_plan(planned, held)
-        limit = delete_block_reason(
-            self.pair,
-            self.rules,
-            deletes=len(planned.deletes),
-            source_keys=len(self.source_keys),
-            destination_keys=len(held),
-            source_index=1,
-            last_index=0,
-        )
-        if limit:
-            self.show(f"# {limit}")
-        return not planned.changes
+        found = await self._compare()
+        self._print_plan(found.planned, found.held)
+        self._shows_hidden((found.source, found.destination))
+        for problem in (await self._decide(found)).problems():
+            self.show(f"# {problem}")
+        return not found.planned.changes
+
+    async def blocked_deletes(self) -> list[BlockedDeletes]:
+        """Return the deletes that a pass would block now, without writing."""
+        decision = await self._decide(await self._compare(consistent=True))
+        if not (decision.block and decision.blocked):
+            return []
+        reason = decision.block.reason
+        return [BlockedDeletes(self.destination, self.guard, decision.blocked, reason)]
+
+    @property
+    def last_blocked_key(self) -> str:
+        """The copy that ``accept-deletes`` would delete last, or ``""``."""
+        return self._decision.blocked[-1].key if self._decision.blocked else ""
 
     async def sync(self) -> None:
         """Make the destination match the source, with as many full passes as needed.
 
-        Raises IncompletePassError if deletes were blocked.
+        Raises IncompletePassError if deletes were blocked or keys were skipped.
         """
         for _ in range(MAX_PASSES):
             if await self._pass():
@@ -162,40 +180,76 @@ class Job(BaseJob):
 
         Returns ``False`` if destination keys changed concurrently.
         """
-        (source_listing, held, planned), status, index = await asyncio.gather(
-            self._compare(),
-            self.destination.status(self._status_key),
-            self.source.kv_index(),
-        )
-        self._status = status
-        self.index = source_listing.index
+        found = await self._compare()
+        source, planned, position = found.source, found.planned, found.position
+        self.index = source.index
         self._filtered_out = set(planned.filtered_out)
         self._destination_keys = {
             entry.key: DestinationKey(
                 entry.modify_index, bool(entry.session), self.key_filter.is_copy(entry)
             )
-            for entry in held.values()
+            for entry in found.held.values()
         }
         self._warn(planned)
-        counters = self.counters
+        counters, index = self.counters, max(source.index, position.index)
         counters.passes += 1
         counters.source_keys = len(self.source_keys)
         counters.source_index = index
         counters.skipped_locked = len(planned.locked)
-        due = self.guard.due(planned.deletes, whole=True)
-        deletes, refused = await self.guard.confirm(due, self._pass_context())
-        clean = await self._execute(
-            planned.writes, deletes, source_listing.index, index
+        counters.partly_hidden = source.trust is not Trust.COMPLETE
+        self._decision = decision = await self._decide(found)
+        old = self._stored.status
+        status = Status(
+            last_replicated=source.index,
+            source=self.pair.written[0],
+            destination=self.pair.written[1],
+            datacenter=self._datacenters[0],
+            into=self._datacenters[1],
+            source_index=index,
+            cluster=position.cluster,
+            origin=self.rules.origin,
+            newest=self._newest(),
+            restored_at=position.restored_at,
+            blocked=decision.block,
         )
-        if not clean:
+        if found.doubt:
+            counters.seen_index = 0
+        elif not planned.changes and old.source_index:
+            # Writes to other prefixes are no reason to rewrite the status key.
+            unchanged = replace(status, source_index=old.source_index)
+            status = old if unchanged == old else status
+        self._unwritable = {}
+        if not await self._execute(planned.writes, decision.allowed, status):
             return False
-        counters.refused_deletes = len(due) if refused else 0
         counters.waiting_deletes = self.guard.waiting
-        counters.last_success = time.time()
-        counters.caught_up(max(source_listing.index, index))
-        if refused:
-            raise IncompletePassError(f"{self.name}: {refused}")
+        counters.caught_up(index)
+        self._report([decision])
         return True
+
+    async def _decide(self, found: _Comparison) -> Decision:
+        status, planned = self._stored.status, found.planned
+        seen = status.source_index or status.last_replicated
+        context = PassContext(
+            source_keys=len(self.source_keys),
+            copies=found.held,
+            new_copies=(write.key for write in planned.writes),
+            absent=planned.absent,
+            block=status.blocked,
+            is_first=not seen,
+            has_survivors=any(e.create_index <= seen for e in found.source.entries),
+            is_complete=found.source.trust is Trust.COMPLETE,
+            doubt=found.doubt,
+        )
+        return await self.guard.decide(planned.deletes, context)
+
+    def _newest(self) -> int:
+        """Return the highest ModifyIndex of the source keys below the prefix."""
+        keys, root = self.source_keys, self.pair.source
+        if root in keys and not is_directory(root):
+            keys = keys | {root: 0}
+        newest = max(keys.values(), default=0)
+        # The newest key might be one that is hidden now.
+        return max(newest, self._stored.status.newest if self._decision.hidden else 0)
 
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
@@ -206,8 +260,8 @@ class Job(BaseJob):
         success, or ``False`` if the caller must compare the whole source and
         destination trees again.
         """
-        if len(removed) > SINGLE_READS_MAX:
-            return False  # The delete limit must be checked against the whole tree.
+        if await self._needs_full_pass(changed, removed):
+            return False
         for entry in changed:
             if self.key_filter.includes(entry.key):
                 self.source_keys[entry.key] = entry.modify_index
@@ -220,46 +274,87 @@ class Job(BaseJob):
         self._filtered_out.update(planned.filtered_out)
         self._warn(planned)
         due = self.guard.due(planned.deletes, whole=False)
-        deletes, refused = await self.guard.confirm(due, self._pass_context())
-        top = max(self._status.source_index, index)
-        if not await self._execute(planned.writes, deletes, index, top):
+        if due and len((await self.guard.confirm(due))[0]) < len(due):
+            return False  # A key is hidden, or has reappeared.
+        old, root = self._stored.status, self.pair.source
+        below = (entry.modify_index for entry in changed if entry.key != root)
+        status = replace(
+            old,
+            last_replicated=index,
+            source_index=max(old.source_index, index),
+            newest=self._newest() if removed else max(old.newest, 0, *below),
+        )
+        if not await self._execute(planned.writes, due, status):
             return False
         counters = self.counters
         counters.changes += len(changed) + len(removed)
         counters.source_keys = len(self.source_keys)
-        counters.source_index = top
-        counters.last_success = time.time()
-        if refused:
-            counters.refused_deletes = len(due)
-            self.logger.error(f"{self.name}: {refused}")
+        counters.source_index = status.source_index
         counters.waiting_deletes = self.guard.waiting
-        # If a deleted key has reappeared, a full pass copies it.
-        return refused != "" or len(deletes) == len(due)
+        try:
+            self._report([self._decision])
+        except IncompletePassError as error:
+            self.log_incomplete(error)
+        return True
 
-    async def _compare(
-        self, *, consistent: bool = False
-    ) -> tuple[Listing, dict[str, Entry], Plan]:
-        """Return the source's listing, the destination's entries and the plan."""
+    async def _needs_full_pass(
+        self, changed: Sequence[Entry], removed: Sequence[str]
+    ) -> bool:
+        """Return whether a change might begin or end a block, or another problem."""
+        status, known = self._stored.status, self.source_keys
+        if status.blocked or self.counters.problem:
+            added = (entry.key for entry in changed if entry.key not in known)
+            for key in (*added, *removed):
+                copy = self.pair.to_destination(key)
+                if status.blocked and status.blocked.covers(copy):
+                    return True
+                if copy in self._unwritable or key in self._decision.hidden:
+                    return True
+        if not removed:
+            return False
+        return bool(
+            len(removed) > FEW_DELETES
+            or len(removed) * 2 >= len(known)
+            or self.guard.limit_reason(len(removed), len(self._destination_keys))
+            or discontinuity(status, await position_of(self.source))
+        )
+
+    async def _compare(self, *, consistent: bool = False) -> _Comparison:
+        """Load the status key, and then compare both sides."""
+        await self._load_status()
+        found = await self._read_sides(consistent)
+        is_stale = self.source.allows_stale and not consistent
+        if is_stale and (found.doubt or found.planned.deletes):
+            found = await self._read_sides(True)
+        if found.doubt:
+            # The listing might be from before the restore that the position shows.
+            again = await self._read_sides(True)
+            found = replace(again, position=found.position, doubt=found.doubt)
+        includes = self.key_filter.includes
+        self.source_keys = {
+            e.key: e.modify_index for e in found.source.entries if includes(e.key)
+        }
+        return found
+
+    async def _load_status(self) -> None:
+        await self._stored.load(self._datacenters[0] if self.rules.origin else "")
+
+    async def _read_sides(self, consistent: bool) -> _Comparison:
         pair = self.pair
-        source_listing, there = await asyncio.gather(
+        here, there = await asyncio.gather(
             self.source.tree(pair, source=True, consistent=consistent),
             self.destination.tree(pair, source=False, consistent=consistent),
         )
+        is_stale = self.source.allows_stale and not consistent
+        position = await position_of(self.source, stale=is_stale)
         held = {entry.key: entry for entry in there.entries}
-        includes = self.key_filter.includes
-        self.source_keys = {
-            e.key: e.modify_index for e in source_listing.entries if includes(e.key)
-        }
-        planned = plan(self.key_filter, source_listing.entries, held)
-        return source_listing, held, planned
-
-    def _pass_context(self) -> PassContext:
-        return PassContext(
-            len(self.source_keys),
-            len(self._destination_keys),
-            self._status,
-            self._cluster,
-        )
+        planned = plan(self.key_filter, here.entries, held)
+        doubt = discontinuity(self._stored.status, position, here.prefix_index)
+        if planned.absent and not doubt:
+            known = self.source_keys
+            if any(e.modify_index < known.get(e.key, 0) for e in here.entries):
+                doubt = "has older versions than before, so it was restored"
+        return _Comparison(here, there, held, planned, position, doubt)
 
     def _print_plan(self, planned: Plan, held: dict[str, Entry]) -> None:
         self.show(
@@ -273,93 +368,111 @@ class Job(BaseJob):
             self.show(f"! {key} (the destination's own)")
 
     async def _execute(
-        self,
-        writes: list[Write],
-        deletes: list[Delete],
-        last: int,
-        source_index: int,
+        self, writes: list[Write], deletes: list[Delete], status: Status
     ) -> bool:
+        """Write changes and the status; return ``False`` after a concurrent write."""
         large = [w for w in writes if too_large(w)]
         small = [w for w in writes if not too_large(w)] if large else writes
-        operations: list[Operation] = [*small, *deletes]
-        total, clean = len(operations) + len(large), True
-        mark = self._status_write(last, source_index, force=total > 0)
-        if not total and mark is None:
+        total, most = len(writes) + len(deletes), self.destination.max_operations
+        if not total and status == self._stored.status:
             return True
-        most = self.destination.max_operations
-        groups = list(batches(operations, most))
-        final: list[Operation] = []
-        if groups and mark is not None and not large and fits(groups[-1], mark, most):
-            final = groups.pop()
-        done = 0
-        waiting = iter(groups)
+        groups = list(batches([*small, *deletes], most))
+        done, clean = 0, True
 
-        async def work() -> None:
+        async def commit(group: list[Operation]) -> None:
             nonlocal done, clean
-            for group in waiting:
-                clean = await self._commit(group, None) and clean
-                done += len(group)
-                if self.progress:
-                    self.progress(self.name, done, total)
+            clean = await self._commit(group) and clean
+            done += len(group)
+            if self.progress:
+                self.progress(self.name, done, total)
 
         try:
-            async with asyncio.TaskGroup() as workers:
-                for _ in range(min(IN_FLIGHT, len(groups))):
-                    workers.create_task(work())
-        except BaseExceptionGroup as group:
-            raise group.exceptions[0] from None  # One error is enough to retry.
-        for write in large:
-            clean = await self._write_large(write) and clean
-        # Write the status last, so that a crash before it repeats the same comparison.
-        if clean and (final or mark):
-            clean = await self._commit(final, mark)
-        if self.progress and total > MAX_OPERATIONS:
+            first = groups[0] if groups else []
+            if len(first) == total and fits(first, self._stored.write(status), most):
+                return await self._commit(first, status)
+            await self._commit([], self._unfinished(status))
+            await for_each(groups, commit, IN_FLIGHT)
+            for write in large:
+                clean = await self._write_large(write) and clean
+            if clean and not self._unwritable:
+                await self._commit([], status)
+        except ConcurrentWriterError:
+            self.counters.conflicts += 1
+            return False
+        if self.progress and total > MAX_OPERATIONS and done < total:
             self.progress(self.name, total, total)
         return clean
 
-    async def _commit(
-        self, group: list[Operation], mark: UnconditionalWrite | None
-    ) -> bool:
-        """Commit the KV operations ``group`` to the destination in one transaction.
+    def _unfinished(self, status: Status) -> Status:
+        return replace(status, last_replicated=self._stored.status.last_replicated)
 
-        ``mark`` is an optional extra write that records the replication progress. If
-        some operations fail their check-and-set, the remaining operations are retried
-        without ``mark``. Returns ``True`` if all operations were committed.
+    async def _commit(
+        self, group: list[Operation], status: Status | None = None
+    ) -> bool:
+        """Commit operations, and optionally the status, in one transaction.
+
+        If some operations fail, the others are retried. Returns ``False`` if a
+        check-and-set failed.
         """
-        clean, deleted = True, 0
-        while group or mark:
-            new, failed = await self.destination.commit(
-                [*group, mark] if mark else group
-            )
+        clean, stored, reloads = True, self._stored, 0
+        while group or status:
+            batch = [*group, stored.write(status)] if status else group
+            new, failed = await self.destination.commit(batch, reports_size=True)
             if not failed:
-                for operation in group:
-                    if isinstance(operation, Delete):
-                        self._destination_keys.pop(operation.key, None)
-                        self.guard.cancel(operation.key)
-                        deleted += 1
-                    else:
-                        self._destination_keys[operation.key] = DestinationKey(
-                            new.get(operation.key, 0)
-                        )
-                        self._wrote(operation)
-                self.guard.record_deletes(deleted)
-                self.counters.deleted += deleted
-                return clean
-            if min(failed) >= len(group):
-                raise write_error(self._status_key, next(iter(failed.values())))
-            first = min(failed)
-            if "ermission denied" in failed[first]:
-                raise write_error(group[first].key, failed[first])
-            clean = False
-            mark = None  # Write the status only once a pass has no work left.
-            self.counters.conflicts += len(failed)
+                if status:
+                    stored.written(status, new[stored.key])
+                self._committed(group, new)
+                break
+            if (reason := failed.pop(len(group), None)) is not None:
+                reloads += 1
+                await self._reload_status(reason, reloads)
+            for at, reason in failed.items():
+                if is_unwritable(reason):
+                    self._unwritable[group[at].key] = reason
+                else:
+                    self.counters.conflicts += 1
+                    clean = False
+            if failed and status:
+                status = self._unfinished(status)
             group = [op for at, op in enumerate(group) if at not in failed]
         return clean
 
+    async def _reload_status(self, reason: str, reloads: int) -> None:
+        """Prepare to repeat a failed status write, if the decisions still hold."""
+        stored = self._stored
+        if is_unwritable(reason):
+            raise write_error(stored.key, reason)
+        before = stored.status
+        await self._load_status()
+        now = stored.status
+        is_progress = now.source_index >= before.source_index
+        if reloads > MAX_PASSES or now.blocked != before.blocked or not is_progress:
+            raise ConcurrentWriterError(f"{stored.key}: written by another instance")
+
+    def _committed(self, group: list[Operation], indexes: dict[str, int]) -> None:
+        deleted = 0
+        for operation in group:
+            key = operation.key
+            if isinstance(operation, Delete):
+                self._destination_keys.pop(key, None)
+                self.guard.cancel(key)
+                deleted += 1
+            else:
+                self._destination_keys[key] = DestinationKey(indexes.get(key, 0))
+                self._wrote(operation)
+        self.guard.record_deletes(deleted)
+        self.counters.deleted += deleted
+
     async def _write_large(self, write: Write) -> bool:
-        if not await self.destination.write_large(write):
-            self.counters.conflicts += 1
-            return False
+        try:
+            if not await self.destination.write_large(write):
+                self.counters.conflicts += 1
+                return False
+        except ApiError as error:
+            if not is_unwritable(error.text):
+                raise
+            self._unwritable[write.key] = error.text
+            return True
         for entry in (await self.destination.entries(write.key, exact=True)).entries:
             self._destination_keys[entry.key] = DestinationKey(
                 entry.modify_index, bool(entry.session)
@@ -368,29 +481,7 @@ class Job(BaseJob):
         return True
 
     def _wrote(self, write: Write) -> None:
+        if self._unwritable:
+            self._unwritable.pop(write.key, None)
         self.counters.written += 1
         self.counters.bytes += size(write.value)
-
-    def _status_write(
-        self, last: int, source_index: int, *, force: bool
-    ) -> UnconditionalWrite | None:
-        old = self._status
-        if not self.rules.allow_mass_delete:
-            source_index = max(source_index, old.source_index)
-        # Keep the previous cluster identity until ``allow_mass_delete`` permits the
-        # change.
-        known = old.cluster and not self.rules.allow_mass_delete
-        new = Status(
-            last_replicated=last,
-            source=self.pair.written[0],
-            destination=self.pair.written[1],
-            datacenter=self._datacenters[0],
-            into=self._datacenters[1],
-            source_index=source_index,
-            cluster=old.cluster if known else self._cluster or old.cluster,
-            origin=self.rules.origin,
-        )
-        if not force and new == msgspec.structs.replace(old, source_index=source_index):
-            return None
-        self._status = new
-        return UnconditionalWrite(self._status_key, status_value(new))

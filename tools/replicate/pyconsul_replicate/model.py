@@ -31,6 +31,9 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
 
     key: str
     modify_index: int
+    create_index: int = 0
+    lock_index: int = 0
+    """Nonzero from the acquisition of a lock until the next ordinary write."""
     flags: int = 0
     value: str | None = None
     session: str = ""
@@ -162,6 +165,13 @@ def compile_patterns(patterns: Sequence[str]) -> Callable[[str], bool] | None:
     return (lambda text: any(test(text) for test in tests)) if tests else None
 
 
+def key_path(text: str, *, is_pattern: bool = False) -> str:
+    """Normalize a prefix or exclude. Keys have no leading slash, so it is removed."""
+    if is_pattern and text.startswith("re:"):
+        return re.sub(r"\A(re:\^?)/+(?![/?*+{])", r"\1", text)
+    return text.lstrip("/")
+
+
 def is_directory(tree: str) -> bool:
     """Return whether ``tree`` names only the keys below it, and no key of its own."""
     return not tree or tree.endswith("/")
@@ -217,8 +227,7 @@ def make_pair(
     if not source:
         raise ValueError("missing source prefix")
     given = (source, destination or source)
-    # Consul strips one leading slash of a key in a path.
-    left, right = (text.lstrip("/") for text in given)
+    left, right = map(key_path, given)
     if is_directory(left) or is_directory(right):
         if only_key:
             raise ValueError(f'"{source}" is not the name of one key')

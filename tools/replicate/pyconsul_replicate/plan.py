@@ -2,7 +2,7 @@
 
 This module does no I/O. It compares values and flags rather than indexes, so only the
 keys that differ are written after a crash, a manual change or a restore. Because
-deletes can lose data, :func:`delete_block_reason` limits them.
+deletes can lose data, :func:`exceeded_limit` limits them.
 """
 
 from __future__ import annotations
@@ -64,6 +64,8 @@ class Plan(msgspec.Struct, kw_only=True):
 
     writes: list[Write] = []
     deletes: list[Delete] = []
+    absent: list[str] = []
+    """All copies that have no replicated source key, even if they are to be kept."""
     locked: list[str] = []
     """Destination keys that are skipped because a session or lock holds them."""
     locks: list[str] = []
@@ -182,9 +184,10 @@ def plan(
         else:
             planned.writes.append(Write.of(entry, target, there.modify_index))
     for key, there in destination.items():
-        if key in wanted or not accept.manages(key):
+        if key in wanted or not accept.is_copy(there):
             continue
-        if not accept.is_copy(there) or not accept.selects_destination(there):
+        planned.absent.append(key)
+        if not accept.manages(key) or not accept.selects_destination(there):
             continue
         if there.session or (there.is_lock and rules.locks == "skip"):
             planned.locked.append(key)
@@ -243,6 +246,16 @@ def delete_limit(rules: Rules, there: int) -> int:
     return max(FREE_DELETES, int(there * FREE_SHARE))
 
 
+def exceeded_limit(rules: Rules, deletes: int, recent: int, there: int) -> str:
+    """Describe the limit if ``deletes`` and the ``recent`` ones exceed it."""
+    if not deletes or deletes + recent <= (
+        limit := delete_limit(rules, there + recent)
+    ):
+        return ""
+    earlier = f", and there were {recent} just before" if recent else ""
+    return f"the limit is {limit} in one pass{earlier}"
+
+
 def delete_block_reason(
     pair: PrefixMapping,
     rules: Rules,
@@ -250,40 +263,14 @@ def delete_block_reason(
     deletes: int,
     source_keys: int,
     destination_keys: int,
-    source_index: int,
-    last_index: int,
     recent: int = 0,
-    clusters: tuple[str, str] = ("", ""),
 ) -> str:
-    """Return why a replication pass's deletes are unsafe, or ``""`` if they are safe.
-
-    Unless ``rules`` allows mass deletion, the deletes are unsafe in these cases:
-
-    - The source has no keys.
-    - The index of the source's whole KV store (``source_index``) is below the highest
-      index seen before (``last_index``). The source is then stale, restored or a
-      different cluster, so a missing key does not prove that the key was deleted.
-    - The source's current and previous trust domains (``clusters``) differ. An unknown
-      trust domain is ``""`` and is not compared.
-    - The number of planned ``deletes`` plus the number of ``recent`` deletes exceeds
-      the delete limit.
-    """
+    """Return why the deletes of a ``kv sync`` run are unsafe, or ``""``."""
     if not deletes or rules.allow_mass_delete:
         return ""
-    name = pair.source or "/"
     if not source_keys:
-        reason = f'the source "{name}" is empty (no keys)'
-    elif source_index < last_index:
-        reason = (
-            f'the source "{name}" is at index {source_index}, '
-            f"and was at {last_index}: stale, restored, or another cluster"
-        )
-    elif all(clusters) and clusters[0] != clusters[1]:
-        reason = f'the source "{name}" is a different cluster than before'
-    elif deletes + recent > (limit := delete_limit(rules, destination_keys + recent)):
-        reason = f"the limit is {limit} in one pass"
-        reason += f", and there were {recent} just before" if recent else ""
-    else:
+        reason = f'the source "{pair.source or "/"}" is empty (no keys)'
+    elif not (reason := exceeded_limit(rules, deletes, recent, destination_keys)):
         return ""
     return f"refusing {deletes} deletes: {reason}; -allow-mass-delete permits them"
 
@@ -299,7 +286,7 @@ def _prepare_entry(entry: Entry, accept: KeyFilter, planned: Plan) -> Entry | No
     if not accept.content.selects(entry):
         planned.filtered_out.append(entry.key)
         return None
-    if entry.session or entry.is_lock:
+    if entry.session or entry.lock_index or entry.is_lock:
         if accept.rules.locks != "copy":
             planned.locks.append(entry.key)
         if accept.rules.locks == "skip":

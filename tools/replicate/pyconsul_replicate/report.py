@@ -14,6 +14,8 @@ from .plan import Plan
 
 LISTED_KEYS_MAX = 5
 """Maximum number of keys that are listed individually in warnings."""
+OUTAGE_S = 30.0
+"""Seconds for which a temporary failure, such as an election, is tolerated."""
 TTL_DROPPED = "has a TTL, which is not copied: the copy never expires by itself"
 
 
@@ -32,6 +34,15 @@ class Counters(msgspec.Struct, kw_only=True):
     waiting_deletes: int = 0
     """Deletes that are in their grace period."""
     skipped_locked: int = 0
+    unwritable_keys: int = 0
+    partly_hidden: bool = False
+    """Whether ACLs hid keys during or since the last full pass."""
+    problem: str = ""
+    """Why the last full pass was incomplete."""
+    failure: str = ""
+    """The error that currently keeps the job or its election from working."""
+    tolerated_until: float = 0.0
+    """The Unix time until which ``failure`` does not make the job unhealthy."""
     open_conflicts: int = 0
     """Keys that changed on both sides and were left unchanged."""
     decided_conflicts: int = 0
@@ -67,6 +78,15 @@ class Counters(msgspec.Struct, kw_only=True):
         The value is 0 if the destination is up to date.
         """
         return max(0.0, time.time() - self.behind_since) if self.behind_since else 0.0
+
+    def failed(self, text: str, *, is_temporary: bool) -> None:
+        """Record an error that interrupts replication."""
+        now = time.time()
+        if not (is_temporary and self.failure):
+            self.tolerated_until = now + OUTAGE_S if is_temporary else 0.0
+        self.errors += 1
+        self.failure = self.last_error = text
+        self.behind_since = self.behind_since or now
 
     def source_changed(self, index: int) -> None:
         """Record that the source changed at ``index``."""

@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import ClientError
@@ -17,14 +18,16 @@ from pyconsul_toolkit.logger import ToolLogger
 
 from .agent_client import Agent
 from .config import Config, Side
-from .election import lead
+from .election import lead, stand_down
 from .errors import IncompletePassError, SetupError
 from .job import MAX_PASSES, Job
 from .partition import MAX_PIECES
 from .status_page import JobsPage
 from .store import Store
-from .twoway.sync import TwoWayJob
 from .watch import Follower
+
+if TYPE_CHECKING:
+    from .twoway.sync import TwoWayJob
 
 CONNECTIONS = 144
 """The maximum number of connections that all jobs use for blocking queries.
@@ -81,7 +84,11 @@ class Runner:
         )
         destination = Agent(side.options, side.datacenter, settings=side.settings)
         self._agents += [source, destination]
-        make = partial(TwoWayJob, policy=config.conflict) if config.conflict else Job
+        make = Job
+        if config.conflict:
+            from .twoway.sync import TwoWayJob  # One-way runs start faster without it.
+
+            make = partial(TwoWayJob, policy=config.conflict)
         job = make(
             pair,
             config.rules,
@@ -92,21 +99,24 @@ class Runner:
             self._journal,
             progress=progress,
         )
-        job.counters.leading = config.election is None
+        if config.election is not None:
+            stand_down([job])
         return job
 
     def summary(self) -> str:
         """Return a counts-line summary of the state of all jobs."""
         counters = [job.counters for job in self.jobs]
         if not all(counts.leading for counts in counters):
-            return "standing by"
+            return next((c.failure for c in counters if c.failure), "standing by")
         keys = sum(counts.source_keys for counts in counters)
+        unwritable = sum(counts.unwritable_keys for counts in counters)
         refused = sum(counts.refused_deletes for counts in counters)
         behind = max((counts.lag_seconds for counts in counters), default=0.0)
         state = f"{behind:.0f} s behind" if behind else "up to date"
         opened = sum(counts.open_conflicts for counts in counters)
         more = f", {refused} deletes refused" if refused else ""
         more += f", {opened} conflicts open" if opened else ""
+        more += f", {unwritable} keys not writable" if unwritable else ""
         return f"{len(counters)} prefixes, {keys} keys, {state}{more}"
 
     async def run(self) -> int:
@@ -115,8 +125,24 @@ class Runner:
             runs = (self._run_destination(side, jobs) for side, jobs in self._sides)
             return max(await asyncio.gather(*runs))
         finally:
-            for agent in self._agents:
-                agent.close()
+            await self._close()
+
+    async def accept_deletes(self, *, is_confirmed: bool) -> int:
+        """Show the blocked deletes and apply them; return the exit status."""
+        from .accept import accept_deletes
+
+        try:
+            is_done = await accept_deletes(self.jobs, is_confirmed=is_confirmed)
+        except ClientError as error:
+            self._journal.error(str(error))
+            return exits.FAILED
+        finally:
+            await self._close()
+        return exits.OK if is_done else DIFFERENT
+
+    async def _close(self) -> None:
+        for agent in self._agents:
+            await agent.aclose()
 
     async def _run_destination(self, side: Side, jobs: list[Job | TwoWayJob]) -> int:
         """Run the jobs of one destination and return the exit status.
@@ -134,6 +160,8 @@ class Runner:
         election = config.election
         if election is None:
             return await work()
+        from .candidacy import Candidacy  # It loads the lock library.
+
         retries = self._config.consul.retry.delays(once=self._config.once)
         while True:
             try:
@@ -142,7 +170,7 @@ class Runner:
                 )
             except ClientError as error:
                 pause = retries.next_delay()
-                journal.error(f"{election.key}: {error}")
+                Candidacy(election.key, jobs, journal).failed(error)
                 # With ``-once``, the lock's own retries are the only retries.
                 if config.once or retries.exhausted:
                     return exits.FAILED
@@ -166,22 +194,19 @@ class Runner:
                 except IncompletePassError as error:
                     # The writes were applied; the blocked changes need an operator's
                     # decision.
-                    job.counters.last_error = str(error)
-                    self._journal.error(str(error))
+                    job.log_incomplete(error)
                 retries.reset()
                 await job.check_loop()
-                if isinstance(job, TwoWayJob):
-                    await job.follow()
-                else:
+                if isinstance(job, Job):
                     await Follower(job, pieces).run()
+                else:
+                    await job.follow()
             except (IncompletePassError, SetupError) as error:
+                job.counters.failed(str(error), is_temporary=False)
                 self._journal.error(str(error))
                 return exits.FAILED
             except ClientError as error:
-                counters = job.counters
-                counters.errors += 1
-                counters.last_error = str(error)
-                counters.behind_since = counters.behind_since or time.time()
+                job.counters.failed(str(error), is_temporary=error.retryable)
                 pause = retries.next_delay()
                 final = retries.exhausted or (once and not error.retryable)
                 self._journal.error(f"{job.name}: {error}")
@@ -201,6 +226,6 @@ class Runner:
                 await job.check_loop()
             if not settings.verify or await job.verify():
                 return exits.OK
-            if settings.compare_only:
+            if settings.compare_only or job.counters.partly_hidden:
                 break
         return DIFFERENT

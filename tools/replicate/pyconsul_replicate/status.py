@@ -32,7 +32,7 @@ def _overview(rows: list[_Row]) -> str:
 
 def _lines(row: _Row, now: float) -> str:
     if not row.leading:
-        state = "stands by"
+        state = "cannot stand by" if row.failure else "stands by"
     elif row.lag:
         state = f"{row.lag:.0f} s behind"
     else:
@@ -49,11 +49,16 @@ def _lines(row: _Row, now: float) -> str:
         (row.refused_deletes, "deletes refused"),
         (row.waiting_deletes, "deletes in their grace period"),
         (row.skipped_locked, "locked keys left alone"),
+        (row.unwritable_keys, "keys cannot be written"),
         (row.open_conflicts, "conflicts open"),
         (row.decided_conflicts, "conflicts decided"),
     ):
         if count:
             lines.append(f"{count} {what}")
-    if row.last_error and (row.lag or row.refused_deletes or row.open_conflicts):
+    if row.partly_hidden:
+        lines.append("ACLs hide some keys")
+    if row.last_error and (
+        row.lag or row.problem or row.refused_deletes or row.open_conflicts
+    ):
         lines.append(f"last error: {row.last_error}")
     return "\n  ".join(map(printable, lines)) + "\n"

@@ -10,15 +10,14 @@ import msgspec
 from pyconsul_toolkit.prometheus import attribute_metrics
 from pyconsul_toolkit.status import StatusPage
 
-from .job import Job
-from .twoway.sync import TwoWayJob
+from .base_job import BaseJob
 
 PREFIX = "pyconsul_replicate_"
 """The prefix of Prometheus metric names."""
 MAX_AGE_S = 300.0
 """Seconds without a successful pass after which a job is unhealthy.
 
-Twice the job's reconcile interval applies instead if that is longer.
+Without lag, twice the job's reconcile interval applies instead if that is longer.
 """
 METRICS = (
     ("passes", "counter", "Full comparisons performed."),
@@ -30,6 +29,8 @@ METRICS = (
     ("refused_deletes", "gauge", "Deletes blocked by a safety check."),
     ("waiting_deletes", "gauge", "Deletes in their grace period."),
     ("skipped_locked", "gauge", "Destination keys held by sessions."),
+    ("unwritable_keys", "gauge", "Keys whose writes were rejected."),
+    ("partly_hidden", "gauge", "Whether ACLs hide keys of the prefix."),
     ("open_conflicts", "gauge", "Keys changed on both sides and left unchanged."),
     ("decided_conflicts", "counter", "Conflicts resolved by the conflict policy."),
     ("errors", "counter", "Failures that caused a retry."),
@@ -48,29 +49,35 @@ class JobsPage(StatusPage):
     ready_path = "/health"
     ready_text = "ok"
 
-    def __init__(self, jobs: Sequence[Job | TwoWayJob]) -> None:
+    def __init__(self, jobs: Sequence[BaseJob]) -> None:
         super().__init__(
             lambda: attribute_metrics(
                 METRICS, [(job.counters, _labels(job)) for job in jobs]
             ),
             lambda: [_status(job) for job in jobs],
             lambda: "\n".join(
-                f"{job.name}: behind" for job in jobs if not _healthy(job)
+                f"{job.name}: {why}" for job in jobs if (why := _problem(job))
             ),
             PREFIX,
         )
 
 
-def _healthy(job: Job | TwoWayJob) -> bool:
-    counters = job.counters
-    allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)
+def _problem(job: BaseJob) -> str:
+    """Return why a job is unhealthy, or ``""``."""
+    counters, now = job.counters, time.time()
+    if counters.failure and now >= counters.tolerated_until:
+        return counters.failure
     if not counters.leading:
-        return True  # A standby is healthy; the leader reports the job's health.
-    recent = time.time() - counters.last_success < allowed
-    return recent and not (counters.refused_deletes or counters.open_conflicts)
+        return ""  # The leader reports the health of the replication.
+    allowed = MAX_AGE_S
+    if counters.last_success and counters.lag_seconds < MAX_AGE_S:
+        allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)
+    return counters.problem or (
+        "behind" if now - counters.last_success > allowed else ""
+    )
 
 
-def _status(job: Job | TwoWayJob) -> dict[str, object]:
+def _status(job: BaseJob) -> dict[str, object]:
     return {
         "name": job.name,
         **msgspec.structs.asdict(job.counters),
@@ -79,7 +86,7 @@ def _status(job: Job | TwoWayJob) -> dict[str, object]:
     }
 
 
-def _labels(job: Job | TwoWayJob) -> list[tuple[str, str]]:
+def _labels(job: BaseJob) -> list[tuple[str, str]]:
     return [
         ("source", job.pair.source),
         ("datacenter", job.pair.datacenter),

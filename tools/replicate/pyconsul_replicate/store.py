@@ -3,14 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import random
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from urllib.parse import quote
 
 import msgspec
 
-from pyconsul_client.errors import ApiError
-from pyconsul_client.http.responses import Response
+from pyconsul_client.advice import read_permission
+from pyconsul_client.blocking.core import Rules, Verdict, ViewCore
+from pyconsul_client.blocking.trust import (
+    Trust,
+    is_too_stale,
+    probe_passes,
+    probes_for,
+    trust_of,
+)
+from pyconsul_client.errors import ApiError, HiddenError
+from pyconsul_client.http.responses import Response, error_of, freshness_of
+from pyconsul_client.queries import Query
 from pyconsul_replicate.errors import decode_reply
 from pyconsul_replicate.model import is_directory
 
@@ -24,13 +36,17 @@ from .batches import (
     encode,
     indexes,
 )
+from .blocks import Block
 from .errors import LeadershipLostError, ReplyError
 from .model import Entry, PrefixMapping
 from .plan import Write
 
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)
+_OUTAGE = re.compile(rb"leader|No path to|no server|EOF|timeout|connection")
 EARLY_S = 0.2
+WATCH_RATE = 1000.0
+"""The maximum number of requests per second of one watch."""
 ABSENT_KEY = "pyconsul-replicate/no-such-key"
 """A key that never exists; reading it returns the index of the whole KV store."""
 
@@ -40,6 +56,9 @@ class Listing(msgspec.Struct, frozen=True):
 
     entries: list[Entry]
     index: int
+    trust: Trust = Trust.COMPLETE
+    prefix_index: int = 0
+    """The index of the last write or recent delete below the prefix."""
 
 
 class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
@@ -61,6 +80,11 @@ class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
     """The source's trust domain, if it reports one."""
     origin: bool = False
     """Whether copies are tagged with their source datacenter."""
+    newest: int = 0
+    """The highest ModifyIndex of the source keys below the prefix."""
+    restored_at: float = 0.0
+    """The Unix time of the source's last known restore."""
+    blocked: Block | None = None
 
 
 _STATUS = msgspec.json.Decoder(Status)
@@ -82,6 +106,8 @@ class Store:
     def __init__(self, agent: Agent, *, max_stale: float = 0.0) -> None:
         self.agent = agent
         self._max_stale = max_stale
+        self.lacks_agent_read = False
+        """Whether ``datacenter`` was denied the agent's own configuration."""
         self.fence: Fence | None = None
         """The leader lock that every transaction checks, if election is enabled."""
 
@@ -93,6 +119,11 @@ class Store:
         checks that this replicator still holds the leader lock.
         """
         return MAX_OPERATIONS - (self.fence is not None)
+
+    @property
+    def allows_stale(self) -> bool:
+        """Whether any server can respond to a read that is not consistent."""
+        return self._max_stale > 0
 
     async def tree(
         self, pair: PrefixMapping, *, source: bool, consistent: bool = False
@@ -114,17 +145,31 @@ class Store:
             self.entries(f"{root}/", consistent=consistent),
         )
         entries = [*own.entries, *below.entries]
-        return Listing(
-            entries, max((e.modify_index for e in entries), default=below.index)
-        )
+        index = max((e.modify_index for e in entries), default=below.index)
+        return Listing(entries, index, below.trust, below.index)
 
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
     ) -> Listing:
-        """Return the entries under ``prefix``, or only that key if ``exact``."""
-        params = [] if exact else ["recurse"]
-        params += ["consistent"] if consistent else self._mode()
-        return listing(await self._read(prefix, params))
+        """Return the entries under ``prefix``, or only that key if ``exact``.
+
+        Raises HiddenError if ACLs hide the whole prefix.
+        """
+        response = await self._read(prefix, [] if exact else ["recurse"], consistent)
+        if exact:
+            return listing(response)  # An unreadable key is denied, not hidden.
+        agent, path = self.agent, f"/v1/kv/{prefix}"
+        trust = trust_of(
+            path, response.headers, response.body, has_token=agent.has_token
+        )
+        if trust is Trust.UNKNOWN:
+            for probe in probes_for((path, ())) or ():
+                reply = await agent.request("GET", Query(*probe).target())
+                if not probe_passes(reply.status, reply.headers, reply.body):
+                    raise agent.explained(HiddenError(), read_permission(path))
+            trust = Trust.PARTIAL
+        agent.note_omission(path, response)
+        return listing(response, trust)
 
     async def watch(
         self,
@@ -140,61 +185,83 @@ class Store:
         If ``exact`` is true, only the key ``prefix`` itself is read. Each query
         waits up to ``wait`` seconds. This method runs until a request fails.
         """
-        clock = asyncio.get_running_loop().time
+        query = Query(f"/v1/kv/{prefix}", () if exact else (("recurse", ""),))
+        await self.follow(query, on_change, index=index, wait=wait)
+
+    async def follow(
+        self,
+        query: Query,
+        on_change: Callable[[Response], None],
+        *,
+        index: int,
+        wait: int,
+        pause: float = 0.0,
+    ) -> None:
+        """Repeat a blocking query like ``watch``, with a ``pause`` after each one."""
+        rules = Rules(
+            wait=wait,
+            margin=RESPONSE_TIMEOUT_S,
+            stale=self.allows_stale,
+            max_stale=self._max_stale,
+            rate=WATCH_RATE,
+            confirm_empty=False,  # Each delete is confirmed separately.
+        )
+        core = ViewCore(rules, random.Random())
+        core.index = index
+        agent, clock = self.agent, asyncio.get_running_loop().time
         while True:
-            started_at = clock()
-            response = await self._block(
-                prefix, [] if exact else ["recurse"], index, wait
-            )
-            if response.index != index:
+            ask = core.ask(started_at := clock())
+            if ask.delay:
+                await asyncio.sleep(ask.delay)
+            response = await agent.request("GET", ask.target(query), within=ask.timeout)
+            try:
+                # A placeholder keeps the core from holding all values in memory.
+                verdict = core.received(
+                    query, response, has_token=agent.has_token, decoded=object
+                )
+            except ApiError as error:
+                raise agent.explained(error, read_permission(query.path)) from error
+            if verdict is Verdict.DISTRUSTED:
+                continue
+            _require_index(query.path, response)
+            if verdict is Verdict.CHANGED or core.index != index:
+                index = core.index
                 on_change(response)
             elif clock() - started_at < EARLY_S:
                 # An unhealthy server responds immediately; avoid a busy loop.
                 await asyncio.sleep(EARLY_S)
-            # If the index went backwards, the state was reset; fetch everything.
-            index = response.index if response.index >= index else 0
+            if pause:
+                await asyncio.sleep(pause)
 
-    async def watch_names(self, tree: str, *, index: int, wait: int) -> Response:
-        """Run a blocking query for a tree's key names; return the raw response."""
-        return await self._block(tree, ["keys"], index, wait)
-
-    async def _block(
-        self, key: str, params: list[str], index: int, wait: int
-    ) -> Response:
-        params = [*params, *self._mode(), f"index={index}", f"wait={wait}s"]
-        return await self._read(key, params, wait * 1.1 + RESPONSE_TIMEOUT_S)
-
-    async def names(self, tree: str) -> set[str]:
-        """Return all key names that start with ``tree``, using a consistent read."""
-        response = await self._read(tree, ["keys", "consistent"])
-        return set(name_list(response))
-
-    async def kv_index(self) -> int:
-        """Return the index of the whole KV store, using a consistent read."""
-        return (await self._read(ABSENT_KEY, ["keys", "consistent"])).index
+    async def kv_index(self, *, consistent: bool = True) -> int:
+        """Return the index of the whole KV store."""
+        return (await self._read(ABSENT_KEY, ["keys"], consistent)).index
 
     async def exists(self, key: str) -> bool:
         """Return whether a key exists, using a consistent read."""
         return bool((await self.entries(key, exact=True, consistent=True)).entries)
 
-    async def status(self, key: str) -> Status:
-        """Return the replication progress that is stored in the KV key ``key``.
-
-        Returns an empty ``Status`` if the key is missing or its value is invalid.
-        """
-        stored = await self.entries(key, exact=True)
-        return status_of(stored.entries[0]) if stored.entries else Status()
-
     async def commit(
-        self, batch: Sequence[Operation | UnconditionalWrite]
+        self,
+        batch: Sequence[Operation | UnconditionalWrite],
+        *,
+        reports_size: bool = False,
     ) -> tuple[dict[str, int], dict[int, str]]:
         """Commit the KV operations ``batch`` in one transaction.
 
         Returns two dicts: the new index of each written key, and the error of each
         failed operation by its position in the transaction. Raises LeadershipLostError
-        if this replicator no longer holds the leader lock.
+        if this replicator no longer holds the leader lock. With ``reports_size``, a
+        value that is too large is a failed operation instead of an ApiError.
         """
-        response = await self.agent.put("/v1/txn", encode(batch, self.fence))
+        try:
+            response = await self.agent.put("/v1/txn", encode(batch, self.fence))
+        except ApiError as error:
+            # The agent rejects the whole request for one value above its limit.
+            named = [at for at, op in enumerate(batch) if f'"{op.key}"' in error.text]
+            if not (reports_size and error.status == 413 and named):
+                raise
+            return {}, {named[0]: error.text}
         if response.status == 409:
             failed = conflicts(response.body)
             if not failed:
@@ -227,15 +294,35 @@ class Store:
 
     async def datacenter(self) -> str:
         """Return the name of the agent's own datacenter."""
-        response = await self.agent.get("/v1/agent/self")
-        return decode_reply(_SELF, response.body, "/v1/agent/self").config.datacenter
+        try:
+            response = await self.agent.get(path := "/v1/agent/self")
+            return decode_reply(_SELF, response.body, path).config.datacenter
+        except ApiError as error:
+            if error.status != 403:
+                raise
+        self.lacks_agent_read = True
+        # This list needs no permission. Its order by RTT puts the local name first.
+        response = await self.agent.get(path := "/v1/catalog/datacenters")
+        if not (names := decode_reply(_NAMES, response.body, path)):
+            raise ReplyError(f"{path}: no datacenter")
+        return names[0]
+
+    async def optional(self, target: str) -> Response | None:
+        """Read an endpoint; return ``None`` if the cluster does not offer it."""
+        response = await self.agent.request("GET", target)
+        if response.status == 200:
+            return response
+        if response.status == 429 or _OUTAGE.search(response.body):
+            raise error_of(response)
+        return None
 
     async def cluster(self) -> str:
-        """Return the cluster's trust domain, or ``""`` if it is unavailable."""
+        """Return the cluster's trust domain, or ``""`` if it has none."""
+        mode = "?stale" if self.allows_stale else ""
+        response = await self.optional(f"/v1/connect/ca/roots{mode}")
         try:
-            response = await self.agent.get("/v1/connect/ca/roots")
-            return _ROOTS.decode(response.body).trust_domain
-        except (ApiError, msgspec.MsgspecError):
+            return _ROOTS.decode(response.body).trust_domain if response else ""
+        except msgspec.MsgspecError:
             return ""
 
     async def leader(self) -> str:
@@ -243,38 +330,38 @@ class Store:
         response = await self.agent.get("/v1/status/leader")
         return response.body.decode("utf-8", "replace").strip().strip('"')
 
-    def _mode(self) -> list[str]:
-        return ["stale"] if self._max_stale else []
+    async def _read(self, key: str, params: list[str], consistent: bool) -> Response:
+        def target(*mode: str) -> str:
+            return f"{path_of(key)}?{'&'.join((*params, *mode))}".removesuffix("?")
 
-    async def _read(
-        self, key: str, params: list[str], within: float = RESPONSE_TIMEOUT_S
-    ) -> Response:
-        target = f"{path_of(key)}?{'&'.join(params)}" if params else path_of(key)
-        response = await self.agent.get(target, within)
-        if "stale" in params and not self._fresh(response):
-            # The response is too stale, so repeat the read once on the leader.
-            target = "&".join(word for word in params if word != "stale")
-            response = await self.agent.get(f"{path_of(key)}?{target}", within)
-        if (
-            not response.index
-            or response.headers.get("x-consul-knownleader") == "false"
-        ):
-            # A response without an index or a known leader cannot be trusted.
-            raise ApiError(500, f"{path_of(key)}: no index, or no leader known")
+        if consistent:
+            response = await self.agent.get(target("consistent"))
+        elif self.allows_stale:
+            response = await self.agent.get(target("stale"))
+            age = freshness_of(response.headers).last_contact
+            if is_too_stale(age, self._max_stale):
+                response = await self.agent.get(target())
+        else:
+            response = await self.agent.get(target())
+        _require_index(path_of(key), response)
         return response
 
-    def _fresh(self, response: Response) -> bool:
-        text = response.headers.get("x-consul-lastcontact", "0")
-        return text.isdecimal() and int(text) <= self._max_stale * 1000
+
+def _require_index(path: str, response: Response) -> None:
+    # A proxy's 404 must not count as an empty prefix.
+    if not response.index:
+        raise ApiError(500, f"{path}: no index, or no leader known")
 
 
-def listing(response: Response) -> Listing:
-    """Decode the entries of a KV response; raises ReplyError."""
-    if response.status == 404:
-        return Listing([], response.index)
-    return Listing(
-        decode_reply(_ENTRIES, response.body, "/v1/kv") or [], response.index
-    )
+def listing(response: Response, trust: Trust | None = None) -> Listing:
+    """Decode the entries of an accepted KV response; raises ReplyError."""
+    if trust is None:
+        is_complete = trust_of("", response.headers, response.body) is Trust.COMPLETE
+        trust = Trust.COMPLETE if is_complete else Trust.PARTIAL
+    entries = None
+    if response.status != 404:
+        entries = decode_reply(_ENTRIES, response.body, "/v1/kv")
+    return Listing(entries or [], response.index, trust, response.index)
 
 
 def name_list(response: Response) -> list[str]:

@@ -8,8 +8,10 @@ from contextlib import suppress
 
 import msgspec
 
+from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
+from pyconsul_client.queries import Query
 from pyconsul_replicate.model import as_directory, is_directory
 
 from .errors import IncompletePassError
@@ -23,6 +25,8 @@ NAMES_PAUSE_S = 1.0
 
 One listing costs as much as replicating a hundred changes.
 """
+ACCEPT_CHECK_S = 2.0
+"""Seconds between checks of whether an operator has applied the blocked deletes."""
 GROWN = 4
 """The factor by which a sub-prefix can outgrow its target size before
 repartitioning.
@@ -51,7 +55,8 @@ class Follower:
         self._pieces: list[Piece] = []
         self._prefixes: list[str] = []
         self._known: dict[Piece, dict[str, int]] = {}
-        self._updates: asyncio.Queue[_Update | ClientError] = asyncio.Queue()
+        self._updates: asyncio.Queue[_Update | ClientError | None] = asyncio.Queue()
+        """``None`` requests a full pass."""
 
     async def run(self) -> None:
         """Watch the source and replicate its changes until cancelled.
@@ -66,6 +71,7 @@ class Follower:
             watches = [self._watch(piece, start) for piece in self._pieces]
             if len(self._pieces) > 1:
                 watches.append(self._watch_names(start))
+            watches.append(self._watch_block())
             async with self._job.following(watches):
                 with suppress(_Repartition):
                     await self._apply()
@@ -77,6 +83,8 @@ class Follower:
         while True:
             due = self._job.guard.next_due
             try:
+                if clock() >= min(again, due):
+                    raise TimeoutError  # A busy queue never blocks.
                 async with asyncio.timeout_at(min(again, due)):
                     updates = [await self._updates.get()]
             except TimeoutError:
@@ -88,7 +96,7 @@ class Follower:
             for item in updates:
                 if isinstance(item, ClientError):
                     raise item
-            if not await self._apply_updates(
+            if None in updates or not await self._apply_updates(
                 [item for item in updates if isinstance(item, _Update)]
             ):
                 await self._full_pass()
@@ -111,6 +119,8 @@ class Follower:
                     return False
                 continue
             current = listing(item.response)
+            if current.trust is not Trust.COMPLETE:
+                job.counters.partly_hidden = True
             index = max(index, current.index)
             known = self._known[item.piece]
             now: dict[str, int] = {}
@@ -125,6 +135,9 @@ class Follower:
                     return False  # The entry is older than the known version.
                 now[entry.key] = entry.modify_index
             for key in known.keys() - now.keys():
+                # A delete raises the index, but an empty result has the store's index.
+                if not now or current.index <= known[key]:
+                    return False
                 changed.pop(key, None)
                 removed.add(key)
             self._known[item.piece] = now
@@ -147,8 +160,7 @@ class Follower:
         try:
             await job.sync()
         except IncompletePassError as error:
-            job.counters.last_error = str(error)
-            job.logger.error(str(error))
+            job.log_incomplete(error)
         if any(map(self._is_new, job.source_keys)):
             raise _Repartition
         self._assign_keys()
@@ -166,18 +178,33 @@ class Follower:
         except ClientError as error:
             self._updates.put_nowait(error)
 
+    async def _watch_block(self) -> None:
+        job = self._job
+        try:
+            while True:
+                await asyncio.sleep(ACCEPT_CHECK_S)
+                key = job.last_blocked_key
+                if key and not await job.destination.exists(key):
+                    self._updates.put_nowait(None)
+        except ClientError as error:
+            self._updates.put_nowait(error)
+
     async def _watch_names(self, index: int) -> None:
         store, wait = self._job.source, self._job.settings.block_s
         tree = as_directory(self._job.pair.source)
         before = b""
+
+        def on_change(response: Response) -> None:
+            nonlocal before
+            if response.body != before:
+                before = response.body
+                self._updates.put_nowait(_Update(None, response))
+
+        query = Query(f"/v1/kv/{tree}", (("keys", ""),))
         try:
-            while True:
-                response = await store.watch_names(tree, index=index, wait=wait)
-                if response.body != before:
-                    before = response.body
-                    self._updates.put_nowait(_Update(None, response))
-                index = response.index if response.index >= index else 0
-                await asyncio.sleep(NAMES_PAUSE_S)
+            await store.follow(
+                query, on_change, index=index, wait=wait, pause=NAMES_PAUSE_S
+            )
         except ClientError as error:
             self._updates.put_nowait(error)
 

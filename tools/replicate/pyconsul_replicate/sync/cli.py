@@ -263,7 +263,7 @@ async def _run_job(flags: Flags) -> int:
             f"{error}; {job.applied} keys were already changed, so {advice}"
         ) from error
     finally:
-        job.store.agent.close()
+        await job.store.agent.aclose()
     if is_equal:
         return await _wait_for_rollouts(flags, job) if flags.many("wait-rollout") else 0
     if flags.switch("check"):

@@ -71,11 +71,13 @@ class Checkout:
         self._top = top
         self._directory = directory
         self._git_dir = Path(top, ".git")
-        with suppress(OSError):  # Submodules and linked work trees have a file.
-            link = os.fsdecode(self._git_dir.read_bytes()).removeprefix("gitdir:")
-            self._git_dir = Path(top, link.strip())
-        self.state_files = (self._git_dir / "index", self._git_dir / "HEAD")
-        """The files that Git replaces at the end of each change."""
+        if self._git_dir.is_file():  # It is a submodule or a linked work tree.
+            with suppress(_NoGitError, ValueError):  # ``inspect`` reports the error.
+                found = self._git("rev-parse", "--absolute-git-dir")
+                self._git_dir = Path("".join(found).removesuffix("\n"))
+        names = "index", "HEAD", "reftable/tables.list"
+        self.state_files = tuple(self._git_dir / name for name in names)
+        """The files that Git replaces at the end of a change; they are never read."""
         self._stamps = self._current_stamps()
         self.ignored: set[str] = set()
         self.unknown: dict[str, Unknown] = {}
@@ -174,10 +176,12 @@ class Checkout:
     def _is_rebasing(self) -> bool:
         # HEAD is a branch again when the post-rewrite hook runs.
         names = ("rebase-merge", "rebase-apply")
-        with suppress(OSError):
-            if any(os.path.exists(self._git_dir / name) for name in names):
-                return not (self._git_dir / "HEAD").read_bytes().startswith(b"ref:")
-        return False
+        if not any(os.path.exists(self._git_dir / name) for name in names):
+            return False
+        try:
+            return not self._git("symbolic-ref", "--quiet", "HEAD")
+        except (_NoGitError, ValueError):
+            return True
 
     def _list_index(self) -> None:
         listing = self._git("ls-files", "-z", "-t", "--stage")

@@ -168,8 +168,6 @@ class SyncJob:
             recent=self._recent.count(),
             source_keys=len(wanted),
             destination_keys=len(stored),
-            source_index=0,
-            last_index=0,
         )
         if self._blocked and settings.watch:
             planned.deletes = []  # Other drift is still repaired.

@@ -20,6 +20,7 @@ from .snapshot import Snapshot, SourceError
 
 TIMEOUT_S = 300.0
 _URL = re.compile(r"[A-Za-z][\w+.-]*://|[\w.-]+@[\w.-]+:")
+_OBJECT_ID = re.compile(r"[0-9a-fA-F]{40}|[0-9a-fA-F]{64}")
 _CREDENTIALS = re.compile(r"(?<=://)[^/\s]*@")
 _CONFIGURATION = (
     "core.autocrlf=false",  # Values must not depend on the host that syncs them.
@@ -66,7 +67,7 @@ class Remote:
     async def read(self) -> Snapshot:
         """Fetch the ref and return its keys; raise SourceError."""
         if not self._is_initialized:
-            await self._git("init", "--quiet", "--template=")
+            await self._initialize()
             # Relative URLs of submodules are resolved against this remote.
             await self._git("config", "--", "remote.origin.url", self._url)
             self._is_initialized = True
@@ -79,6 +80,26 @@ class Remote:
             self._last = replace(await self._directory(commit).read(), commit=commit)
         return self._last
 
+    async def _initialize(self) -> None:
+        """Create the clone with the hash algorithm of the remote repository."""
+        listing = await self._git(
+            "ls-remote",
+            "--",
+            self._url,
+            "HEAD",
+            self._ref,
+            # A repository around the empty clone must not supply its configuration.
+            GIT_CEILING_DIRECTORIES=os.path.dirname(self._clone),
+        )
+        if not (listing or _OBJECT_ID.fullmatch(self._ref)):
+            raise SourceError(
+                f'{self._name}: no branch or tag is named "{self._ref}"; check -ref'
+            )
+        is_sha256 = len((listing or self._ref).split()[0]) == 64
+        # Unlike --object-format, the variable also works with Git before 2.29.
+        algorithm = "sha256" if is_sha256 else "sha1"
+        await self._git("init", "--quiet", "--template=", GIT_DEFAULT_HASH=algorithm)
+
     async def watch(self, changed: Callable[[], None]) -> None:
         """Call ``changed`` at each interval, because a remote reports no changes."""
         while True:
@@ -88,11 +109,10 @@ class Remote:
     async def _require_unambiguous(self) -> None:
         """Reject a name that Git resolved to a tag, if a branch also has it."""
         branch, tag = f"refs/heads/{self._ref}", f"refs/tags/{self._ref}"
-        record = Path(self._clone, ".git/FETCH_HEAD")
-        fetched = os.fsdecode(await asyncio.to_thread(record.read_bytes))
-        if f"\ttag '{self._ref}' of " in fetched and await self._git(
-            "ls-remote", "--", "origin", branch
-        ):
+        if self._ref == "HEAD" or self._ref.startswith("refs/"):
+            return
+        listing = await self._git("ls-remote", "--", "origin", branch, tag)
+        if {branch, tag} <= set(listing.split()):
             raise SourceError(
                 f'{self._name}: "{self._ref}" is both a branch and a tag; '
                 f"use -ref={branch} or -ref={tag}"
@@ -132,7 +152,7 @@ class Remote:
                 raise
             await self._git(verb, "--quiet", *arguments)
 
-    async def _git(self, *arguments: str) -> str:
+    async def _git(self, *arguments: str, **variables: str) -> str:
         settings = [word for setting in _CONFIGURATION for word in ("-c", setting)]
         try:
             # Unlike asyncio's subprocesses, this start cannot be cancelled halfway.
@@ -141,7 +161,7 @@ class Remote:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                env=git.environment() | {"GIT_TERMINAL_PROMPT": "0"},
+                env=git.environment() | {"GIT_TERMINAL_PROMPT": "0"} | variables,
                 group=True,  # So that SSH cannot wait for a password.
             )
         except FileNotFoundError:

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from pyconsul_client.errors import ApiError
 from pyconsul_replicate.batches import MAX_BODY, Operation, UnconditionalWrite, size_of
+from pyconsul_replicate.errors import is_unwritable
 from pyconsul_replicate.model import CONFLICT_DIR, Entry, PrefixMapping
 from pyconsul_replicate.plan import Delete, Write
 from pyconsul_replicate.store import Store
 
+from .census import Census
 from .ledger import Ledger
 from .merge import (
     SIDES,
@@ -45,6 +48,7 @@ class PassApplier:
         ledger: Ledger,
         rows: Rows,
         merged: Merge,
+        censuses: Sequence[Census],
         told: Callable[[Side, Sequence[Change]], None],
     ) -> None:
         self._pair = pair
@@ -56,6 +60,9 @@ class PassApplier:
             for side in rows
         ]
         self._on_commit = told
+        self._censuses = list(censuses)
+        self.unwritable: dict[str, str] = {}
+        """The keys whose writes were rejected, with the reasons."""
         self.conflicts = 0
         """The number of changes that failed because their key changed concurrently."""
 
@@ -71,6 +78,15 @@ class PassApplier:
             for new, old in zip(
                 self._facts(), map(self._ledger.facts, SIDES), strict=True
             )
+        )
+
+    @property
+    def has_unsaved_census(self) -> bool:
+        """Whether other keys are visible than the stored state has counted."""
+        stored = (self._ledger.state(side).census for side in SIDES)
+        return any(
+            old.is_partial and old.checksum != new.checksum and old.joined(new) != old
+            for old, new in zip(stored, self._censuses, strict=True)
         )
 
     async def apply(self, side: Side, units: Sequence[Change]) -> None:
@@ -101,7 +117,12 @@ class PassApplier:
         if batch:
             await self.commit(side, batch)
         for copy in large:
-            await self._write_large(copy)
+            try:
+                await self._write_large(copy)
+            except ApiError as error:
+                if not is_unwritable(error.text):
+                    raise
+                self.unwritable[name_at(self._pair, side, copy.key)] = error.text
 
     async def commit(self, side: Side, batch: Sequence[Change]) -> None:
         """Commit a batch of changes to one cluster in a single transaction.
@@ -116,17 +137,23 @@ class PassApplier:
                 for waiting in self._waiting:
                     waiting.pop(unit.key, None)
             parts = [self._operations(unit) for unit in units]
-            lost = await self._ledger.commit(
-                side, [part for group in parts for part in group], self._facts()
-            )
+            operations = [part for group in parts for part in group]
+            censuses = [*self._censuses]
+            removed = [unit.key for unit in units if isinstance(unit, Remove)]
+            censuses[side] = censuses[side].without(removed)
+            lost = await self._ledger.commit(side, operations, self._facts(), censuses)
             if not lost:
+                self._censuses = censuses
                 self._on_commit(side, units)
                 return
             unit_of_operation = [at for at, group in enumerate(parts) for _ in group]
             gone = {unit_of_operation[at] for at in lost}
-            self.conflicts += len(gone)
-            for at in gone:
-                self._mark_unsettled(units[at])
+            for at, reason in lost.items():
+                if is_unwritable(reason):
+                    self.unwritable[operations[at].key] = reason
+                else:
+                    self.conflicts += 1
+            self._mark_unsettled([units[at] for at in gone])
             units = [unit for at, unit in enumerate(units) if at not in gone]
             if not units:
                 return
@@ -140,15 +167,14 @@ class PassApplier:
         )
         return here, there
 
-    def _mark_unsettled(self, unit: Change) -> None:
-        if isinstance(unit, Remove):
-            return  # The version to delete is settled or has been replaced by now.
-        ends = [(other_side(unit.side), unit.entry.modify_index)]
-        if unit.loser:
-            ends.append((unit.side, unit.loser.modify_index))
-        for side, index in ends:
-            waiting = self._waiting[side]
-            waiting[unit.key] = index
+    def _mark_unsettled(self, units: Sequence[Change]) -> None:
+        for unit in units:
+            if isinstance(unit, Remove):
+                continue  # The version to delete is settled or has been replaced.
+            self._waiting[other_side(unit.side)][unit.key] = unit.entry.modify_index
+            if unit.loser:
+                self._waiting[unit.side][unit.key] = unit.loser.modify_index
+        for waiting in self._waiting:
             rest = sorted(waiting.items(), key=lambda item: (item[1], item[0]))
             waiting.clear()
             waiting.update(rest)
@@ -174,7 +200,7 @@ class PassApplier:
                 self._ledger.record_write(side, entry.modify_index)
         for waiting in self._waiting:
             waiting.pop(copy.key, None)
-        await self._ledger.commit(side, [], self._facts())
+        await self._ledger.commit(side, [], self._facts(), self._censuses)
         self._on_commit(side, [copy])
 
     def _operations(self, unit: Change) -> list[Operation | UnconditionalWrite]:

@@ -11,6 +11,10 @@ check fails for one of them, which then compares the clusters again.
 The state becomes invalid if a cluster is restored or the exclusion rules change. The
 state's ``Epoch`` counter is then incremented, and all key versions count as
 unreplicated.
+
+A side's status key is written before any of its new keys counts as replicated, and the
+other side records that write's index. A restore that loses a key therefore also loses
+that write, which is detected however much is written afterwards.
 """
 
 from __future__ import annotations
@@ -23,11 +27,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from pyconsul_client.errors import ApiError
 from pyconsul_replicate.batches import Operation, UnconditionalWrite
-from pyconsul_replicate.errors import ConcurrentWriterError, write_error
+from pyconsul_replicate.blocks import Block
+from pyconsul_replicate.errors import ConcurrentWriterError, is_unwritable, write_error
 from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Write
 
+from .census import Census
 from .merge import SIDES, SettledVersions, Side, other_side
 
 if TYPE_CHECKING:
@@ -46,6 +53,9 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
     """The highest index seen of the side's KV store."""
     cluster: str = ""
     """The side's trust domain, or ``""`` if it is unknown."""
+    status_index: int = 0
+    """The highest ModifyIndex seen of the side's status key."""
+    census: Census = Census()
 
     def joined(self, other: SideState) -> SideState:
         """Merge this replication state with ``other``, and return the result.
@@ -57,6 +67,8 @@ class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True
             self.facts.joined(other.facts),
             max(self.index, other.index),
             self.cluster or other.cluster,
+            max(self.status_index, other.status_index),
+            self.census.joined(other.census),
         )
 
 
@@ -72,6 +84,8 @@ class LedgerState(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=T
     """A digest of the exclusion rules. The sync state is discarded if they change."""
     mine: SideState = SideState()
     other: SideState = SideState()
+    blocked: Block | None = None
+    """The blocked deletes in the cluster that stores the key."""
 
 
 class _Key(msgspec.Struct, rename="pascal"):
@@ -102,8 +116,16 @@ class Ledger:
         clusters: tuple[str, str],
     ) -> None:
         here, there = datacenters
-        text = "\n".join((here, pair.source, there, pair.destination))
-        self.key = f"{status_dir.strip('/')}/{_digest(text)}"
+        self.names = [
+            status_dir.strip("/")
+            + "/"
+            + _digest(f"{a}\n{pair.source}\n{b}\n{pair.destination}")
+            for a, b in ((here, there), (here, ""), ("", there))
+        ]
+        """The key's name, and those that earlier versions used without agent:read."""
+        self.key = self.names[0]
+        self.blocks: list[Block | None] = [None, None]
+        """The block that each side's next transaction stores."""
         self.clusters = clusters
         self._pair = pair
         self._stores = stores
@@ -120,12 +142,44 @@ class Ledger:
         self.missing = False
         """Whether a status key is missing or belongs to an older epoch."""
 
+    async def locate(self) -> None:
+        """Continue with the status key that was written last."""
+        newest = 0
+        for name in self.names:
+            try:
+                found = await self._stores[1].entries(name, exact=True, consistent=True)
+            except ApiError as error:
+                if error.status != 403:
+                    raise
+                continue  # The policy might name only the key that is in use.
+            if found.entries and found.entries[0].modify_index > newest:
+                self.key, newest = name, found.entries[0].modify_index
+
     async def load(self) -> str:
         """Load the two-way replication state from the status keys of both clusters.
 
         Returns ``""`` normally. If the stored state is invalid, for example because a
         cluster was restored, the state is discarded and the reason is returned.
         """
+        why = await self._load()
+        while why:
+            # Another instance's write between the concurrent reads resembles a restore.
+            before = self.status_indexes
+            why = await self._load()
+            if self.status_indexes == before:
+                break
+        return why
+
+    def reset(self) -> None:
+        """Discard the record of replicated versions, and begin a new epoch."""
+        self._epoch += 1
+        self.missing = True
+        self._known = [
+            msgspec.structs.replace(known, facts=SettledVersions(), census=Census())
+            for known in self._known
+        ]
+
+    async def _load(self) -> str:
         ends, indexes = await asyncio.gather(
             asyncio.gather(
                 *(
@@ -139,6 +193,7 @@ class Ledger:
             end.entries[0].modify_index if end.entries else 0 for end in ends
         ]
         read = [_decode_state(end) for end in ends]
+        self.blocks = [state.blocked for state in read]
         epoch = max(state.epoch for state in read)
         known = [SideState(), SideState()]
         why = ""
@@ -154,7 +209,12 @@ class Ledger:
                     why = "the exclusion rules have changed"
         for side in SIDES:
             old, new = known[side].cluster, self.clusters[side]
-            if indexes[side] < known[side].index or (old and new and old != new):
+            is_older = self._status_indexes[side] < known[side].status_index
+            if (
+                is_older
+                or indexes[side] < known[side].index
+                or (old and new and old != new)
+            ):
                 why = f"the {('source', 'destination')[side]} was restored or replaced"
         self._epoch = epoch + bool(why) or 1
         self.missing = any(state.epoch != self._epoch for state in read)
@@ -163,9 +223,13 @@ class Ledger:
                 SettledVersions() if why else known[side].facts,
                 indexes[side] if why else max(known[side].index, indexes[side]),
                 self.clusters[side] or known[side].cluster,
+                self._status_indexes[side],
+                Census() if why else known[side].census,
             )
             for side in SIDES
         ]
+        if why:
+            self._written = [0, 0]
         return why
 
     @property
@@ -209,8 +273,17 @@ class Ledger:
 
     def _note(self, side: Side, index: int) -> None:
         known = self._known[side]
-        self._known[side] = SideState(
-            known.facts.with_own([index]), max(known.index, index), known.cluster
+        self._known[side] = msgspec.structs.replace(
+            known,
+            facts=known.facts.with_own([index]),
+            index=max(known.index, index),
+            status_index=self._status_indexes[side],
+        )
+
+    async def save(self, side: Side) -> None:
+        """Write a side's status key without counting more versions as replicated."""
+        await self.commit(
+            side, [], (self.facts(0), self.facts(1)), [k.census for k in self._known]
         )
 
     async def commit(
@@ -218,6 +291,7 @@ class Ledger:
         side: Side,
         operations: Sequence[Operation | UnconditionalWrite],
         facts: tuple[SettledVersions, SettledVersions],
+        censuses: Sequence[Census],
     ) -> dict[int, str]:
         """Commit KV ``operations`` to one cluster, together with the replication state.
 
@@ -228,17 +302,16 @@ class Ledger:
         the status key.
         """
         known = [
-            msgspec.structs.replace(known, facts=fact)
-            for known, fact in zip(self._known, facts, strict=True)
+            msgspec.structs.replace(known, facts=fact, census=census)
+            for known, fact, census in zip(self._known, facts, censuses, strict=True)
         ]
         value = b64encode(self._value(side, known)).decode()
         status = Write(self.key, value, 0, self._status_indexes[side])
-        new, failed = await self._stores[side].commit([*operations, status])
-        for at, text in failed.items():
-            if "ermission denied" in text:
-                raise write_error(
-                    [*operations, status][min(at, len(operations))].key, text
-                )
+        new, failed = await self._stores[side].commit(
+            [*operations, status], reports_size=True
+        )
+        if is_unwritable(reason := failed.get(len(operations), "")):
+            raise write_error(self.key, reason)
         if len(operations) in failed:
             raise ConcurrentWriterError(f"{self.key}: written by another instance")
         if not failed:
@@ -259,7 +332,11 @@ class Ledger:
             "Into": self._datacenters[side],
         }
         state = LedgerState(
-            epoch=self._epoch, rules=self._rules, mine=known[side], other=known[across]
+            epoch=self._epoch,
+            rules=self._rules,
+            mine=known[side],
+            other=known[across],
+            blocked=self.blocks[side],
         )
         return msgspec.json.encode({**seen_by_others, "TwoWay": state})
 

@@ -28,7 +28,7 @@ import msgspec
 from pyconsul_replicate.model import Entry
 
 POLICIES = ("refuse", "source", "destination", "last")
-"""The conflict policies; ``last`` picks the version that was seen last."""
+"""The conflict policies; ``last`` picks the later edit."""
 MAX_OPEN = 128
 MAX_OPEN_BYTES = 16 * 1024
 MAX_OWN = 256
@@ -134,6 +134,8 @@ class Merge(msgspec.Struct, kw_only=True):
     removes: tuple[list[Remove], list[Remove]]
     open: list[str] = []
     """Keys in conflict that the policy leaves unresolved."""
+    unordered: list[str] = []
+    """Keys in conflict for which the policy ``last`` cannot tell the later edit."""
     held: list[str] = []
     """Keys that differ, but that a session or lock holds on one side."""
     waiting: tuple[dict[str, int], dict[str, int]]
@@ -161,6 +163,8 @@ class FirstSeen:
     def __init__(self) -> None:
         self._seen: tuple[dict[str, tuple[int, int]], ...] = ({}, {})
         self._clock = count(1)
+        self.recorded: dict[str, Side] = {}
+        """The later side of current conflicts, from the clusters' change histories."""
 
     def observe(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
         """Record the current time for each unreplicated change that is new.
@@ -179,12 +183,14 @@ class FirstSeen:
             for before, versions in zip(self._seen, waiting, strict=True)
         )
 
-    def later(self, key: str) -> Side:
+    def later(self, key: str) -> Side | None:
         """Return the cluster whose change to ``key`` the replicator saw last.
 
-        The result is 0 for the source and 1 for the destination. The source wins a tie.
+        The result is 0 for the source, 1 for the destination, or ``None`` if unknown.
         """
         here, there = (seen.get(key, (0, 0))[1] for seen in self._seen)
+        if here == there or not (here and there):
+            return self.recorded.get(key)
         return 1 if there > here else 0
 
 
@@ -219,7 +225,10 @@ def merge(
             merged.unchanged += 1
             merged.adopted += sum(new)
             handled.append(key)
-        elif any(end and (end.session or end.is_lock) for end in ends):
+        elif any(end and (end.session or end.is_lock) for end in ends) or any(
+            end and end.lock_index and is_new
+            for end, is_new in zip(ends, new, strict=True)
+        ):
             merged.held.append(key)
         else:
             _decide(merged, key, ends, new, policy, watched, delete=delete)
@@ -271,10 +280,12 @@ def _decide(
     elif policy == "refuse":
         merged.open.append(key)
     else:
-        # If both versions are settled but differ, a side was restored and neither is
-        # later.
-        last = watched.later(key) if all(new) else 0
-        winner: Side = last if policy == "last" else SIDES[policy == "destination"]
+        winner = SIDES[policy == "destination"]
+        if policy == "last":
+            if (later := watched.later(key)) is None:
+                merged.unordered.append(key)
+            else:
+                winner = later
         _copy(merged, winner, key, (here, there), conflict=True)
 
 

@@ -7,27 +7,30 @@ two trees and applies the differences.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 
 import msgspec
 
+from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.http.responses import Response
-from pyconsul_replicate.base_job import BaseJob
-from pyconsul_replicate.delete_guard import DeleteGuard, PassContext
+from pyconsul_replicate.base_job import BaseJob, BlockedDeletes
+from pyconsul_replicate.delete_guard import Decision, DeleteGuard, PassContext
 from pyconsul_replicate.errors import ConcurrentWriterError, IncompletePassError
+from pyconsul_replicate.history import edit_times
 from pyconsul_replicate.model import CONFLICT_DIR
 from pyconsul_replicate.plan import Delete
 from pyconsul_replicate.preflight import check_loop, check_sides
 from pyconsul_replicate.report import LISTED_KEYS_MAX, TTL_DROPPED, size
-from pyconsul_replicate.store import Listing, Status, listing
+from pyconsul_replicate.store import Listing, listing
 from pyconsul_support.limits import Limit
 
 from .apply import Change, PassApplier, name_at
+from .census import Census
 from .ledger import Ledger
 from .merge import SIDES, FirstSeen, Merge, Remove, Rows, Side, merge, other_side
 
@@ -37,8 +40,13 @@ and is retried.
 """
 ECHO_S = 0.25
 """Seconds to wait for a watch to report this instance's own writes."""
+TIE_S = 1.0
+"""Edits whose recorded times are closer than this have no known order."""
 UpdateQueue = asyncio.Queue[tuple[Side, Listing] | ClientError]
 _HELD = "is locked on one side and differs: skipped"
+_UNORDERED = (
+    "changed at both sides: cannot tell which edit is later, so the source wins"
+)
 _OPEN = "changed at both sides: skipped"
 
 
@@ -59,9 +67,9 @@ class TwoWayJob(BaseJob):
         # Each side's guard confirms its deletes by reading the other side.
         self._guards = (
             DeleteGuard(
-                self._reverse_pair, rules, destination, self.key_filter.manages
+                self._reverse_pair, rules, destination, self.key_filter.includes
             ),
-            DeleteGuard(pair, rules, source, self.key_filter.includes),
+            DeleteGuard(pair, rules, source, self.key_filter.manages),
         )
         self._ledger = self._make_ledger(("", ""))
         self._watched = FirstSeen()
@@ -91,6 +99,7 @@ class TwoWayJob(BaseJob):
         )
         here, there = [await store.cluster() for store in self._stores]
         self._ledger = self._make_ledger((here, there))
+        await self._ledger.locate()
         await self.check_loop()
 
     async def check_loop(self) -> None:
@@ -100,7 +109,10 @@ class TwoWayJob(BaseJob):
         if self.settings.allow_loop:
             return
         look = partial(
-            check_loop, status_dir=self.settings.status_dir, own=self._ledger.key
+            check_loop,
+            status_dir=self.settings.status_dir,
+            own=self._ledger.names,
+            warn=self._warn_once,
         )
         here, there = self._datacenters
         await look(self.pair, self.source, (here, there))
@@ -119,10 +131,11 @@ class TwoWayJob(BaseJob):
 
         The comparison uses consistent reads.
         """
-        rows, merged = await self._compare()
+        listings, rows, merged = await self._compare()
         self._print_merge(merged)
+        is_hidden = self._shows_hidden(listings)
         total = sum(size(entry.value) for entry in rows[0].values())
-        same = not (merged.changes or merged.open or merged.held)
+        same = not (is_hidden or merged.changes or merged.open or merged.held)
         if same:
             self.show(f"# {self.name}: {merged.unchanged} keys equal, {total} bytes")
         return same
@@ -132,19 +145,69 @@ class TwoWayJob(BaseJob):
 
         Returns ``True`` if there are no changes and no unresolved conflicts.
         """
-        _, merged = await self._compare()
+        listings, rows, merged = await self._compare()
         self._print_merge(merged)
+        self._shows_hidden(listings)
+        for side in SIDES:
+            for problem in (
+                await self._decide(side, listings, rows, merged)
+            ).problems():
+                self.show(f"# {problem}")
         return not (merged.changes or merged.open)
 
-    async def _compare(self) -> tuple[Rows, Merge]:
-        if why := await self._ledger.load():
-            self.show(f"# {self.name}: {why}: nothing is deleted")
-        rows = self._rows(await self._read())
-        return rows, self._merge(rows, FirstSeen())
+    async def blocked_deletes(self) -> list[BlockedDeletes]:
+        """Return the deletes that a pass would block now, without writing."""
+        compared = await self._compare()
+        found: list[BlockedDeletes] = []
+        for side in SIDES:
+            decision = await self._decide(side, *compared)
+            if decision.block and decision.blocked:
+                reason = f"at {self._side_name(side)}: {decision.block.reason}"
+                store, guard = self._stores[side], self._guards[side]
+                found.append(BlockedDeletes(store, guard, decision.blocked, reason))
+        return found
 
-    def _merge(self, rows: Rows, watched: FirstSeen) -> Merge:
+    async def _compare(self) -> tuple[Sequence[Listing], Rows, Merge]:
+        why = await self._ledger.load()
+        # Unlike ``_read``, this omits siblings, which the token need not see.
+        listings = await asyncio.gather(
+            self.source.tree(self.pair, source=True, consistent=True),
+            self.destination.tree(self.pair, source=False, consistent=True),
+        )
+        rows = self._rows(listings)
+        if why := why or self._reset_if_revealed(rows):
+            self.show(f"# {self.name}: {why}: nothing is deleted")
+        return listings, rows, await self._merge(rows, FirstSeen())
+
+    def _reset_if_revealed(self, rows: Rows) -> str:
+        for side in SIDES:
+            census = self._ledger.state(side).census
+            if census.repeated(rows[side]).count > census.count:
+                self._ledger.reset()
+                return f"ACLs no longer hide some keys of {self._side_name(side)}"
+        return ""
+
+    async def _merge(self, rows: Rows, watched: FirstSeen) -> Merge:
         facts = self._ledger.facts(0), self._ledger.facts(1)
-        return merge(rows, facts, self.policy, watched, delete=self.rules.delete)
+        run = partial(
+            merge, rows, facts, self.policy, watched, delete=self.rules.delete
+        )
+        watched.recorded = {}
+        if not (merged := run()).unordered:
+            return merged
+        names = {self.pair.to_destination(key): key for key in merged.unordered}
+        here, there = await asyncio.gather(
+            edit_times(self.source, set(merged.unordered)),
+            edit_times(self.destination, names),
+        )
+        for name, (earliest, latest) in there.items():
+            if (period := here.get(key := names[name])) is None:
+                continue
+            if earliest > period[1] + TIE_S:
+                watched.recorded[key] = 1
+            elif period[0] > latest + TIE_S:
+                watched.recorded[key] = 0
+        return run() if watched.recorded else merged
 
     def _print_merge(self, merged: Merge) -> None:
         self.show(
@@ -191,22 +254,24 @@ class TwoWayJob(BaseJob):
         """
         ledger, counters = self._ledger, self.counters
         before = ledger.status_indexes
-        if why := await ledger.load():
+        why = await ledger.load()
+        # The facts and the listings must describe the same moment. Newer facts would
+        # mark older versions as settled. Older facts would mistake the copies of
+        # another instance, even a crashed one, for user writes.
+        if why or self._listings is None or ledger.status_indexes != before:
+            before = ledger.status_indexes
+            self._listings = await self._read()
+            why = await ledger.load()
+            if ledger.status_indexes != before:
+                return False
+        rows = self._rows(listings := self._listings)
+        if why := why or self._reset_if_revealed(rows):
+            counters.seen_index = 0
             self.logger.warn(
                 f"{self.name}: {why}: comparing both sides from scratch; keys missing "
                 "on one side are copied, not deleted"
             )
-        # The facts and the listings must describe the same moment. Newer facts would
-        # mark older versions as settled. Older facts would mistake the copies of
-        # another instance, even a crashed one, for user writes.
-        if self._listings is None or ledger.status_indexes != before:
-            before = ledger.status_indexes
-            self._listings = await self._read()
-            await ledger.load()
-            if ledger.status_indexes != before:
-                return False
-        rows = self._rows(self._listings)
-        merged = self._merge(rows, self._watched)
+        merged = await self._merge(rows, self._watched)
         self._warn(merged)
         counters.passes += 1
         total, done = merged.changes, 0
@@ -218,15 +283,32 @@ class TwoWayJob(BaseJob):
             if self.progress and total > self.source.max_operations:
                 self.progress(self.name, done, total)
 
-        applier = PassApplier(self.pair, self._stores, ledger, rows, merged, on_commit)
-        refusals, reason = 0, ""
+        censuses = [
+            Census.of(
+                rows[side],
+                max(listings[side].index, ledger.state(side).census.index),
+                is_partial=listings[side].trust is not Trust.COMPLETE,
+            )
+            for side in SIDES
+        ]
+        applier = PassApplier(
+            self.pair, self._stores, ledger, rows, merged, censuses, on_commit
+        )
+        decisions = [await self._decide(side, listings, rows, merged) for side in SIDES]
         missing = ledger.missing
         try:
+            if not await self._prepare(rows, decisions):
+                return False
             for side in (1, 0):  # Destination first, because the leader lock is there.
-                removes, why, refused = await self._removes(side, rows, merged)
-                reason, refusals = reason or why, refusals + refused
+                allowed = {delete.key for delete in decisions[side].allowed}
+                removes = [
+                    remove
+                    for remove in merged.removes[side]
+                    if name_at(self.pair, side, remove.key) in allowed
+                ]
                 await applier.apply(side, [*merged.copies[side], *removes])
-            if missing or (merged.adopted and applier.has_unsaved_facts):
+            has_adopted = merged.adopted and applier.has_unsaved_facts
+            if missing or has_adopted or applier.has_unsaved_census:
                 for side in (1, 0) if missing else (1,):
                     await applier.commit(side, [])
         except ConcurrentWriterError:
@@ -240,40 +322,66 @@ class TwoWayJob(BaseJob):
         counters.source_index = ledger.state(0).index
         counters.skipped_locked = len(merged.held)
         counters.open_conflicts = len(merged.open)
-        counters.refused_deletes = refusals
+        counters.partly_hidden = any(census.is_partial for census in censuses)
         counters.waiting_deletes = sum(guard.waiting for guard in self._guards)
-        counters.last_success = time.time()
-        counters.caught_up(self._listings[0].index)
-        if reason:
-            raise IncompletePassError(f"{self.name}: {reason}")
-        if merged.open:
-            raise IncompletePassError(
-                f"{self.name}: {len(merged.open)} keys changed at both sides and were "
-                f'skipped, including "{merged.open[0]}"'
-            )
+        counters.caught_up(listings[0].index)
+        self._unwritable = applier.unwritable
+        conflicts = (
+            f"{len(merged.open)} keys changed at both sides and were skipped, "
+            f'including "{key}"'
+            for key in merged.open[:1]
+        )
+        self._report(decisions, *conflicts)
         return True
 
-    async def _removes(
-        self, side: Side, rows: Rows, merged: Merge
-    ) -> tuple[list[Remove], str, int]:
-        """Check which of the planned deletes in one cluster are safe to apply.
+    async def _prepare(self, rows: Rows, decisions: Sequence[Decision]) -> bool:
+        """Store changed blocks, and write the status key of each side with new keys.
 
-        ``side`` is 0 for the source cluster and 1 for the destination. ``merged`` is a
-        merge result that lists the deletes, and ``rows`` holds both clusters' entries.
-        Returns the confirmed deletes, the reason if deletes are blocked, and the number
-        of blocked deletes.
+        Returns ``False`` if a side might have been restored since it was listed.
         """
-        guard, across = self._guards[side], other_side(side)
-        names = {name_at(self.pair, side, r.key): r for r in merged.removes[side]}
-        deletes = [Delete(name, remove.index) for name, remove in names.items()]
-        due = guard.due(deletes, whole=True)
-        known = self._ledger.state(across)
+        ledger = self._ledger
+        before = ledger.status_indexes
+        for side in (1, 0):
+            if ledger.blocks[side] != decisions[side].block:
+                ledger.blocks[side] = decisions[side].block
+                await ledger.save(side)
+        for side in (1, 0):
+            entries = rows[side].values()
+            newest = max(entries, key=attrgetter("create_index"), default=None)
+            if newest is None or newest.create_index <= before[side]:
+                continue
+            await ledger.save(side)
+            store = self._stores[side]
+            found = await store.entries(newest.key, exact=True, consistent=True)
+            if [entry.create_index for entry in found.entries] != [newest.create_index]:
+                return False
+        return True
+
+    async def _decide(
+        self, side: Side, listings: Sequence[Listing], rows: Rows, merged: Merge
+    ) -> Decision:
+        """Decide on the planned deletes in one cluster."""
+        ledger, across = self._ledger, other_side(side)
+        guard = self._guards[side]
+        if not (merged.removes[side] or ledger.blocks[side] or guard.waiting):
+            return Decision()
+        name = partial(name_at, self.pair, side)
+        returning = {copy.key for copy in merged.copies[across]}
+        absent = rows[side].keys() - rows[across].keys() - returning
+        census, seen = ledger.state(side).census, ledger.status_indexes[across]
+        is_same = census.repeated(rows[side]) == census
         context = PassContext(
-            len(rows[across]), len(rows[side]),
-            Status(source_index=known.index, cluster=known.cluster), known.cluster,
-        )  # fmt: skip
-        confirmed, why = await guard.confirm(due, context)
-        return [names[delete.key] for delete in confirmed], why, len(due) if why else 0
+            source_keys=len(rows[across]),
+            copies=[entry.key for entry in rows[side].values()],
+            new_copies=(name(copy.key) for copy in merged.copies[side]),
+            absent=[name(key) for key in absent],
+            block=ledger.blocks[side],
+            has_survivors=any(e.create_index <= seen for e in rows[across].values()),
+            is_complete=listings[across].trust is Trust.COMPLETE,
+            doubt="" if is_same else "lacks keys that ACLs might have hidden until now",
+        )
+        deletes = [Delete(name(r.key), r.index) for r in merged.removes[side]]
+        return await guard.decide(deletes, context)
 
     async def _read(self) -> tuple[Listing, Listing]:
         # Use consistent reads, because the listings must not be older than the facts. A
@@ -322,6 +430,7 @@ class TwoWayJob(BaseJob):
         """Log a warning for each key that is skipped, or copied without its TTL."""
         skipped = {(key, _HELD) for key in merged.held}
         skipped |= {(key, _OPEN) for key in merged.open}
+        skipped |= {(key, _UNORDERED) for key in merged.unordered}
         copies = (copy for side in merged.copies for copy in side)
         skipped |= {(copy.key, TTL_DROPPED) for copy in copies if copy.entry.ttl}
         fresh = sorted(skipped - self._warned)
@@ -392,9 +501,7 @@ class TwoWayJob(BaseJob):
         try:
             await self._sync_until_stable()
         except IncompletePassError as error:
-            if self.counters.last_error != str(error):
-                self.counters.last_error = str(error)
-                self.logger.error(str(error))
+            self.log_incomplete(error)
 
     async def _watch(self, side: Side, index: int, updates: UpdateQueue) -> None:
         def on_change(response: Response) -> None:
