@@ -60,7 +60,7 @@ class Host(Generic[T]):
         self._pacing = Pacing(random)
         self._view = View(name)
         key = f"{random.getrandbits(48):012x}"
-        self._own = Workload(name, key, rules, wanted, self._pacing)
+        self._own = Workload(name, key, rules, wanted, self._pacing, memory)
         self.actions = self._own.actions
         """The caller removes the actions that it performs."""
         self._steps = Steps(rules)
@@ -148,6 +148,7 @@ class Host(Generic[T]):
             accepted,
             fallback,
             is_reload=is_reload,
+            has_rolled_back=self._own.memory.has_rolled_back,
             problem_of=self.problem_of,
         )
         self._own.choose(self.shared)
@@ -327,7 +328,8 @@ class Host(Generic[T]):
         own = self._own
         if own.start is None:
             return
-        is_usable = not self.problem_of(own.wanted)
+        is_avoided = own.start.avoids(self.shared, own.wanted)
+        is_usable = not (is_avoided or self.problem_of(own.wanted))
         if is_write and is_usable and own.decide(self.shared).may_run:
             own.conclude(Start(own.wanted))
         else:

@@ -364,6 +364,8 @@ class Overview(Struct, frozen=True):
 
     def aborted(self) -> Shared:
         """Return the record after an operator's abort; raises ValueError."""
+        if not self.can_abort and self.state.halt == "aborted":
+            raise ValueError("is already aborted")
         if not self.can_abort:
             raise ValueError("has no change in progress")
         shared = self.shared.trial_failed("", "", aborted=True)

@@ -144,6 +144,8 @@ class Memory(Struct):
     """Whether the tool's files might have a change that has not passed."""
     live: list[str] = []
     """The hexadecimal names of the cached variables that are service membership."""
+    rolled_back: dict[str, str] = {}
+    """The digest of each source of a released change that did not run on this host."""
 
     def restore(self, stored: Memory) -> None:
         """Take over a cache's memory. The protocol keeps using ``numbers``."""
@@ -153,7 +155,16 @@ class Memory(Struct):
             stored.version,
         )
         self.is_on_trial, self.live = stored.is_on_trial, stored.live
+        self.rolled_back = stored.rolled_back
         self.numbers.update(stored.numbers | self.numbers)
+
+    def has_rolled_back(self, candidate: Candidate[T]) -> bool:
+        """Return whether a candidate includes the change in ``rolled_back``."""
+        inputs = candidate.inputs
+        return bool(self.rolled_back) and all(
+            name in inputs and inputs[name].digest == digest
+            for name, digest in self.rolled_back.items()
+        )
 
     def digest(self, content: object) -> str:
         """Return the keyed digest of a source's content."""

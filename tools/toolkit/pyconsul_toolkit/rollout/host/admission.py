@@ -31,6 +31,7 @@ class Admission(Generic[T]):
         fallback: Candidate[T] | None,
         *,
         is_reload: bool,
+        has_rolled_back: Callable[[Candidate[T]], bool] = lambda _: False,
         problem_of: Callable[[Candidate[T]], str] = lambda _: "",
     ) -> None:
         self.accepted = accepted
@@ -44,6 +45,7 @@ class Admission(Generic[T]):
         self._rules = rules
         self._is_reload = is_reload
         self._problem_of = problem_of
+        self._has_rolled_back = has_rolled_back
         self._numbering = numbering
         self._recall = Recall({})
         self._with_fallback = (
@@ -61,6 +63,9 @@ class Admission(Generic[T]):
         fallback = self._usable(shared, self.fallback)
         is_frozen = shared.state.paused and decision.action != "keep"
         defect = self._problem_of(wanted)
+        if decision.may_run and self.avoids(shared, wanted):
+            problem = f"version {wanted.version} was rolled back on this host"
+            return self.otherwise(shared, wanted, problem)
         if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
             return (
@@ -81,7 +86,8 @@ class Admission(Generic[T]):
             if recall is not None and recall != self._recall:
                 self._recall, self.recalled = recall, None
                 return recall
-            if recalled := self._usable(shared, self.recalled):
+            recalled = self._usable(shared, self.recalled)
+            if recalled and not self.avoids(shared, recalled):
                 return Start(recalled, f"{problem}; starting with {self._origins}")
         self.is_waiting = True
         return self.otherwise(shared, wanted, problem)
@@ -97,6 +103,14 @@ class Admission(Generic[T]):
         if self._rules.starts_unproven:
             return Start(wanted, f"{problem}; starting with it anyway")
         return Stop(problem) if self._rules.is_brief else None
+
+    def avoids(self, shared: Shared, released: Candidate[T]) -> bool:
+        """Return whether to retry a version after the start, which cannot roll back."""
+        return (
+            not self._rules.is_brief
+            and self._has_rolled_back(released)
+            and self._usable(shared, self.fallback) is not None
+        )
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide_about(shared, candidate, self.accepted, is_start=True)

@@ -8,10 +8,10 @@ from msgspec import Struct
 
 from ..decision import Decision, changes, decide_about, is_same_change
 from ..ledger import Failure, Shared, text_of
-from ..messages import Accept, Action, Apply, Start, Stop
+from ..messages import Accept, Action, Apply, Remember, Start, Stop
 from ..records import PROTOCOL, HostRecord, HostStatus, WaitsFor
 from ..rules import Rules
-from ..stamps import Candidate, Marks
+from ..stamps import Candidate, Marks, Memory
 from .admission import Admission, released_states
 from .backlog import Backlog
 from .baseline import Baseline
@@ -38,12 +38,19 @@ class Workload(Generic[T]):
     """One host's data. Its methods append the ``actions`` for the tool."""
 
     def __init__(
-        self, name: str, key: str, rules: Rules, wanted: Candidate[T], pacing: Pacing
+        self,
+        name: str,
+        key: str,
+        rules: Rules,
+        wanted: Candidate[T],
+        pacing: Pacing,
+        memory: Memory,
     ) -> None:
         self.name = name
         self.key = key
         """The process's key among the members of a trial."""
         self.rules = rules
+        self.memory = memory
         self.actions: list[Action[T]] = []
         self.backlog = Backlog(wanted)
         self.baseline = Baseline(rules)
@@ -278,6 +285,7 @@ class Workload(Generic[T]):
         self._pacing.wake()
         if turn.kind == "change":
             self.finished, self.accepted = turn, turn.candidate
+            self.memory.rolled_back = {}
             self.backlog.accepted(turn.candidate)
             self.actions.append(Accept(turn.candidate))
 
@@ -294,6 +302,12 @@ class Workload(Generic[T]):
         if not (turn.can_fail or turn.is_over):
             number = None if turn.trial else self._number
             self._rollback = _Rollback(turn.candidate, reason, not turn.trial, number)
+            if not turn.trial:  # The ledger does not keep a restart from this change.
+                inputs = turn.candidate.inputs.items()
+                self.memory.rolled_back = {
+                    name: each.digest for name, each in inputs if name in turn.changed
+                }
+                self.actions.append(Remember())
 
     def fail_trial(self, now: float, reason: str) -> None:
         """Fail the trial of a healthy host, whose rollback needs a slot."""
