@@ -139,7 +139,11 @@ class Serf:
     def receive_packet(self, data: bytes, source: gossip.Address, now: float) -> None:
         """Process a received UDP packet."""
         self.now = now
+        start = len(self._outputs)
         self.memberlist.receive_packet(data, source, now)
+        if len(self._outputs) > start + 1:
+            # A packet has the longest and newest events first, also one from Consul.
+            self._outputs[start:] = sorted(self._outputs[start:], key=_event_time)
         self._collect_outputs()
 
     def receive_stream(self, message: bytes, now: float) -> SlicedWork[bytes | None]:
@@ -444,6 +448,11 @@ class Serf:
         self._table.clock.witness(snapshot.clock)
         self.delegate.event_clock.witness(snapshot.event_clock)
         self._query_manager.clock.witness(snapshot.query_clock)
+        self.delegate.has_joined = bool(snapshot.alive.keys() - {self.name})
         self.delegate.events.minimum = snapshot.event_clock + 1
         self._query_manager.buffer.minimum = snapshot.query_clock + 1
         self.rejoining.begin(snapshot)
+
+
+def _event_time(output: Output) -> int:
+    return output.ltime if isinstance(output, UserEvent) else 0

@@ -74,6 +74,8 @@ class PoolDelegate:
         self.meta = meta
         self.event_clock = LamportClock()
         self.events = EventBuffer(serf.settings.event_buffer_slots)
+        self.has_joined = False
+        """Whether this node has been in the pool, now or according to its snapshot."""
         self.intents = BroadcastQueue()
         self.queries = BroadcastQueue()
         self.user_events = BroadcastQueue()
@@ -183,7 +185,7 @@ class PoolDelegate:
             return
         # A clock is one ahead of the last time that it witnessed.
         self._table.clock.witness(remote.ltime - 1)
-        self.event_clock.witness(remote.event_ltime - 1)
+        self._merge_event_clock(remote.event_ltime)
         self.query_manager.clock.witness(remote.query_ltime - 1)
         left = dict.fromkeys(remote.left_members)  # in order, each once
         for name in left:
@@ -208,6 +210,17 @@ class PoolDelegate:
                     )
                 )
                 yield
+
+    def _merge_event_clock(self, ltime: int) -> None:
+        """Witness a peer's event clock; a new member skips all earlier events."""
+        # New nodes can join each other before they reach the pool. Their clocks are
+        # then still at 1, whereas any pool with a leader has had an event.
+        is_new = not self.has_joined or self.event_clock.time == 1
+        self.has_joined = True
+        self.event_clock.witness(ltime - 1)
+        if is_new and self.events.minimum < ltime <= self.event_clock.time:
+            self.events.minimum = ltime
+            self._rejoining.note_event(ltime - 1)
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
         """Give a member the chance to deny a peer's report that it has left the pool.

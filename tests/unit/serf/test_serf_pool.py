@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from serf_pool import VirtualPool
 
 from pyconsul.gossip.messages import Joined
@@ -153,17 +154,50 @@ def test_event_reaches_all_once() -> None:
         assert (event.name, event.payload, event.ltime) == ("deploy", b"x", 1)
 
 
-def test_a_newcomer_replays_events() -> None:
+def fire(pool: VirtualPool, *events: str) -> None:
+    for event in events:
+        pool.do("a", lambda serf, e=event: serf.user_event(e, b"", False, pool.now))
+
+
+def test_events_that_are_fired_in_a_row_keep_their_order() -> None:
+    pool = pool_of("a", "b", "c")
+    events = ["stop", "migrate", "start", "check"]
+    fire(pool, *events)
+    pool.run(5.0)
+    for name in "abc":
+        assert [event.name for event in pool.of(name, UserEvent)] == events
+
+
+def test_a_crashed_member_gets_only_the_events_that_it_missed() -> None:
+    pool = pool_of("a", "b")
+    fire(pool, "old")
+    pool.run(30.0)
+    pool.add("c", snapshot=SnapshotState())
+    pool.join("c", "a")
+    assert "event-clock: 1" in [line.text for line in pool.of("c", SnapshotLine)]
+    pool.cut.add("c")
+    fire(pool, "missed")
+    pool.run(30.0)
+    alive = {"a": pool.nodes["a"].address}
+    pool.add("c", snapshot=SnapshotState(alive=alive, event_clock=1))
+    pool.join("c", "b")
+    assert [event.name for event in pool.of("c", UserEvent)] == ["missed"]
+
+
+@pytest.mark.parametrize("joins", ["ca", "ac", "cd ca"])
+def test_a_newcomer_skips_earlier_events(joins: str) -> None:
     pool = pool_of("a", "b")
     pool.do("a", lambda serf: serf.user_event("old", b"", False, pool.now))
     pool.run(30.0)
     pool.add("c")
-    pool.join("c", "a")
-    pool.run(1.0)
-    assert len(pool.of("c", UserEvent)) == 1
+    pool.add("d")
+    for join in joins.split():
+        pool.join(*join)
+    pool.run(90.0)  # past several push/pulls
+    assert not pool.of("d", UserEvent)
     pool.do("a", lambda serf: serf.user_event("new", b"", False, pool.now))
     pool.run(5.0)
-    assert [event.name for event in pool.of("c", UserEvent)] == ["old", "new"]
+    assert [event.name for event in pool.of("c", UserEvent)] == ["new"]
 
 
 def test_force_leave_and_prune() -> None:
