@@ -275,6 +275,13 @@ class Child:
         """Close the pipes to an exited child and reap it."""
         self._release()
 
+    def detach(self) -> None:
+        """Reap an exited child, and discard what its descendants still write."""
+        for pipe in (self._popen.stdout, self._popen.stderr):
+            if pipe is not None:
+                child_io.discard_until_eof(pipe)
+        self._release()
+
     def _release(self) -> None:
         for pipe in self._pipes():
             pipe.close()
@@ -338,7 +345,7 @@ async def run(
         if code is None or sweep:
             await child.stop(grace=grace)
         else:
-            await child.close()
+            child.detach()
     if code is None:
         return Outcome(-signals.SIGKILL, timed_out=True)
     return Outcome(code)
@@ -388,13 +395,14 @@ class Runner:
         timeout: float | None = None,  # noqa: ASYNC109 - the child is stopped, too
         grace: float = GRACE,
         output: Tail | None = None,
+        sweep: bool = True,
     ) -> Outcome:
         """Run a command to completion; ``timeout`` and ``grace`` are in seconds.
 
         ``grace`` is the time between SIGTERM and SIGKILL. If the buffer ``output`` is
         given, it captures the command's output, and any processes that the command
-        leaves behind are killed. A failure of the command is reported in the result and
-        is never raised.
+        leaves behind are killed unless ``sweep`` is false. A failure of the command is
+        reported in the result and is never raised.
         """
         assert not self.busy, "one command at a time"
         self._idle = anyio.Event()
@@ -410,7 +418,7 @@ class Runner:
                 within=timeout,
                 grace=grace,
                 output=output,
-                sweep=output is not None,
+                sweep=sweep and output is not None,
                 started=started,
             )
         finally:

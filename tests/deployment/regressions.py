@@ -90,10 +90,6 @@ REGRESSIONS = {
 }
 
 EXPECTED_FAILURES = {
-    "agent-replays-events": "restart:client-1 rotate_tls_ca",
-    "events-reversed": "fire:pair",
-    "stop-loses-event": "fire:slow",
-    "watch-ignores-default-token": "use_default_token",
     "add-server-drops-client-settings": "add_server replace_server",
     "doctor-wrong-server-certificate": "install_wrong_certificate",
 }

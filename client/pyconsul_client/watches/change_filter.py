@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
-from .diff import difference, items_by_name, missing_items
+from .diff import Difference, combine, difference, items_by_name, missing_items
 from .payload import dumps, event_index, shape
 
 IDS_MAX = 512
@@ -31,6 +31,8 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this invocation is for the watch's initial result."""
     events: list[Any] = []
     """For an event watch, the user events in the payload."""
+    diff: Difference | None = None
+    """With ``-diff``, the payload of any other watch."""
 
 
 class ChangeFilter:
@@ -60,7 +62,7 @@ class ChangeFilter:
         self._diff = diff
         self._skip_first = skip_first and seen is None
         self._resumed = seen is not None
-        self._seen_ids = dict.fromkeys(seen or ())
+        self._seen_ids = dict.fromkeys(seen or (), True)  # Whether each is handled.
         self._finished: list[str] | None = None
         self._last = ""
         self._old: Any = None
@@ -100,6 +102,8 @@ class ChangeFilter:
         if self._type == "query":
             # Prepared query responses have no usable index, so derive one.
             index = self._highest = max(self._highest, _highest(shaped["Nodes"]))
+        elif self._type == "agent_service":
+            index = 0  # It blocks on a hash (observed: Consul 1.20).
         if not self._diff:
             return Invocation(index=index, text=text, first=first)
         was_hidden, self._hidden = self._hidden, set()
@@ -107,10 +111,7 @@ class ChangeFilter:
             visible = items_by_name(self._type, shaped)
             self._hidden = was_hidden.union(hidden).difference(visible)
         diff = difference(self._type, old, shaped, self._hidden, was_hidden)
-        if diff is None:
-            return None
-        text = dumps(msgspec.structs.asdict(diff))
-        return Invocation(index=index, text=text, event=diff.event, first=first)
+        return None if diff is None else _diff_call(index, diff, first)
 
     def _judge_events(self, index: int, events: list[Any]) -> Invocation | None:
         if events:
@@ -139,19 +140,27 @@ class ChangeFilter:
     def join(self, before: Invocation, after: Invocation) -> Invocation:
         """Merge two invocations of a watch handler, ``before`` and ``after``, into one.
 
-        ``before`` was cancelled because the newer change ``after`` arrived. For an
-        event watch, the result has the user events of both. For any other watch, it has
-        only the newer data.
+        ``before`` has failed or was cancelled. The result has the user events or the
+        differences of both, and otherwise only the newer data.
         """
-        if self._type != "event":
+        if self._type == "event":
+            events = [*before.events, *after.events][-IDS_MAX:]
+            return self._call(after.index, events, before.first)
+        if before.diff is None or after.diff is None:
             return msgspec.structs.replace(after, first=before.first)
-        return self._call(after.index, [*before.events, *after.events], before.first)
+        diff = combine(self._type, before.diff, after.diff)
+        return _diff_call(after.index, diff, before.first)
+
+    def resume(self, other: ChangeFilter) -> None:
+        """Omit the user events that the filter of a replaced watch has handled."""
+        if other.has_initial_result or other._resumed:
+            self._resumed, self._skip_first = True, False
+            self._seen_ids |= {
+                key: True for key, done in other._seen_ids.items() if done
+            }
 
     def done(self, call: Invocation) -> None:
-        """Mark the user events of a finished handler invocation as handled.
-
-        This applies whether or not the handler succeeded.
-        """
+        """Mark the user events of a handler invocation as handled."""
         self._finish(_ids(call.events))
 
     def skip(self, data: Any) -> None:
@@ -163,6 +172,7 @@ class ChangeFilter:
         """
         if self._type == "event":
             ids = _ids(shape(self._type, data))
+            ids = [key for key in ids if key not in self._seen_ids]
             self._remember(ids)
             self._finish(ids)
 
@@ -178,11 +188,17 @@ class ChangeFilter:
     def _finish(self, ids: list[str]) -> None:
         if self._type == "event":
             self._finished = [*(self._finished or ()), *ids]
+            self._seen_ids.update(dict.fromkeys(ids, True))
 
     def _remember(self, ids: Iterable[str]) -> None:
-        self._seen_ids.update(dict.fromkeys(ids))
+        self._seen_ids.update(dict.fromkeys(ids, False))
         while len(self._seen_ids) > IDS_MAX:
             del self._seen_ids[next(iter(self._seen_ids))]
+
+
+def _diff_call(index: int, diff: Difference, first: bool) -> Invocation:
+    text = dumps(msgspec.structs.asdict(diff))
+    return Invocation(index=index, text=text, event=diff.event, first=first, diff=diff)
 
 
 def _ids(events: list[Any]) -> list[str]:

@@ -61,6 +61,30 @@ def difference(
     )
 
 
+def combine(type: str, before: Difference, after: Difference) -> Difference:
+    """Return one ``Difference`` that names every item of two consecutive ones.
+
+    A handler might have applied a part of ``before``. An item that was added and then
+    removed therefore counts as removed, although neither result has it.
+    """
+    old, new = items_by_name(type, before.old), items_by_name(type, after.new)
+    written = new.keys() & {
+        *before.added,
+        *before.changed,
+        *after.added,
+        *after.changed,
+    }
+    event: Event = "added" if before.event == "added" else "changed"
+    return Difference(
+        event="removed" if after.event == "removed" else event,
+        old=before.old,
+        new=after.new,
+        added=sorted(written.difference(old)),
+        changed=sorted(written.intersection(old)),
+        removed=sorted({*before.removed, *after.removed}.difference(new)),
+    )
+
+
 def missing_items(type: str, old: Any, new: Any) -> dict[str, Any]:
     """Return the items of the result ``old`` that ``new`` lacks, by name."""
     after = items_by_name(type, new)

@@ -45,8 +45,7 @@ class CommandHandler:
 
     The constructor's ``timeout`` is in seconds, and 0 means no limit. By default, the
     command inherits stdout and stderr. If the constructor's ``capture`` is true, the
-    output is captured instead, and any processes that the command leaves running are
-    killed, because nothing would read their output.
+    output is captured instead. Processes that the command leaves behind keep running.
     """
 
     def __init__(
@@ -69,6 +68,7 @@ class CommandHandler:
             env=env,
             timeout=self._timeout or None,
             output=tail,
+            sweep=False,
         )
         reason = "" if outcome.ok else str(outcome)
         output = "" if tail is None else tail.text()

@@ -1,7 +1,8 @@
 """Run a set of watches that can be reconfigured while running.
 
 A watch whose definition is unchanged keeps running after a reconfiguration, so its
-handler is not invoked again for data that the handler has already seen.
+handler is not invoked again for data that the handler has already seen. A watch that
+only gets a new token also keeps its position and its running handler.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 import anyio
+from msgspec.structs import replace
 
 from .watcher import Watcher
 
@@ -51,21 +53,25 @@ class Watches:
     def configure(self, plans: Sequence[WatchPlan]) -> None:
         """Start new watches, stop removed watches and keep unchanged ones running."""
         left = [*self._running]
-        kept: list[_Running | WatchPlan] = []
-        for plan in plans:
-            same = next((running for running in left if running.plan == plan), None)
-            if same is not None:
-                left.remove(same)
-            kept.append(same or plan)
+        kept = [_take(left, plan, _definition) for plan in plans]
+        kept = [
+            watch or _take(left, plan, _without_token)
+            for plan, watch in zip(plans, kept, strict=True)
+        ]
         for watch in left:
             # Release first, so that a new watch can take over the stored event IDs.
             watch.watcher.release()
             watch.scope.cancel()
         self._running = []
-        for watch in kept:
-            if not isinstance(watch, _Running):
-                watch = _Running(watch, self._make(watch))
+        for plan, watch in zip(plans, kept, strict=True):
+            if watch is None:
+                watch = _Running(plan, self._make(plan))
+                if plan.type == "event" and (replaced := _take(left, plan, _request)):
+                    watch.watcher.resume(replaced.watcher)
                 self._group.start_soon(self._run, watch)
+            elif watch.plan != plan:
+                watch.plan = plan
+                watch.watcher.reconnect()
             self._running.append(watch)
 
     async def stop(self, number: int) -> None:
@@ -78,6 +84,9 @@ class Watches:
         with watch.scope:
             try:
                 await self._watch(watch.plan, watch.watcher)
+                while watch.watcher.must_reconnect:
+                    watch.watcher.must_reconnect = False
+                    await self._watch(watch.plan, watch.watcher)
             finally:
                 with anyio.CancelScope(shield=True):
                     await watch.watcher.aclose()
@@ -85,3 +94,26 @@ class Watches:
             self._running.remove(watch)
         if not self._running:
             self._on_finished()
+
+
+def _take(
+    watches: list[_Running], plan: WatchPlan, key: Callable[[WatchPlan], object]
+) -> _Running | None:
+    """Remove and return the first watch whose plan has the same ``key`` as ``plan``."""
+    wanted = key(plan)
+    for at, watch in enumerate(watches):
+        if watch.plan.path == plan.path and key(watch.plan) == wanted:
+            return watches.pop(at)
+    return None
+
+
+def _definition(plan: WatchPlan) -> object:
+    return plan
+
+
+def _without_token(plan: WatchPlan) -> object:
+    return replace(plan, token="")
+
+
+def _request(plan: WatchPlan) -> object:
+    return plan.path, plan.params

@@ -5,6 +5,9 @@ watch continues. A handler that hangs is killed after its timeout. By default, a
 changes that arrive while the handler is running lead to one further invocation with the
 latest data. No user event is lost, because that invocation gets all events since the
 previous invocation.
+
+A watch with a diff or with stored event IDs advances its position only when a handler
+succeeds. Other watches do not repeat a failed invocation, as in Consul.
 """
 
 from __future__ import annotations
@@ -175,6 +178,10 @@ class Watcher:
         )
         self._waiting: deque[tuple[int, Any, Trust]] = deque()
         self._next_call: Invocation | None = None
+        self._failed_call: Invocation | None = None
+        self._between_calls: anyio.CancelScope | None = None
+        self.must_reconnect = False
+        """Whether ``watch`` must be called again; the caller then resets this."""
         self._fatal_error: ClientError | None = None
         self._changed = anyio.Event()
         self._idle = anyio.Event()
@@ -203,16 +210,32 @@ class Watcher:
             self._transport = client.transport
             self._view = views.get(self._query)
             try:
-                while True:
+                while not self.must_reconnect:
                     call, self._next_call = self._next_call, None
-                    ok, first = await self._handle(call or await self._next())
+                    with anyio.CancelScope() as self._between_calls:
+                        call = call or await self._next()
+                    if call is None:
+                        break
+                    ok, first = await self._handle(call)
                     if self._options.once or (
                         not ok and self._options.stops_on_failure(first)
                     ):
+                        self.must_reconnect = False
                         # A handler that the stop signal has killed is not a failure.
                         return ok or self._stopping
             except _FinishedError as finished_error:
                 return finished_error.ok
+        return True
+
+    def reconnect(self) -> None:
+        """Make ``watch`` return after the current invocation, keeping its position."""
+        self.must_reconnect = True
+        if self._between_calls is not None:
+            self._between_calls.cancel()
+
+    def resume(self, other: Watcher) -> None:
+        """Omit the user events that the replaced watch ``other`` has handled."""
+        self._filter.resume(other._filter)
 
     async def stop(self, number: int) -> None:
         """Send signal ``number`` to the running handler; wait briefly for its exit."""
@@ -313,6 +336,8 @@ class Watcher:
         invocation was for the watch's initial result.
         """
         done: HandlerResult | None = None
+        if self._failed_call is not None:
+            call, self._failed_call = self._filter.join(self._failed_call, call), None
         if self._options.parallel == "replace" and not self._options.once:
             while done is None:
                 done, after = await self._call_until_change(call)
@@ -365,6 +390,9 @@ class Watcher:
             done = await self._handler.call(call)
         finally:
             self._idle.set()
+        if done.reason and (self._options.diff or self._slot is not None):
+            self._failed_call = msgspec.structs.replace(call, first=False)
+            return done
         # Record this before a task that waits in ``stop`` can cancel us.
         self._filter.done(call)
         self._persist_events()

@@ -33,6 +33,7 @@ from pyconsul.agent.reload import Reloader
 from pyconsul.agent.self_test import SelfTest
 from pyconsul.agent.tls_files import AgentTls, warn_of_tls
 from pyconsul.agent.watches.configured import ConfiguredWatches
+from pyconsul.agent.watches.token_choice import TokenChoice
 from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
@@ -215,7 +216,14 @@ class Components:
             self._certificate = AutoEncryptClient(
                 config, tls, lambda: agent.tokens.agent, side.server_addresses
             )
-        self._watches = ConfiguredWatches(faces.http.app, lambda: agent.tokens.agent)
+        watch_tokens = TokenChoice(
+            agent.tokens,
+            agent.authorizer_in,
+            agent.service,
+            config.datacenter,
+            config.acl_key_lists,
+        )
+        self._watches = ConfiguredWatches(faces.http.app, watch_tokens.choose)
         # Record the files' state now so that changes during startup are detected.
         self._config_files, self._tls_files = WatchedFiles(), WatchedFiles()
         if config.auto_reload_config:

@@ -50,7 +50,7 @@ from pyconsul_support.bounded import BoundedDict, estimate_bytes
 from pyconsul_support.limits import Limit
 
 ANONYMOUS: Final = "anonymous"
-_RETRY_AFTER_S: Final = 1.0
+RETRY_AFTER_S: Final = 1.0
 """Seconds before a failed token lookup is retried.
 
 The delay keeps requests from waiting for one slow lookup after another.
@@ -85,6 +85,10 @@ forever.
 
 
 P = TypeVar("P", ACLPolicy, ACLRole)
+
+
+class UnresolvedAuthorizer(Authorizer):
+    """The default ACL policy, for a token that no server has resolved yet."""
 
 
 class AclCacheSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -317,7 +321,7 @@ class CachingAclResolver:
             return
         done.exception()  # A background lookup has no other reader.
         if (entry := self._cache.get(token)) is not None:
-            entry.cell.schedule(_RETRY_AFTER_S)
+            entry.cell.schedule(RETRY_AFTER_S)
 
     async def _lookup(self, token: str, max_age_s: float) -> Authorizer:
         at = self._clock()
@@ -503,8 +507,8 @@ class CachingAclResolver:
         """
         policy, entry = self.settings.down_policy, self._cache.get(token)
         expires_at = entry.lookup.expires_at if entry else math.inf
-        # Backdate the result so that the lookup is retried after _RETRY_AFTER_S.
-        at = self._clock() - self._ttl_s + _RETRY_AFTER_S
+        # Backdate the result so that the lookup is retried after RETRY_AFTER_S.
+        at = self._clock() - self._ttl_s + RETRY_AFTER_S
         if policy == "deny":
             lookup = _Lookup(PermissionDeniedError, -math.inf, expires_at)
         elif policy == "allow":
@@ -513,7 +517,9 @@ class CachingAclResolver:
             lookup = entry.lookup
             lookup.at = at
         else:
-            default = Authorizer((), default_allow=self.settings.default_allow)
+            default = UnresolvedAuthorizer(
+                (), default_allow=self.settings.default_allow
+            )
             lookup = _Lookup(default, at)
         if entry is None or policy == "deny":
             self._store(token, lookup)

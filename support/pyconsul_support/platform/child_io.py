@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from threading import Thread
 from typing import IO
 
 import anyio
@@ -36,13 +38,24 @@ async def read(pipe: IO[bytes], size: int) -> bytes:
     return os.read(pipe.fileno(), size)
 
 
+def discard_until_eof(pipe: IO[bytes]) -> None:
+    """Keep reading a copy of the pipe in a thread, so that its writers can continue."""
+
+    def discard(descriptor: int) -> None:
+        with suppress(OSError), open(descriptor, "rb", buffering=0) as file:
+            while file.read(_CHUNK):
+                time.sleep(0.005)  # An endless writer must not keep this process busy.
+
+    if sys.platform != "win32":
+        os.set_blocking(pipe.fileno(), True)
+    Thread(target=discard, args=(os.dup(pipe.fileno()),), daemon=True).start()
+
+
 async def write_and_close(pipe: IO[bytes], data: bytes) -> None:
     """Write all of ``data`` and close the pipe, ignoring that it is broken."""
     left = memoryview(data)
     with pipe:
         if sys.platform == "win32":
-            from threading import Thread
-
             # Closing a descriptor waits for a blocked write, so the thread has its own.
             def write(descriptor: int) -> None:
                 with suppress(OSError), open(descriptor, "wb") as file:

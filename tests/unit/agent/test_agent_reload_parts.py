@@ -181,7 +181,7 @@ def test_the_agent_asks_itself_without_a_socket() -> None:
         routes.add("hello", GET=hello)
         routes.add("later", GET=later)
         app = HttpApp(_NoCaller(), routes, http_options(config()))
-        inner = LocalTransport(app, lambda: "t")
+        inner = LocalTransport(app, "t")
         answer = await inner.get("/v1/hello?x=1", 1.0)
         assert (answer.status, answer.body) == (200, b"t")
         assert answer.headers == {"x-consul-index": "7", "a": "b"}

@@ -36,6 +36,13 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
     return run
 
 
+def always(token: str):
+    async def choose(_: WatchPlan) -> str:
+        return token
+
+    return choose
+
+
 def plan(**given: Any) -> WatchPlan:
     (made,) = read_watches([{"args": ["true"], **given}], [])
     return made
@@ -228,7 +235,7 @@ def pair(value: str) -> list[dict[str, Any]]:
 @in_loop
 async def test_a_handler_is_called_for_changed_content_only(tmp_path: Path) -> None:
     store, seen = Store(), Seen(tmp_path)
-    watches = ConfiguredWatches(store.app, lambda: "agent-token")
+    watches = ConfiguredWatches(store.app, always("agent-token"))
     watches.configure([plan(type="key", key="a", args=seen.args)])
     running = asyncio.ensure_future(watches.run())
     assert await store.asked.get() == "a agent-token "
@@ -251,7 +258,7 @@ async def test_a_handler_is_called_for_changed_content_only(tmp_path: Path) -> N
 @in_loop
 async def test_a_service_of_the_agent_is_waited_for_by_its_hash(tmp_path: Path) -> None:
     store, seen = Store(), Seen(tmp_path)
-    watches = ConfiguredWatches(store.app, lambda: "")
+    watches = ConfiguredWatches(store.app, always(""))
     watches.configure([plan(type="agent_service", service_id="w", args=seen.args)])
     running = asyncio.ensure_future(watches.run())
     store.give({"ID": "w", "Extra": {}}, ContentHash="h1")
@@ -268,7 +275,7 @@ async def test_equal_watches_go_on_across_a_reload() -> None:
     store = Store()
     first = plan(type="key", key="a", token="own")
     second = plan(type="key", key="b")
-    watches = ConfiguredWatches(store.app, lambda: "")
+    watches = ConfiguredWatches(store.app, always(""))
     watches.configure([first])
     running = asyncio.ensure_future(watches.run())
     assert await store.asked.get() == "a own "
@@ -286,7 +293,7 @@ async def test_equal_watches_go_on_across_a_reload() -> None:
 async def test_what_fails_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG")
     store = Store()
-    watches = ConfiguredWatches(store.app, lambda: "")
+    watches = ConfiguredWatches(store.app, always(""))
     args = ["/bin/sh", "-c", "seq 2000; exit 3"]
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
@@ -306,7 +313,7 @@ async def test_the_end_of_a_watch_ends_its_program(tmp_path: Path) -> None:
     started = tmp_path / "started"
     store = Store()
     args = ["/bin/sh", "-c", f"echo $$ > {started}; sleep 60"]
-    watches = ConfiguredWatches(store.app, lambda: "")
+    watches = ConfiguredWatches(store.app, always(""))
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
     store.give(None, 404, Index=3)
@@ -363,3 +370,20 @@ async def test_requests_carry_json_and_index() -> None:
     refused = f"http://{where}/x: dial tcp {where}: connection refused"
     assert (await handler.call(call)).reason == refused
     await handler.aclose()
+
+
+@in_loop
+async def test_a_started_application_survives_and_can_write(tmp_path: Path, caplog):
+    caplog.set_level("DEBUG")
+    app = "until [ -e go ]; do sleep 0.05; done; seq 50000 && touch alive"
+    args = ["sh", "-c", f"cd {tmp_path}; nohup timeout 90 sh -c '{app}' & echo started"]
+    store = Store()
+    watches = ConfiguredWatches(store.app, always(""))
+    watches.configure([plan(type="key", key="a", args=args)])
+    running = asyncio.ensure_future(watches.run())
+    store.give(None, 404, Index=3)
+    await asyncio.to_thread(wait, lambda: "watch handler output" in caplog.text)
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    (tmp_path / "go").touch()
+    await asyncio.to_thread(wait, (tmp_path / "alive").exists)

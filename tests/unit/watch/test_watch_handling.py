@@ -268,6 +268,15 @@ def test_a_state_file_that_is_none(agent, tmp_path):
         assert command.err.read_text().startswith("Error reading the state file: ")
 
 
+def test_a_script_in_the_current_directory_gets_a_hint(agent, tmp_path, monkeypatch):
+    put(agent, 0, 5)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "handler.sh").touch(0o755)
+    with Command(tmp_path, *KEY, "handler.sh") as command:
+        assert command.wait() == 1
+        assert "Use ./handler.sh" in command.err.read_text()
+
+
 # -- words ----------------------------------------------------------------------
 
 

@@ -8,6 +8,7 @@ the first result, the watch continues, unless ``-on-error`` says otherwise.
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -164,6 +165,7 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
     from .command import joining_splits_arguments
 
     argv, http = tuple(flags.operands), None
+    _explain_local_program(argv)
     joined = flags.switch("shell")
     if joined and "shell" not in flags.given:
         joined = not joining_splits_arguments(argv)
@@ -187,6 +189,17 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
     )
 
 
+def _explain_local_program(argv: Sequence[str]) -> None:
+    """Print a hint if a handler is in the current directory, but not in ``PATH``."""
+    from shutil import which
+
+    name = argv[0].partition(" ")[0] if argv else ""
+    if not os.path.dirname(name) and os.path.isfile(name) and not which(name):
+        print_stderr(
+            f"Hint: {name} is not in PATH. Use ./{name} to run the local file."
+        )
+
+
 def _from_files(flags: Flags) -> list[WatchPlan]:
     """Load the watch definitions from the ``-file`` paths.
 
@@ -203,6 +216,7 @@ def _from_files(flags: Flags) -> list[WatchPlan]:
     dc = flags.text("datacenter")
     made: list[WatchPlan] = []
     for plan in plans:
+        _explain_local_program(plan.argv)
         params, given = plan.params, plan.given
         if dc and "datacenter" not in given:
             params, given = (*params, ("dc", dc)), given | {"datacenter": dc}

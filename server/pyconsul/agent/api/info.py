@@ -91,7 +91,7 @@ class FullAgent(Agent):
         """A function that lists the expiry of certificates, which is set likewise."""
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
-        self.leaves = LeafCertCache(caller, self._authorizer_in)
+        self.leaves = LeafCertCache(caller, self.authorizer_in)
         self._remote_resolvers = BoundedDict[str, CachingAclResolver](ACL_CACHE_BYTES)
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller, process.resolver)
@@ -118,7 +118,7 @@ class FullAgent(Agent):
             return ALLOW_ALL
         return self._process.delegate.get_authorizer(token)
 
-    def _authorizer_in(
+    def authorizer_in(
         self, token: str, datacenter: str
     ) -> Authorizer | asyncio.Future[Authorizer]:
         """Resolve an ACL token to its authorizer in the given datacenter.

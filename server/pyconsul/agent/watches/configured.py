@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from importlib import import_module
 
 import anyio
@@ -15,9 +15,11 @@ from pyconsul_client.watches.plans import WatchPlan
 class ConfiguredWatches:
     """Runs the configured watches; call ``configure`` after each reload."""
 
-    def __init__(self, app: HttpApp, default_token: Callable[[], str]) -> None:
+    def __init__(
+        self, app: HttpApp, token_for: Callable[[WatchPlan], Awaitable[str]]
+    ) -> None:
         self._app = app
-        self._default_token = default_token
+        self._token_for = token_for
         self._plans: Sequence[WatchPlan] = ()
         self._changed = asyncio.Event()
 
@@ -36,7 +38,7 @@ class ConfiguredWatches:
         from pyconsul.agent.watches.runner import new_watches
 
         async with anyio.create_task_group() as group:
-            watches = new_watches(group, self._app, self._default_token)
+            watches = new_watches(group, self._app, self._token_for)
             while True:
                 self._changed.clear()
                 watches.configure(self._plans)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
@@ -20,7 +20,7 @@ class LocalTransport:
 
     surplus = False
 
-    def __init__(self, app: HttpApp, token: Callable[[], str]) -> None:
+    def __init__(self, app: HttpApp, token: str) -> None:
         self._app = app
         self._token = token
 
@@ -38,7 +38,7 @@ class LocalTransport:
         Return the response. An exception from an asynchronous handler becomes an error
         response. ``body``, ``headers`` and the timeout ``within`` are ignored.
         """
-        token = self._token()
+        token = self._token
         named = {b"x-consul-token": token.encode()} if token else {}
         request = self._app.open(method, target.encode(), named)
         answer = self._app.handle(request)

@@ -7,9 +7,10 @@ HTTP API in process and report to the agent's log.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+import anyio
 from anyio.abc import TaskGroup
 
 from pyconsul.agent.watches.local_transport import LocalTransport
@@ -29,6 +30,8 @@ from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 
 log = logging.getLogger("agent")
+TOKEN_CHECK_S = 5.0
+"""Seconds between two choices of the token for a watch that has none of its own."""
 _SELECTORS = ("key", "prefix", "service", "state", "name", "datacenter")
 
 
@@ -77,12 +80,20 @@ class WatchLogger:
 class _ReportingTransport(LocalTransport):
     """Reports the queries of a watch, which the client library retries."""
 
-    def __init__(self, app: HttpApp, token: Callable[[], str], subject: str) -> None:
+    def __init__(
+        self,
+        app: HttpApp,
+        token: str,
+        subject: str,
+        check_token: Callable[[], Awaitable[None]],
+    ) -> None:
         super().__init__(app, token)
+        self._check_token = check_token
         self._queries = Operation("watch-query", "", subject)
 
     async def request(self, method: str, target: str, **options: Any) -> Response:
         response = await super().request(method, target, **options)
+        await self._check_token()
         if response.status in (200, 404):
             self._queries.succeeded()
         else:
@@ -91,19 +102,31 @@ class _ReportingTransport(LocalTransport):
 
 
 def new_watches(
-    group: TaskGroup, app: HttpApp, default_token: Callable[[], str]
+    group: TaskGroup, app: HttpApp, token_for: Callable[[WatchPlan], Awaitable[str]]
 ) -> Watches:
     """Return an empty set of watches that run in ``group`` and query ``app``."""
 
     async def watch(plan: WatchPlan, watcher: Watcher) -> None:
-        http = _ReportingTransport(
-            app, lambda: plan.token or default_token(), _subject(plan)
-        )
-        options = Options()
-        # The transport sends the token; the watcher only checks that there is one.
-        options.token = plan.token or default_token()
+        async def check_token() -> None:
+            if not plan.token and await token_for(plan) != token:
+                watcher.reconnect()
+                # A response for the previous token must not reach the handler.
+                await anyio.sleep_forever()
+
+        async def follow_token() -> None:
+            while not plan.token:
+                await anyio.sleep(TOKEN_CHECK_S)
+                await check_token()
+
         try:
-            await watcher.watch(Client(options=options, transport=http))
+            options = Options()
+            # The transport sends the token; the watcher only checks that there is one.
+            token = options.token = plan.token or await token_for(plan)
+            http = _ReportingTransport(app, token, _subject(plan), check_token)
+            async with anyio.create_task_group() as following:
+                following.start_soon(follow_token)
+                await watcher.watch(Client(options=options, transport=http))
+                following.cancel_scope.cancel()
         except Exception:  # One failing watch must not stop the others.
             log.exception("watch failed: type=%s", plan.type)
 
@@ -111,6 +134,7 @@ def new_watches(
 
 
 def _watcher(plan: WatchPlan) -> Watcher:
+    # As in Consul, a command has no timeout, because a deployment can take long.
     handler = (
         CommandHandler(plan.argv, capture=True)
         if plan.http is None

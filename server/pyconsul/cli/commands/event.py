@@ -11,7 +11,8 @@ from pyconsul_client.commandline import NODE, SERVICE, Flag, Flags
 
 @command(
     "Usage: pyconsul event [options] [PAYLOAD]\n\n"
-    "  Fires a user event. Agents that have a watch for the event run its handler.\n\n"
+    "  Fires a user event. Agents that have a watch for the event run its handler.\n"
+    "  With ACLs, the token needs agent:read and event:write.\n\n"
     "      $ pyconsul event -name=deploy -service=web 1.6.2",
     Flag("name", "Name of the event."),
     Flag(
