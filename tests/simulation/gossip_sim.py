@@ -171,6 +171,7 @@ class GossipSim:
         """
         for node in self.nodes:
             self.start(node)
+            node.serf.delegate.has_joined = True
         everyone: list[RemoteNode] = []
         for node in self.nodes:
             own = node.serf.memberlist.local

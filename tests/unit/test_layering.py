@@ -162,7 +162,7 @@ INNER = {
         "secrets": "",
         "tls_files": "",
         "logs": "",
-        "watches": "",
+        "watches": "local",
         "join_providers": "",
         "local": "",
         "mesh": "",

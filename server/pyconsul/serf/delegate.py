@@ -185,7 +185,7 @@ class PoolDelegate:
             return
         # A clock is one ahead of the last time that it witnessed.
         self._table.clock.witness(remote.ltime - 1)
-        self._merge_event_clock(remote.event_ltime)
+        self._merge_event_clock(remote.event_ltime, join)
         self.query_manager.clock.witness(remote.query_ltime - 1)
         left = dict.fromkeys(remote.left_members)  # in order, each once
         for name in left:
@@ -211,11 +211,11 @@ class PoolDelegate:
                 )
                 yield
 
-    def _merge_event_clock(self, ltime: int) -> None:
+    def _merge_event_clock(self, ltime: int, join: bool) -> None:
         """Witness a peer's event clock; a new member skips all earlier events."""
         # New nodes can join each other before they reach the pool. Their clocks are
         # then still at 1, whereas any pool with a leader has had an event.
-        is_new = not self.has_joined or self.event_clock.time == 1
+        is_new = not self.has_joined or (join and self.event_clock.time == 1)
         self.has_joined = True
         self.event_clock.witness(ltime - 1)
         if is_new and self.events.minimum < ltime <= self.event_clock.time:

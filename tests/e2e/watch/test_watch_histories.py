@@ -47,7 +47,8 @@ def is_omitted(step, watch, call, earlier):
         return not call["input"]
     if step == ["elect"] or (step == ["restart"] and watch.startswith("tool.")):
         return call == earlier[-1]
-    return False
+    # Consul also reports a new order of a service's tags, which is random.
+    return len(step) > 1 and watch.endswith(".services") and call == earlier[-1]
 
 
 @pytest.mark.timeout(600)

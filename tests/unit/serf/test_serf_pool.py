@@ -184,7 +184,7 @@ def test_a_crashed_member_gets_only_the_events_that_it_missed() -> None:
     assert [event.name for event in pool.of("c", UserEvent)] == ["missed"]
 
 
-@pytest.mark.parametrize("joins", ["ca", "ac", "cd ca"])
+@pytest.mark.parametrize("joins", ["ca", "ac", "cd ca da"])
 def test_a_newcomer_skips_earlier_events(joins: str) -> None:
     pool = pool_of("a", "b")
     pool.do("a", lambda serf: serf.user_event("old", b"", False, pool.now))
