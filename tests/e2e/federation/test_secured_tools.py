@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Loopback
+from manual_policies import policies
 from rollout_hosts import needs_haproxy, play_demo
 
 from pyconsul_client.errors import ClientError
@@ -23,17 +24,10 @@ from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 
 BIN = Path(sys.executable).parent
-MANUAL = Path(__file__).parents[3] / "docs" / "how-to"
 DEADLINE_S = 60.0
 BACKEND = '{{ range service "web" }}server {{ .Address }}:{{ .Port }}{{ end }}'
 UNKNOWN_TOKEN = "11111111-2222-3333-4444-555555555555"
 pytestmark = pytest.mark.timeout(300)
-
-
-def policies_of(page):
-    """Return the HCL blocks of a page's "ACL policy" section."""
-    section = (MANUAL / page).read_text().partition("\n## ACL policy")[2]
-    return re.findall(r"```hcl\n(.*?)```", section.partition("\n## ")[0], re.DOTALL)
 
 
 def until(condition):
@@ -185,7 +179,7 @@ def secured(tmp_path_factory):
 
 
 def test_template_with_its_documented_policy(secured):
-    (rules,) = policies_of("tools/template.md")
+    (rules,) = policies("docs/how-to/tools/template.md")
     text = BACKEND + ' {{ key "app/limit" }} {{ key "app/limit@dc2" }}'
     done = secured.render(text, "-once", env=secured.https | secured.token(rules))
     assert (done.returncode, done.stderr) == (0, "")
@@ -193,14 +187,14 @@ def test_template_with_its_documented_policy(secured):
 
 
 def test_envconsul_with_its_documented_policy(secured):
-    (rules,) = policies_of("tools/envconsul.md")
+    (rules,) = policies("docs/how-to/tools/envconsul.md")
     env = secured.local | secured.token(rules)
     words = ("-once", "-prefix=app@dc2", "-upcase", "printenv", "LIMIT")
     assert secured.output("envconsul", *words, env=env) == "20\n"
 
 
 def test_watch_with_its_documented_policy(secured):
-    (rules,) = policies_of("use/watches.md")
+    (rules,) = policies("docs/how-to/use/watches.md")
     env = secured.local | secured.token(rules)
     words = ("watch", "-once", "-type=service", "-service=web", "cat")
     (instance,) = json.loads(secured.output("pyconsul", *words, env=env))
@@ -208,7 +202,7 @@ def test_watch_with_its_documented_policy(secured):
 
 
 def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
-    *_, caller, agents = policies_of("use/locks.md")
+    *_, caller, agents = policies("docs/how-to/use/locks.md")
     env = secured.local | secured.token(caller)
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)
@@ -230,7 +224,7 @@ def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
 
 
 def test_replicate_with_its_documented_policy(secured):
-    rules, *_ = policies_of("tools/replicate.md")
+    rules, *_ = policies("docs/how-to/tools/replicate.md")
     env = secured.in_dc2 | secured.token(rules)
     words = ("-prefix=app@dc1:backup/app", "-once")
     secured.api("PUT", "kv/backup/app/obsolete?dc=dc2", b"1")
@@ -313,7 +307,7 @@ def test_replicate_names_the_settings_of_the_source(secured):
 @pytest.mark.parametrize("program", ["envconsul", "pyconsul-template"])
 def test_a_reload_with_wrong_settings_keeps_the_child(secured, tmp_path, program):
     config, log, pids = (tmp_path / name for name in ("config.json", "log", "pids"))
-    (rules,) = policies_of("tools/envconsul.md")
+    (rules,) = policies("docs/how-to/tools/envconsul.md")
     token = secured.token(rules)["CONSUL_HTTP_TOKEN"]
     good = {"address": f"{secured.client}:8500", "token": token}
     child = tmp_path / "child"
@@ -386,7 +380,7 @@ def test_a_wrong_connection_setting_is_named(secured, name, value):
 
 
 def test_a_new_token_keeps_the_results_of_an_unreachable_datacenter(secured, tmp_path):
-    (rules,) = policies_of("tools/template.md")
+    (rules,) = policies("docs/how-to/tools/template.md")
     source, out, log = tmp_path / "in.ctmpl", tmp_path / "out", tmp_path / "log"
     source.write_text('{{ key "app/limit" }} {{ key "app/limit@dc2" }}')
     config = tmp_path / "config.json"
@@ -417,8 +411,8 @@ def test_a_new_token_keeps_the_results_of_an_unreachable_datacenter(secured, tmp
 
 @needs_haproxy
 def test_the_rollout_demo_with_its_documented_policies(secured):
-    app, operator = policies_of("tools/rollouts.md")
-    (template,) = policies_of("tools/template.md")
+    app, operator = policies("docs/how-to/tools/rollouts.md")
+    (template,) = policies("docs/how-to/tools/template.md")
     environments = {
         "app": secured.local | secured.token(app),
         "haproxy": secured.https | secured.token(template),
