@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 CAN_EXEC = sys.platform != "win32"
 """Whether another program can replace this process."""
+LEAVES_ORPHANS = sys.platform != "win32"
+"""Whether children keep running when this process is killed."""
 
 
 def environment_bytes() -> dict[bytes, bytes]:

@@ -8,6 +8,8 @@ SIGKILL after a grace period. On Windows, it terminates the child's job immediat
 
 The child therefore cannot outlive the lock when the holder is suspended or killed. This
 module has few imports, because a watchdog starts with every child.
+
+``pyconsul-template`` writes the time ``inf``, so only its death stops its child.
 """
 
 import os

@@ -4,14 +4,18 @@ import json
 import re
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
+from urllib.request import urlopen
 
 import pytest
+from envconsul_process import put
 from running_agent import free_port
 from template_process import run, starter, until
 from typed_docs import ROOT, blocks
 
+from pyconsul_support.platform.process_tree import Member
 from pyconsul_template.data.from_file import parse_data
 from pyconsul_template.data.source import Source
 from pyconsul_template.languages import open_template
@@ -150,3 +154,62 @@ def test_the_guide_leads_to_a_running_haproxy(agent, start, tmp_path):
     until("HAProxy has all servers", lambda: servers() == len(INSTANCES))
     assert run(tmp_path, "status", "-config=c.hcl").returncode == 0
     assert not (tmp_path / "reloaded").exists()
+
+
+CHILD_CONFIGS = {
+    "HAProxy": """
+frontend test
+    mode http
+    timeout client 5s
+    bind 127.0.0.1:PORT
+    http-request return content-type text/plain string {{ key('app/v') }}
+""",
+    "nginx": """
+daemon off; pid DIR/pid; error_log stderr; events {}
+http {
+    access_log off;
+    {% for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi") %}
+    {{ kind }}_temp_path DIR/{{ kind }};
+    {% endfor %}
+    server { listen 127.0.0.1:PORT; return 200 "{{ key('app/v') }}"; }
+}
+""",
+}
+
+
+@pytest.mark.parametrize("name", CHILD_CONFIGS)
+def test_the_exec_example_reloads_and_ends_with_the_tool(name, agent, start, tmp_path):
+    page = (ROOT / "docs/how-to/tools/template/child.md").read_text()
+    [(command, reload)] = re.findall(rf"\| {name}.*`(\[.*\])` \| `(\w+)`", page)
+    program, *flags, _ = json.loads(command)
+    port, path = free_port(), str(tmp_path / "conf")
+    text = CHILD_CONFIGS[name].replace("PORT", str(port)).replace("DIR", str(tmp_path))
+    (tmp_path / "t.j2").write_text(text)
+    argv = [{"haproxy": HAPROXY, "nginx": NGINX}[program], *flags, path]
+    config = {"exec": {"command": argv, "reload_signal": reload}}
+    (tmp_path / "c.json").write_text(json.dumps(config))
+
+    def served():
+        with urlopen(f"http://127.0.0.1:{port}", timeout=5) as response:
+            return response.read()
+
+    def reload_and_stop(stop):
+        put(agent, app__v="1")
+        tool = start("-config=c.json", "-log-level=info", f"-template=t.j2:{path}")
+        until("the child has started", lambda: served() == b"1")
+        for value in "234":
+            put(agent, app__v=value)
+        until("the child has reloaded", lambda: served() == b"4")
+        assert tool.text().count("started the child") == 1
+        children = [Member(c.pid) for c in Member(tool.process.pid).children()]
+        try:
+            stop(tool.process)
+            until("no process is left", lambda: not any(c.is_alive for c in children))
+        finally:
+            for child in children:
+                child.send(signal.SIGTERM)
+        with pytest.raises(OSError, match="refused"):
+            served()
+
+    reload_and_stop(subprocess.Popen.kill)
+    reload_and_stop(subprocess.Popen.terminate)

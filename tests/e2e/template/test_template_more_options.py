@@ -312,6 +312,6 @@ def test_the_status_says_how_changes_are_heard_of(
         wanted = {"tier": "long polls", "questions": 40, "long_polls": 40, "guarded": 0}
         until("blocking", lambda it=wanted: status(tmp_path)["watches"] == it)
         shown = run(tmp_path, "status", "-status-addr=unix:s").stdout
-        assert "40 questions, by long polls: " in shown
+        assert "Queries: 40 (40 blocking)" in shown
         assert one.end() == 0
         (tmp_path / "out").unlink()

@@ -142,3 +142,17 @@ def test_secrets_are_recorded_only_on_request(flags, wanted):
     assert run(["-data=in.yaml", "-template=t.ctmpl", "-record=data.yaml", *flags]) == 0
     assert ("hush" in Path("data.yaml").read_text()) == bool(flags)
     assert rendered(text) == wanted
+
+
+@pytest.mark.parametrize(
+    ("filters", "wanted"),
+    [
+        ("map(attribute='tags') | sum(start=[])", "['v2']"),
+        ("sum('tags', ['a'])", "['a', 'v2']"),
+        ("sum('tags', ())", "('v2',)"),
+        ("sum(attribute='port')", "80"),
+    ],
+)
+@pytest.mark.usefixtures("folder")
+def test_sum_adds_tags_to_a_list(filters, wanted):
+    assert rendered("{{ service('web') | " + filters + " }}", "t.j2") == wanted

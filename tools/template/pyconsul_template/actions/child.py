@@ -93,7 +93,26 @@ class Child(Supervisor):
         log.info("started the child %s, process %d", command, process.pid)
         if command.timeout_s:
             self._begin("timeout", self._time_out)
+        if group and processes.LEAVES_ORPHANS:
+            self._begin("watchdog", lambda: self._run_watchdog(process.pid))
         return ChildProcess(process, program, has_group=group)
+
+    async def _run_watchdog(self, pid: int) -> None:
+        """Have the child stopped if the tool is killed.
+
+        An orphaned HAProxy would share its ports with the next one, and keep serving
+        its old configuration.
+        """
+        try:
+            with processes.start_watchdog(pid, self.core.rules.kill_timeout) as guard:
+                try:
+                    assert guard.stdin is not None
+                    guard.stdin.write(b"inf\n")  # A suspended tool keeps its child.
+                    await asyncio.Event().wait()
+                finally:
+                    guard.kill()
+        except OSError as error:
+            log.warning("cannot start the child's watchdog: %s", error)
 
     async def _time_out(self) -> None:
         await asyncio.sleep(timeout_s := self.plan.command.timeout_s)

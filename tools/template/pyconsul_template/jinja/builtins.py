@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, cast
 
-from jinja2 import filters, tests
+from jinja2 import Environment, filters, pass_environment, tests
 
 from pyconsul_template.data.pending import PENDING, NotReady
 
@@ -40,7 +40,20 @@ def _adapted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     return apply
 
 
+@pass_environment
+def _sum(
+    environment: Environment, iterable: Any, attribute: Any = None, start: Any = 0
+) -> Any:
+    """Add items. Tags are tuples, which Python does not add to lists."""
+    if attribute is not None:
+        iterable = map(filters.make_attrgetter(environment, attribute), iterable)
+    if start.__class__ is list:
+        iterable = (list(i) if i.__class__ is tuple else i for i in iterable)
+    return sum(iterable, start)
+
+
 FILTERS, TESTS = (
     {name: _adapted(name, function) for name, function in table.items()}
     for table in cast("list[dict[str, Any]]", [filters.FILTERS, tests.TESTS])
 )
+FILTERS["sum"] = _adapted("sum", _sum)

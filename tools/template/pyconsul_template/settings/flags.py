@@ -139,6 +139,12 @@ def settings_of(
         settings.record = Path(record)
     elif settings.records_secrets:
         raise ConfigError("-record-secrets needs -record=FILE")
+    if settings.explain or settings.data or (settings.dry and settings.once):
+        # These runs often use the configuration of an instance that is running.
+        if "pid-file" not in call.given:
+            settings.pid_file = ""
+        if "status-addr" not in call.given and "http-addr" not in call.given:
+            settings.status_addr = ""
     return settings
 
 

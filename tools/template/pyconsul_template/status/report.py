@@ -326,10 +326,7 @@ def overview(status: Status) -> str:
     watches = status.watches
     if watches is None:
         return text
-    return (
-        f"{text}\n{watches.questions} questions, by {watches.tier}: "
-        f"{watches.long_polls} long polls, {watches.guarded} guarded\n"
-    )
+    return f"{text}\nQueries: {watches.questions} ({watches.long_polls} blocking)\n"
 
 
 def _table(rows: Iterable[tuple[str, ...]]) -> list[str]:
