@@ -45,8 +45,8 @@ def strings(values: str | Iterable[str]) -> list[str]:
     """Return a list of strings, in which a single string is one item."""
     if isinstance(values, str):
         return [values] if values else []
-    if isinstance(values, bytes):
-        raise TypeError("expected a str or a list of str, not bytes")
+    if isinstance(values, bytes | int):
+        raise TypeError(f"expected a str or a list of str, not {type(values).__name__}")
     return list(values)
 
 

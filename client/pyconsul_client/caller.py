@@ -207,6 +207,10 @@ class Caller:
 
 def _check_read(path: str, how: Read) -> None:
     """Reject the read options that the agent would silently ignore."""
+    if not hasattr(how, "wait"):
+        raise TypeError(
+            f"how must be a Read, such as Read(index=5), not {type(how).__name__}"
+        )
     if isinstance(how.wait, str):
         raise TypeError(f"wait must be a number of seconds, not {how.wait!r}")
     if not path.startswith(("/v1/catalog/", "/v1/health/")):

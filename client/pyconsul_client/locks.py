@@ -324,6 +324,8 @@ class Lock:
         something else, and ClientError after too many errors.
         """
         self._held = False
+        if isinstance(timeout, str):
+            raise TypeError(f"timeout must be a number of seconds, not {timeout!r}")
         if timeout is not None and timeout <= 0:
             return await self._attempts(once=True)
         with anyio.move_on_after(timeout):

@@ -286,6 +286,8 @@ def resolve(
     options.client_cert = client_cert or env.get("CONSUL_CLIENT_CERT", "")
     options.client_key = client_key or env.get("CONSUL_CLIENT_KEY", "")
     options.server_name = server_name or env.get("CONSUL_TLS_SERVER_NAME", "")
+    if isinstance(options.token, int):
+        raise TypeError('token must be a str; put a port in the address: "host:8500"')
     for value in (options.token, options.auth):
         if not value.isprintable():
             # A newline would allow header injection.
