@@ -37,7 +37,8 @@ from ..advice import is_single_key
 from ..backoff import backoff_delay
 from ..errors import HiddenError
 from ..http.responses import Freshness, Response, error_of, freshness_of
-from ..queries import Query, decode
+from ..queries import Kind, Query, decode
+from .hidden_keys import HiddenKeys
 from .trust import Trust as Trust
 from .trust import is_empty, is_too_stale, probe_passes, probes_for
 from .trust import trust_of as trust_of
@@ -85,6 +86,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     guarded_interval: float = 300.0
     """An unused setting that is accepted for backward compatibility."""
     confirm_empty: bool = True
+    keep_hidden: bool = False
+    """Whether a prefix keeps the last value of a key that ACLs have begun to hide."""
 
 
 class Mode(enum.Enum):
@@ -152,6 +155,7 @@ class ViewCore:
         "_digest",
         "_failures",
         "_hash",
+        "_hidden",
         "_last_item",
         "_mode",
         "_must_retry",
@@ -190,6 +194,7 @@ class ViewCore:
         self.trust = Trust.UNKNOWN
         """How far ``data`` can be trusted now; it is unknown after any failure."""
         self._last_item: Any = None
+        self._hidden: HiddenKeys | None = None
         self._probes: tuple[Request, ...] = ()
         self._probed_until = -math.inf
         self._asked_at = 0.0
@@ -227,7 +232,8 @@ class ViewCore:
         backoff = max(self._not_before - now, 0.0)
         if not (may_block or is_due) and self.is_settled:
             backoff = self.rules.poll_interval * self._random.uniform(0.9, 1.1)
-        delay = backoff + self._take_token(now + backoff)
+        # The rate limit would delay the deletion of many keys by minutes.
+        delay = backoff + (0.0 if self._probes else self._take_token(now + backoff))
         wait = min(self.rules.wait, max_wait) if index else 0.0
         timeout = wait + wait / 16 + self.rules.margin
         probe = Query(*self._probes[0]) if self._probes else None
@@ -257,7 +263,7 @@ class ViewCore:
         """
         status, headers, body = response.status, response.headers, response.body
         if self._probes:
-            return self._probed(response)
+            return self._probed(query, response)
         if status != 200 and not (status == 404 and query.missing_is_data):
             raise error_of(response)
         trust = trust_of(query.path, headers, body, has_token=has_token)
@@ -267,13 +273,20 @@ class ViewCore:
             if self._starts_probing(query, trust):
                 return self._discard(Mode.CONSISTENT if self.data else self._mode)
             trust = Trust.PARTIAL
-        verdict = self.answered(
-            freshness_of(headers),
-            hashlib.blake2b(body, digest_size=16, salt=b"%d" % status).digest(),
-            decoded or (lambda: decode(query, status, body)),
-        )
+        salt = b"%d %d" % (status, trust is Trust.COMPLETE)
+        digest = hashlib.blake2b(body, digest_size=16, salt=salt).digest()
+        result = decoded or (lambda: decode(query, status, body))
+        keeps = self.rules.keep_hidden and query.kind is Kind.KV_PAIRS
+        if keeps and trust is Trust.PARTIAL and self.data and digest != self._digest:
+            self._hidden = self._hidden or HiddenKeys()
+            merged = self._hidden.merge(self.data, result())
+            if self._hidden.unchecked:
+                return self._probe_next_key(query, self._hidden)
+            verdict = self.answered(freshness_of(headers), digest, lambda: merged)
+        else:
+            verdict = self.answered(freshness_of(headers), digest, result)
         if verdict is not Verdict.DISTRUSTED:
-            self.trust = trust
+            self.trust, self._hidden = trust, None
             self.remember(self.data)
         return verdict
 
@@ -290,8 +303,19 @@ class ViewCore:
         self._probes = tuple(probes or ())
         return bool(probes)
 
-    def _probed(self, response: Response) -> Verdict:
-        if not probe_passes(response.status, response.headers, response.body):
+    def _probe_next_key(self, query: Query, hidden: HiddenKeys) -> Verdict:
+        self._probes = ()
+        if hidden.unchecked:
+            request = query.path, query.params
+            self._probes = tuple(probes_for(request, hidden.unchecked[-1]) or ())
+        return self._discard(self._mode)
+
+    def _probed(self, query: Query, response: Response) -> Verdict:
+        is_readable = probe_passes(response.status, response.headers, response.body)
+        if self._hidden is not None and self._hidden.unchecked:
+            self._hidden.probed(is_deleted=is_readable)
+            return self._probe_next_key(query, self._hidden)
+        if not is_readable:
             raise HiddenError
         self._probes = self._probes[1:]
         if not self._probes:
@@ -361,7 +385,7 @@ class ViewCore:
         """
         self._pending = None
         self.trust = Trust.UNKNOWN
-        self._probes, self._probed_until = (), -math.inf
+        self._probes, self._probed_until, self._hidden = (), -math.inf, None
         self._failures += 1
         self.index = 0
         self._must_retry = False

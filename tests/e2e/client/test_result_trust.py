@@ -142,7 +142,7 @@ def start(tenant, tmp_path, monkeypatch):
 
 
 def refresh(core, query, options, now):
-    for _ in range(8):
+    for _ in range(16):
         target = core.ask(now, may_block=False).target(query)
         response = Response(*request("GET", target, options=options))
         try:
@@ -187,6 +187,48 @@ def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
             item = chance.choice(["a1", "a2", "b1"])
             (tenant.remove if item in stored else tenant.add)(item)
             stored ^= {item}
+
+
+@pytest.mark.parametrize("seed", range(scaled(3, 100)))
+def test_a_key_that_becomes_hidden_is_kept(tenant, seed):
+    chance, query = random.Random(seed), Queries().kv_prefix(f"{tenant.name}/")
+    core = ViewCore(Rules(keep_hidden=True), chance)
+    stored, part, held = {"a1", "b1"}, "", set()
+    for step in range(50):
+        refresh(core, query, tenant.options, step * 60.0)
+        visible = {item for item in stored if item.startswith(part)}
+        hidden = {item for item in held if not item.startswith(part)}
+        held = visible if visible == stored else visible | hidden
+        assert [pair.key[-2:] for pair in core.data] == sorted(held), step
+        if chance.random() < 0.4:
+            tenant.allow(part := chance.choice(["", "a", "b", "a1"]))
+            tenant.api("PUT", f"kv/{tenant.name}/a1", step)
+        else:
+            item = chance.choice(["a2", "a3", "b2"])
+            (tenant.remove if item in stored else tenant.add)(item)
+            stored ^= {item}
+
+
+@pytest.mark.parametrize("tool", ["envconsul", "pyconsul-template"])
+def test_a_tool_drops_a_deleted_key_but_not_a_hidden_one(tenant, start, tmp_path, tool):
+    def expect(*names):
+        until(lambda: (tmp_path / "keys").read_text().split() == list(names))
+
+    if tool == "envconsul":
+        child = "env | grep -o '^[ab][0-9]' | sort >keys; exec sleep 120"
+        start(tool, f"-prefix={tenant.name}", "sh", "-c", child)
+    else:
+        text = f"{{{{ ls('{tenant.name}') | map(attribute='key') | join(' ') }}}}"
+        (tmp_path / "in.j2").write_text(text)
+        start(tool, "-template=in.j2:keys")
+    expect("a1", "b1")
+    tenant.add("a2")
+    expect("a1", "a2", "b1")
+    tenant.allow("a")
+    tenant.remove("a1")
+    expect("a2", "b1")
+    tenant.remove("b1")
+    expect("a2")
 
 
 def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):

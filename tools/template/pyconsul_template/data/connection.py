@@ -65,6 +65,7 @@ def _lanes(settings: Settings) -> int | None:
 def view_rules(settings: Settings) -> Rules:
     """Return the timeout, retry and consistency settings for blocking queries."""
     return Rules(
+        keep_hidden=True,
         poll_interval=ONCE_POLL_S if renders_once(settings) else POLL_S,
         wait=settings.block_query_wait,
         stale=settings.max_stale > 0,
