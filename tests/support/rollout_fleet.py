@@ -156,12 +156,14 @@ class Fleet:
     def _set_keys(self, keys, lag):
         self.keys, self.keys_index = keys, self.raft_index
         self.history.append((self.raft_index, keys))
+        self.judge.allow_retry()
         self._notify(lag)
 
     def put_secret(self, source, value, lag=0.3):
         self.raft_index += 1
         self.secrets[source] = make_secret(source, value, self.raft_index)
         self.versions[source, self.raft_index] = self.secrets[source]
+        self.judge.secret_written(source)
         self._notify(lag)
 
     def set_backends(self, *names):
@@ -240,7 +242,8 @@ class Fleet:
             shared = getattr(self.overview, action)()
         except ValueError:
             return False
-        self.judge.epoch += 1
+        if action == "resumed" and not self.shared.state.paused:
+            self.judge.allow_retry()
         return self.write(shared.records(PREFIX))
 
     @property

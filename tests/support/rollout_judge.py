@@ -22,11 +22,46 @@ def is_bad(running):
     return any(value.startswith("bad") for each in running.values() for value in each)
 
 
+class Attempt:
+    """Bad content, and the hosts that have run it with no possible fix in between.
+
+    Only these events could be a fix, and allow another trial:
+
+    - A key is written, or an operator resumes the failed rollout.
+    - A secret that was part of the failed change is written.
+    - A host has an untried edit of the template that the failed host had accepted.
+    - The failed host undoes the template edit that was part of the change.
+    """
+
+    def __init__(self, host, accepted_text):
+        trial = host.fleet.shared.ledger.trial
+        self.content = {
+            name: values
+            for name, values in host.running.items()
+            if name in (APP, EXTRA)
+            or is_bad({name: values})
+            or (trial and name in trial.changed)
+        }
+        self.text, self.accepted_text = host.values.get("text"), accepted_text
+        self.hosts, self.unhealthy = set(), set()
+
+    def is_repeated_by(self, host, accepted_text):
+        if not self.content.items() <= host.running.items():
+            return False
+        text = host.values.get("text")
+        if None in (text, self.text) or text == self.text:
+            return True
+        is_edited = text != accepted_text == self.accepted_text
+        is_undone = any(h.text == self.accepted_text == text for h in self.hosts)
+        return not (is_edited or is_undone)
+
+
 class Judge:
     """Checks the invariants against what the hosts really run.
 
     1. Unproven content runs only on hosts that have recorded a trial.
-    2. Only one change is on trial, on no more hosts than its step allows.
+    2. Only one change is on trial, on no more hosts than its step allows. Bad
+       content reaches further hosts only with a possible fix; see ``Attempt``.
     3. A trial starts with keys that existed after the ledger's last write.
     4. No host accepts unhealthy content.
     5. A rotated credential arrives in time, and never goes back.
@@ -35,14 +70,14 @@ class Judge:
 
     def __init__(self, fleet):
         self.fleet = fleet
-        self.epoch = 0
         self.checks_trials = True
         self._current = self._contents()
         self._replaced_at = {}
         self._ledger_at = self._rotated_at = 0.0
         self._healthy_s = defaultdict(float, dict.fromkeys(self._current, math.inf))
         """For how long any host has been healthy with each source's content."""
-        self._exposed = defaultdict(set)
+        self._attempts = []
+        self._accepted_texts = {}
         self._suspects = set()
         rules = fleet.rules
         self._proof_s = rules.stable_s + sum(step.bake_s for step in rules.steps)
@@ -53,10 +88,15 @@ class Judge:
 
     def data_changed(self):
         before, self._current = self._current, self._contents()
-        self.epoch += 1
         self._replaced_at |= dict.fromkeys(before - self._current, self.fleet.now)
         if any(name == ROTATED for name, _ in before - self._current):
             self._rotated_at = self.fleet.now
+
+    def allow_retry(self):
+        self._attempts.clear()
+
+    def secret_written(self, name):
+        self._attempts = [each for each in self._attempts if name not in each.content]
 
     def released(self):
         """Note that an operator vouches for the present content."""
@@ -88,18 +128,31 @@ class Judge:
             (old,), (new,) = before[ROTATED], host.running[ROTATED]
             if float(new) < float(old):
                 raise Violation(5, host.name, old, new)
-        if is_bad(host.running):
-            held = frozenset(i for i in host.running.items() if i[0] != ROTATED)
-            is_new = not before or not held <= before.items()
-            exposed = self._exposed[self.epoch, held]
-            exposed |= {host} if is_new else set()
+        turn = host.core and host.core.turn
+        if not (turn and turn.kind == "change"):
+            self._accepted_texts[host] = host.values.get("text")
+        held = {each for each in host.running.items() if each[0] != ROTATED}
+        if is_bad(host.running) and not (before and held <= before.items()):
+            self._check_spread(host)
+
+    def _check_spread(self, host):
+        fleet, text = self.fleet, self._accepted_texts.get(host)
+        repeated = [each for each in self._attempts if each.is_repeated_by(host, text)]
+        if not repeated:
+            repeated = [Attempt(host, text)]
+            self._attempts += repeated
+        step = fleet.rules.step(0).hosts(len(fleet.hosts))
+        for attempt in repeated:
+            attempt.hosts.add(host)
+            if host.is_sick or fleet.broken:
+                attempt.unhealthy.add(host)
             # Two hosts that were already unhealthy can try a change without a verdict.
-            unhealthy = sum(each.is_sick or bool(self.fleet.broken) for each in exposed)
-            step = self.fleet.rules.step(0).hosts(len(self.fleet.hosts))
-            if len(exposed) > step + min(unhealthy, 2):
-                raise Violation(2, "it has spread", [each.name for each in exposed])
+            if len(attempt.hosts) > step + min(len(attempt.unhealthy), 2):
+                raise Violation(2, "it has spread", [h.name for h in attempt.hosts])
 
     def accepted(self, host):
+        if host.running:
+            self._accepted_texts[host] = host.values.get("text")
         if host.running and is_bad(host.running):
             raise Violation(4, host.name, host.running)
 
@@ -115,6 +168,9 @@ class Judge:
 
     def _check_trials(self):
         fleet, trials = self.fleet, {}
+        for host in self._suspects:  # A release can fall between two probes.
+            if host.running and not is_bad(host.running):
+                self.healthy(host)
         for host in [*self._suspects]:
             unproven = frozenset(
                 each
@@ -151,9 +207,6 @@ class Judge:
 
     def each_second(self):
         fleet = self.fleet
-        for host in self._suspects:
-            if host.running and not is_bad(host.running):
-                self.healthy(host)
         self._check_trials()
         for host in fleet.hosts if len(fleet.hosts) < 50 else ():
             if not host.running or fleet.now < host.cut_until + 1:

@@ -19,6 +19,7 @@ from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
+FOUND_FAULTS = 10, 45, 76
 RULES = Rules(limit=2, timeout_s=10, stable_s=1, steps=(Step(1, bake_s=20),))
 both_caches = pytest.mark.parametrize("cache", [True, SEALED])
 
@@ -215,7 +216,7 @@ def test_a_waiting_host_does_not_give_a_new_number_to_its_old_secret():
     assert waiting.running[COUNTED] == ("fix",)
 
 
-@pytest.mark.parametrize("seed", range(scaled(4, 1000)))
+@pytest.mark.parametrize("seed", sorted({*range(scaled(4, 1000)), *FOUND_FAULTS}))
 def test_restarted_hosts_run_with_current_membership_in_any_state(seed):
     random, cache = Random(seed), (True, SEALED)[seed % 2]
     fleet = Fleet(
@@ -229,11 +230,6 @@ def test_restarted_hosts_run_with_current_membership_in_any_state(seed):
         requires_mode=True,
         backends=("first",),
     )
-    if fleet.has_templates:
-        # The judge knows only keys, but a failed key with another text is a new trial.
-        fleet.judge.began = lambda *_: None
-    # A release can fall between two samples while membership restarts the canary.
-    fleet.judge._proof_s -= 1
     for count in range(8):
         host = random.choice(fleet.hosts)
         match random.randrange(5):

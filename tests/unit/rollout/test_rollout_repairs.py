@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from rollout_fleet import SESSION_TTL, Fleet
 from rollout_operator import release, revert
-from rollout_tools import APP, VERSIONED, TemplateProcess
+from rollout_tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
 
 from pyconsul_toolkit.rollout.control import ControlError
@@ -197,6 +197,50 @@ def test_a_bad_edit_of_each_hosts_own_template_is_tried_once():
     assert len(fleet.tried) == 1
     edit_texts(fleet, "fixed")
     assert fleet.run(200, lambda: all("fixed" in h.values["text"] for h in fleet.hosts))
+
+
+# Second trials
+
+
+@pytest.mark.parametrize("text", ["first", "fixed"], ids=["undone", "corrected"])
+def test_a_key_that_failed_with_an_edit_waits_for_that_edit_to_change(text):
+    fleet = Fleet(3, CANARY, tools=(TemplateProcess,), has_templates=True)
+    canary = fleet.hosts[0]
+    fleet.operate("paused")
+    canary.text = "bad"
+    canary.reload()
+    fleet.put("new", lag=1e9)
+    canary.read_data()
+    fleet.run(5)
+    fleet.operate("resumed")
+    assert fleet.run(60, lambda: fleet.shared.state.halt)
+    for host in fleet.hosts:
+        host.read_data()
+    fleet.run(60)
+    assert (tried(fleet, "new"), fleet.overview.word) == ({canary.name}, "failed")
+    canary.text = text
+    canary.reload()
+    assert reaches_all(fleet, "new")
+
+
+@pytest.mark.parametrize("source", [VERSIONED, COUNTED])
+@pytest.mark.parametrize("command", ["revert", "resume"])
+def test_a_rotated_secret_does_not_retry_a_failed_key(source, command):
+    fleet = Fleet(2, CANARY, secrets=(source,), has_history=True)
+    fleet.broken.add("new")
+    fleet.put("new")
+    fleet.run(40)
+    fleet.put_secret(source, "rotated")
+    fleet.run(40)
+    assert (len(fleet.tried), fleet.overview.word) == (1, "failed")
+    if command == "revert":
+        revert(fleet)
+    else:
+        fleet.broken.clear()
+        fleet.operate("resumed")
+    assert fleet.run(
+        100, lambda: all(h.running[source] == ("rotated",) for h in fleet.hosts)
+    )
 
 
 # Commands

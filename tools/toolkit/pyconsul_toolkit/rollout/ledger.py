@@ -97,12 +97,19 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
     version: int
     changed: dict[str, Mark] = {}
     context: dict[str, Mark] = {}
-    """The host's other sources, because the fix can be in any of them."""
+    """The host's other sources, because the fix can be in other keys or templates."""
     host: str = ""
     reason: str = ""
     is_aborted: bool = False
     text: str = ""
     """The stamp of the host's accepted templates, until a failed edit is repaired."""
+    is_edit_undone: bool = False
+    """Whether the host has since returned to its released templates."""
+
+    def lacks_edit(self, unproven: Marks) -> bool:
+        """Return whether a failed template edit might yet reach a host."""
+        is_pending = TEMPLATES in self.changed and not self.is_edit_undone
+        return is_pending and TEMPLATES not in unproven
 
     def covers(
         self, unproven: Marks, marks: Marks, version: int, text: str = ""
@@ -113,17 +120,19 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
         """
         own = self.text or text_of(self.context)
         is_same_text = bool(text) and text == own
-        if text and own and not is_same_text:
+        if (text and own and not is_same_text) or self.lacks_edit(unproven):
             # Each host can have its own text, so a different one is not a fix.
             marks = {name: mark for name, mark in marks.items() if name != TEMPLATES}
         if version == self.version:
             # A group's stamp also differs if it includes a key of only this host.
             groups = "keys:", "prefixes:"
             marks = {n: mark for n, mark in marks.items() if not n.startswith(groups)}
-        # A state that was released before the failure is not a fix either.
+        # A state that was released before the failure is not a fix either. Nor is a
+        # secret outside the failed change, because secrets rotate unattended.
         later = {
             name: mark
             for name, mark in marks.items()
+            if not name.startswith(SECRETS)
             if name in unproven
             or (is_same_text if name == TEMPLATES else self._predates(name, mark))
         }
@@ -134,8 +143,7 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
         )
 
     def _predates(self, name: str, mark: Mark) -> bool:
-        version = 0 if name.startswith(SECRETS) else self.version
-        return mark.index > max(self.context.get(name, mark).index, version)
+        return mark.index > max(self.context.get(name, mark).index, self.version)
 
 
 class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -402,6 +410,12 @@ class Shared(Struct, frozen=True):
     def _repaired(self) -> Shared:
         """Return the record in which a failed edit holds only that very text."""
         failures = (replace(each, text="") for each in self.ledger.failures)
+        return self.with_ledger(failures=tuple(failures))
+
+    def edit_undone(self, failure: Failure) -> Shared:
+        """Return the record in which the rest of a failed change can be tried alone."""
+        undone = replace(failure, is_edit_undone=True)
+        failures = (undone if f == failure else f for f in self.ledger.failures)
         return self.with_ledger(failures=tuple(failures))
 
     def failed(self, failure: Failure) -> Shared:

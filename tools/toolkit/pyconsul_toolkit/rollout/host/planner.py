@@ -122,7 +122,11 @@ class Planner(Generic[T]):
         if plan := self._retried():
             return plan
         decision = own.decide(shared)
-        self._held_by = decision.failure or self._held_by
+        failure = decision.failure
+        self._held_by = failure or self._held_by
+        is_own = failure and failure.host == own.name and turn is None
+        if failure and is_own and failure.lacks_edit(decision.unproven):
+            return Plan(shared.edit_undone(failure))
         if decision.action == "wait" or (turn and decision.action == "keep"):
             return None
         if decision.action == "try":
