@@ -13,6 +13,7 @@ from pyconsul.entry_kinds.api_gateway import APIGateway
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE, as_map, maps_in
 from pyconsul.entry_kinds.service_defaults import RateLimits
+from pyconsul.mesh import route_guards
 from pyconsul.mesh.chain_records import LAMBDA
 from pyconsul.mesh.envoy.extensions.base import API_GATEWAY, INBOUND, SIDECAR
 from pyconsul.mesh.envoy.extensions.registry import Listed, for_gateway, listed
@@ -35,6 +36,7 @@ _FIELDS: dict[str, tuple[str, ...]] = {
 KINDS = tuple(_FIELDS)
 CONTEXT_KINDS = ("proxy-defaults", *(k for k in KINDS if k.endswith("-gateway")))
 """The kinds that decide whether the restrictions of another entry can apply."""
+_ROUTING = ("Parents", "Hostnames", "Rules")
 _FREE_FORM = ("Meta", "Config", "EnvoyExtensions", "Add", "Set", "LegacyMeta")
 
 
@@ -94,6 +96,13 @@ def unapplied_in(
         elif kind == "terminating-gateway":
             linked = (str(item.get("Name")) for item in maps_in(fields.get("Services")))
             without_sidecar += [(to, f"{to} behind {kind}/{name}") for to in linked]
+    routes = {
+        name: decode_block({key: fields.get(key) for key in _ROUTING}, HTTPRoute)
+        for (kind, name), fields in entries.items()
+        if kind == HTTPRoute.KIND
+    }
+    for name, rule in dict.fromkeys(route_guards.outranked(routes)):
+        yield Guard(rule, denies=False), f"{HTTPRoute.KIND}/{name}"
     for kind, name in gateways:
         own, place = defaults.get(name.lower(), {}), f"{kind}/{name}"
         filters = for_gateway(own.get("EnvoyExtensions"))

@@ -3,7 +3,10 @@
 import base64
 import contextlib
 import http.client
+import itertools
 import json
+import random
+import re
 import socket
 import ssl
 import threading
@@ -20,6 +23,7 @@ from certificates import server_files
 from foreign import eventually
 from real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
+from scale import scaled
 from sds_server import sds_server
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")
@@ -435,6 +439,64 @@ def test_no_typo_port_or_broader_rule_gets_around_a_jwt_requirement(mesh):
     assert fetch(mesh.plain, "/good", "strict") == "web /good HTTP/1.1"
     for name in ("typo", "strict"):
         delete(mesh, "http-route", name)
+
+
+def is_allowed(own, inherited, target, claims):
+    """Decide as the manual does. A rule is a path, a match type and a claim or None."""
+
+    def matches(rule):
+        value, how, _ = rule
+        pattern = value.rstrip("/") + "(/.*)?" if how == "prefix" else value
+        return re.fullmatch(pattern, target.partition("?")[0])
+
+    def rank(rule):
+        return len(rule[0].rstrip("/")), rule[1] == "exact"
+
+    serving = max(filter(matches, own), key=rank)
+    more = [
+        r for r in inherited if matches(r) and (serving[2] or rank(r) > rank(serving))
+    ]
+    return all(claim in claims for *_, claim in (serving, *more) if claim)
+
+
+def test_envoy_enforces_the_jwt_rules_of_generated_routes(mesh):
+    secret = base64.urlsafe_b64encode(SECRET).decode().rstrip("=")
+    keys = json.dumps({"keys": [{"kty": "oct", "alg": "HS256", "k": secret}]})
+    local = {"JWKS": base64.b64encode(keys.encode()).decode()}
+    mesh.write("jwt-provider", "corp", JSONWebKeySet={"Local": local})
+    literal = [*itertools.product(("/a", "/a/b", "/a/b/c.js"), ("prefix", "exact"))]
+    patterns = [(".*[.]js", "regex"), ("/a.*", "regex")]
+    targets = "/", "/a", "/a?q", "/ab", "/a/b", "/a/b/c.js", "/a/b/c.js?q", "/c.js"
+
+    def written(value, how, claim):
+        filters = needs("corp", **{claim: "1"}) if claim else {}
+        return to("web", Matches=[path(value, how)], Filters=filters)
+
+    def passes(port, host, target, claims):
+        token = jwt.encode({"iss": "corp"} | dict.fromkeys(claims, "1"), SECRET)
+        headers = {"Authorization": f"Bearer {token}"} if claims else {}
+        return get(port, target, host, **headers)[0] == f"web {target}"
+
+    port = None
+    for seed in range(scaled(12, 200)):
+        rng, host = random.Random(seed), f"host-{seed}"
+        # Only one side has patterns, because two of them can deny more requests.
+        ours, theirs = rng.sample([literal, literal + patterns], 2)
+        own = [(*one, rng.choice(["x", "y", None])) for one in rng.sample(ours, 3)]
+        own += [("/", "prefix", None), ("/ready", "exact", "x")]
+        inherited = [(*one, rng.choice("xy")) for one in rng.sample(theirs, 2)]
+        mesh.route("wide", *itertools.starmap(written, inherited))
+        marker = to("canary", Matches=[path("/marker")])
+        mesh.route("named", marker, *itertools.starmap(written, own), Hostnames=[host])
+        port = port or mesh.listen()
+        wait_for_response(port, "/marker", host, "canary /marker")
+        eventually(lambda port=port, host=host: passes(port, host, "/ready", "x"))
+        for request in itertools.product(targets, ("", "x", "y", "xy")):
+            expected = is_allowed(own, inherited, *request)
+            assert passes(port, host, *request) == expected, (own, inherited, request)
+    for name in ("wide", "named"):
+        delete(mesh, "http-route", name)
+    delete(mesh, "jwt-provider", "corp")
 
 
 def test_a_named_host_inherits_the_jwt_rules_of_its_services(mesh):

@@ -275,3 +275,24 @@ def test_the_strictest_listener_of_a_shared_port_applies(order):
     assert "shared port" in guard.name
     same = [HTTP | {"Default": policy}, HTTP | {"Name": "other"}]
     assert guards.unapplied("api-gateway", {"Listeners": same}) == []
+
+
+@pytest.mark.parametrize(
+    ("how", "public", "warnings"),
+    [
+        ("regex", ".*[.](js|json)", 1),
+        ("regex", "/static/.*|.*json", 1),
+        ("prefix", "/admin", 1),
+        ("regex", "/static/.*", 0),
+        ("prefix", "/admin/health", 0),
+        ("prefix", "/", 0),
+    ],
+)
+def test_a_jwt_rule_that_is_outranked_by_accident_is_reported(how, public, warnings):
+    def rule(how, value, **filters):
+        matches = [{"Path": {"Match": how, "Value": value}}]
+        return {"Matches": matches, "Services": [{"Name": "a"}], "Filters": filters}
+
+    admin = rule("prefix", "/admin", JWT={"Providers": [{"Name": "corp"}]})
+    route = valid("http-route", "r", Parents=EDGE, Rules=[rule(how, public), admin])
+    assert len([*guards.unapplied_in({("http-route", "r"): route.fields})]) == warnings

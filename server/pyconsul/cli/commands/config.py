@@ -65,15 +65,17 @@ def _warn_of_unused_settings(entry: ConfigEntry, client: AgentClient) -> None:
     from pyconsul.mesh.unused_settings import warnings
 
     texts = [*warnings(entry.kind, entry.fields)]
-    if any(map(entry.fields.get, ("EnvoyExtensions", "RateLimits", "Listeners"))):
+    restricting = "EnvoyExtensions", "RateLimits", "Listeners", "Rules"
+    if any(map(entry.fields.get, restricting)):
         from pyconsul.mesh import guards
 
+        kinds = [entry.kind] if entry.kind == "http-route" else guards.CONTEXT_KINDS
         # The entry is written, so a failed read is not an error.
         found = guards.unapplied(entry.kind, entry.fields)
         with contextlib.suppress(CommandError):
             entries = {
                 (kind, str(other.get("Name"))): other
-                for kind in guards.CONTEXT_KINDS
+                for kind in kinds
                 for other in client.get(f"/v1/config/{kind}", failing="").records()
             }
             entries.pop((entry.kind, entry.name), None)

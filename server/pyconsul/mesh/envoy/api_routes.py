@@ -27,6 +27,7 @@ from pyconsul.entry_kinds.service_router import (
     ServiceRouteHTTPMatchQueryParam,
 )
 from pyconsul.lib.regex_check import pattern_problem
+from pyconsul.mesh import route_guards
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.envoy import jwt_authn, routes
 from pyconsul.mesh.envoy.inputs import Plain, with_fallbacks
@@ -37,7 +38,6 @@ Chains = Mapping[str, CompiledDiscoveryChain]
 """The chains of the valid backends. Requests for any other service get status 500."""
 Attached = tuple[HTTPRoute, APIGatewayListener]
 _Rule = tuple[HTTPRouteRule, APIGatewayListener]
-_ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _TOTAL_WEIGHT = 10_000
 _MILLION = 1_000_000
 _DENIALS_MAX = 256
@@ -103,20 +103,67 @@ def virtual_hosts(
         if not all(map(is_zero, rule.jwt_levels()))
     ]
     for host, rules in sorted(by_host.items()):
-        listed = [pair for rule in rules for pair in _rule_routes(*rule, chains)]
+        inherited: list[tuple[HTTPMatch, Plain]] = []
         # Envoy uses only the most specific host, which would bypass the wildcard's JWT.
         if protected and not host.startswith("*"):
-            served = {name for rule, _ in rules for name in _services(rule)}
+            served = {name for rule, _ in rules for name in route_guards.services(rule)}
             for rule, listener in protected:
-                if served & _services(rule):
-                    listed += _matching(rule, _denials(rule, listener), None)
-        listed.sort(key=lambda pair: _specificity(pair[0]), reverse=True)
+                if served & route_guards.services(rule):
+                    inherited += _matching(rule, _denials(rule, listener), None)
+        listed: list[tuple[HTTPMatch, Plain]] = []
+        for rule, listener in rules:
+            if inherited:
+                listed += _guards(rule, listener, inherited)
+            listed += _rule_routes(rule, listener, chains)
+        listed.sort(key=lambda pair: route_guards.precedence(pair[0]), reverse=True)
         checksum = zlib.crc32(host.encode(errors="replace"))
         yield {
             "name": f"{gateway}-{port.name}-{checksum:x}",
             "domains": [host, f"{host}:{port.port}"],
             "routes": [route for _, route in listed],
         }
+
+
+def _guards(
+    rule: HTTPRouteRule,
+    listener: APIGatewayListener,
+    inherited: list[tuple[HTTPMatch, Plain]],
+) -> Iterator[tuple[HTTPMatch, Plain]]:
+    """Yield the inherited denials, restricted to the requests of one rule.
+
+    They have the rule's own precedence, so they precede it wherever it is sorted.
+    """
+    is_public = not listener.accepted_tokens(*rule.jwt_levels())
+    for own, route in _matching(rule, [{}], None):
+        for match, denial in inherited:
+            if route_guards.inherits(own, match, is_public=is_public):
+                if route_guards.precedence(match) > route_guards.precedence(own):
+                    yield own, denial  # No later rule can be an exception.
+                    continue
+                for both in _intersection(route["match"], denial["match"]):
+                    yield own, denial | {"match": both}
+
+
+def _intersection(one: Plain, other: Plain) -> Iterator[Plain]:
+    """Yield the Envoy matches for the requests that satisfy two matches.
+
+    A route has one path condition, so the second tests the ``:path`` header. That
+    includes the query, which a regular expression does not expect. Of two regular
+    expressions only that of ``other`` is kept, so the result can match more requests.
+    """
+    if "safe_regex" in other:
+        one, other = other, one
+    both = one | {
+        key: one.get(key, []) + other[key]
+        for key in ("headers", "query_parameters", "dynamic_metadata")
+        if key in other
+    }
+    tests = [{"prefix": other.get("prefix", "/")}]
+    if "path" in other:
+        tests = [{"exact": other["path"]}, {"prefix": other["path"] + "?"}]
+    for test in tests:
+        path = {"name": ":path", "string_match": test}
+        yield both | {"headers": [*both.get("headers", ()), path]}
 
 
 def _denials(rule: HTTPRouteRule, listener: APIGatewayListener) -> list[Plain]:
@@ -132,10 +179,6 @@ def _denials(rule: HTTPRouteRule, listener: APIGatewayListener) -> list[Plain]:
         for at, failing in enumerate(itertools.product(*alternatives))
         if failing
     ]
-
-
-def _services(rule: HTTPRouteRule) -> set[str]:
-    return {service.name.lower() for service in rule.services or ()}
 
 
 def _rule_routes(
@@ -159,7 +202,7 @@ def _matching(
     rule: HTTPRouteRule, outcomes: list[Plain], rewrite: str | None
 ) -> Iterator[tuple[HTTPMatch, Plain]]:
     """Yield an Envoy route for each of a rule's matches and each outcome."""
-    for match in rule.matches or [_ANY_REQUEST]:
+    for match in rule.matches or [route_guards.ANY_REQUEST]:
         # One invalid pattern would make Envoy reject all routes of the port.
         if any(map(pattern_problem, match.patterns())):
             continue
@@ -210,18 +253,6 @@ def _with_tokens(
         if matchers[1:]
     ]
     return [*allowed, *verified, _UNAUTHORIZED]
-
-
-def _specificity(match: HTTPMatch) -> tuple[int, bool, bool, int, int]:
-    how, value = match.path.match, match.path.value
-    length = len(value.rstrip("/") if how == "prefix" else value)
-    return (
-        length,
-        how == "exact",
-        bool(match.method),
-        len(match.headers or ()),
-        len(match.query or ()),
-    )
 
 
 def _match(match: HTTPMatch) -> ServiceRouteHTTPMatch:
