@@ -10,6 +10,7 @@ import pytest
 from cryptography import x509
 
 from pyconsul.agent.cluster.server import acl_options
+from pyconsul.cli.commands.tls.secure_init_files import Cluster, client_config
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
@@ -81,7 +82,11 @@ def test_servers_and_certificates_come_later(run: Any) -> None:
     assert run("secure-init", "10.0.0.1", "10.0.0.2")[0] == 0
     after = contents()
     changed = {path for path in before if before[path] != after[path]}
-    assert changed == {"dc1/client/pyconsul.hcl", "dc1/keep/cluster.json"}
+    assert changed == {
+        "dc1/client/pyconsul.hcl",
+        "dc1/server-10.0.0.1/pyconsul.hcl",
+        "dc1/keep/cluster.json",
+    }
     added = read("dc1/server-10.0.0.2")
     assert added.bootstrap_expect == 0
     assert acl_options(added).initial_tokens == ()
@@ -100,6 +105,7 @@ def test_clients_of_an_older_cluster_keep_their_certificates(run: Any) -> None:
     found = json.loads(settings.read_bytes())
     del found["signs_clients"]
     settings.write_text(json.dumps(found))
+    Path("dc1/client/pyconsul.hcl").write_bytes(client_config(Cluster(**found)))
     assert run("secure-init", "-renew", "10.0.0.2")[0] == 0
     client = read("dc1/client")
     assert "auto_encrypt" not in client.raw
@@ -151,3 +157,16 @@ def test_the_grpc_tls_port_opens_only_on_request(run: Any, later: bool) -> None:
         # A cluster peer has no certificate from this cluster's CA.
         assert not tls_settings(server.raw, "grpc").verify_incoming
     assert read("dc1/client").ports.grpc_tls == -1
+
+
+@pytest.mark.parametrize("joins", ['["lb"]', '[\n "lb",\n]', '[ # ours\n "lb"\n]'])
+def test_adding_servers_keeps_edits_and_ends_bootstrap_mode(run, joins):
+    run("secure-init", "10.0.0.1")
+    edited = [*Path().rglob("*.hcl"), Path("dc1/keep/env.sh")]
+    for path in edited:
+        path.write_text(path.read_text().replace('["10.0.0.1"]', joins) + "# edit\n")
+    assert "Removed bootstrap_expect" in run("secure-init", "10.0.0.2", "10.0.0.3")[1]
+    assert all(path.read_text().endswith("# edit\n") for path in edited)
+    for agent in map(read, ("dc1/client", "dc1/server-10.0.0.1")):
+        assert {"lb", "10.0.0.2", "10.0.0.3"} <= set(agent.retry_join)
+        assert not agent.bootstrap

@@ -12,12 +12,15 @@ from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, INT, Flag, Flags
 from pyconsul_support.platform.permissions import make_directories
 
+from .secure_init_edits import with_join_addresses, without_bootstrap
+
 if TYPE_CHECKING:
     from .certificates import CertificateAuthority
     from .secure_init_files import Cluster
 
 KEEP = "keep"
 _CLIENT = "client"
+_CONFIG = "pyconsul.hcl"
 _CA_KEY = "tls/ca-key.pem"
 _CA_DAYS = 3650
 _MAX_FILE = 1 << 20
@@ -104,7 +107,7 @@ def _create_cluster(
     _write(
         os.path.join(directory, _CLIENT),
         {
-            "pyconsul.hcl": client_config(cluster),
+            _CONFIG: client_config(cluster),
             "tokens.hcl": client_tokens(cluster),
             CA: pair.certificate,
         },
@@ -138,8 +141,6 @@ def _update_cluster(
         SETTINGS,
         Cluster,
         certificate,
-        client_config,
-        client_tokens,
         environment,
         grpc_config,
         server_directory,
@@ -195,17 +196,52 @@ def _update_cluster(
         cluster.servers += added
         cluster.__post_init__()
         _write_servers(directory, cluster, authority, ca, added, days)
-        files = {
-            "pyconsul.hcl": client_config(cluster),
-            "tokens.hcl": client_tokens(cluster),
-        }
-        _write(os.path.join(directory, _CLIENT), files)
         line(
             f"Added servers to {directory}. To install them (they join the cluster "
             "automatically):"
         )
         _print_install_steps(directory, cluster, added)
-    _write(keep, {"env.sh": environment(cluster, keep), SETTINGS: cluster.dump()})
+        for name in (_CLIENT, *map(server_directory, old)):
+            _add_join_addresses(os.path.join(directory, name), added)
+    if len(cluster.founders) == 1 < len(cluster.servers):
+        _stop_bootstrapping(directory, cluster)
+    # The script has absolute paths, so it is replaced if the directory has moved.
+    if os.fsencode(os.path.join(keep, CA)) not in _read_if_present(keep, "env.sh"):
+        _write(keep, {"env.sh": environment(cluster, keep)})
+        line(f"Wrote {directory}/{KEEP}/env.sh again, with the current paths.")
+    _write(keep, {SETTINGS: cluster.dump()})
+
+
+def _add_join_addresses(folder: str, addresses: Sequence[str]) -> None:
+    before = _read_if_present(folder, _CONFIG)
+    if (after := with_join_addresses(before, addresses)) is None:
+        line(
+            f"Found no retry_join in {folder}/{_CONFIG}. Add {', '.join(addresses)} "
+            "to the join addresses of the agents that use it."
+        )
+    elif after != before:
+        _write(folder, {_CONFIG: after})
+        line(f"Updated retry_join in {folder}/{_CONFIG}. Copy it to its machines.")
+
+
+def _stop_bootstrapping(directory: str, cluster: Cluster) -> None:
+    """Make the first server of a grown cluster join the others if it loses its data."""
+    from .secure_init_files import server_directory
+
+    first = cluster.founders[0]
+    folder = os.path.join(directory, server_directory(first))
+    before = _read_if_present(folder, _CONFIG)
+    if not before:
+        line(f"Make sure that the server {first} no longer has bootstrap_expect = 1.")
+    elif (after := without_bootstrap(before)) != before:
+        after = with_join_addresses(after, cluster.servers) or after
+        _write(folder, {_CONFIG: after})
+        line(
+            f"Removed bootstrap_expect = 1 from {folder}/{_CONFIG}. Copy the file to "
+            f"{first}, and restart that server after the others have joined. With the "
+            "old file, it starts a second cluster if it loses its data."
+        )
+        line(f"If {first} has never run, start it once with -bootstrap-expect=1.")
 
 
 def _write_servers(
@@ -225,7 +261,7 @@ def _write_servers(
     )
 
     for address in addresses:
-        files = {"pyconsul.hcl": server_config(cluster, address), CA: ca}
+        files = {_CONFIG: server_config(cluster, address), CA: ca}
         files |= certificate(cluster, authority, "server", days, address)
         files |= grpc_config(cluster, address)
         _write(os.path.join(directory, server_directory(address)), files)
@@ -284,6 +320,14 @@ def _print_install_steps(
 def _read(directory: str, name: str) -> bytes:
     with open(os.path.join(directory, name), "rb") as file:
         return file.read(_MAX_FILE)
+
+
+def _read_if_present(directory: str, name: str) -> bytes:
+    try:
+        with open(os.path.join(directory, name), "rb") as file:
+            return file.read()
+    except FileNotFoundError:
+        return b""
 
 
 def _write(directory: str, files: Mapping[str, bytes]) -> None:
