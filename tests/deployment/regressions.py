@@ -89,8 +89,5 @@ REGRESSIONS = {
     ),
 }
 
-EXPECTED_FAILURES = {
-    "add-server-drops-client-settings": "add_server replace_server",
-    "doctor-wrong-server-certificate": "install_wrong_certificate",
-}
+EXPECTED_FAILURES: dict[str, str] = {}
 """The unfixed faults, and the steps that generated sequences omit for each."""

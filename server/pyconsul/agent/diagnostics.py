@@ -21,7 +21,7 @@ from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.self_test import SelfTest
-from pyconsul.agent.tls_files import AgentTls
+from pyconsul.agent.tls_files import AgentTls, tls_files
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.lib.operations import current_registry
@@ -171,7 +171,11 @@ class Diagnostics:
             suspected=list(dict.fromkeys(suspected)),
             entries=join_fingerprints(entries),
             digest=digest(entries),
-            failures=(*self._self_test.failures, *self._gossip_failures()),
+            failures=(
+                *self._self_test.failures,
+                *self._gossip_failures(),
+                *self._certificate_failures(),
+            ),
             operations=self._failing_operations(),
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
@@ -214,6 +218,18 @@ class Diagnostics:
         if (jump := clock.last_jump or clock.step_before_start) is None:
             return None
         return round(jump.size / SECOND), clock.steady_ns() // SECOND
+
+    def _certificate_failures(self) -> list[Failure]:
+        """Check a server's own name, because open connections hide a wrong one."""
+        config = self._config()
+        if not (config.server and self._tls.names()):
+            return []
+        name = f"server.{config.datacenter}.{config.domain.strip('.')}".lower()
+        with contextlib.suppress(OSError, ValueError):  # A reload reports these.
+            names = _host_names(tls_files(config, "internal_rpc").cert_file)
+            if not names & {name, name.replace("server", "*", 1)}:
+                return [Failure("certificate", "name", name)]
+        return []
 
     def _gossip_failures(self) -> list[Failure]:
         failures = [
@@ -269,6 +285,20 @@ def _with_clock_offset(report: AgentReport, began: float, ended: float) -> Agent
     """Compare the report's time with the period in which the report was made."""
     nearest = min(max(report.time, int(began)), int(ended))
     return replace(report, clock_offset=report.time - nearest if report.time else 0)
+
+
+def _host_names(cert_file: str) -> set[str]:
+    """Return a certificate's DNS names, or its common name if it has none."""
+    from cryptography import x509  # The import is slow, and only servers need it.
+
+    with open(cert_file, "rb") as file:
+        leaf = x509.load_pem_x509_certificate(file.read())
+    with contextlib.suppress(x509.ExtensionNotFound):
+        san = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        if names := san.value.get_values_for_type(x509.DNSName):
+            return set(map(str.lower, names))
+    common = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    return {str(name.value).lower() for name in common}
 
 
 def _encodable(text: str) -> str:

@@ -94,6 +94,7 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
             return "critical"
         return "warning" if left_s <= limits.expiry_s else "ok"
 
+    yield from self_tests.explain(cluster, "certificate")
     groups: dict[tuple[Severity, str], list[str]] = {}
     for node, report in cluster.reports.items():
         if report.cert_expiry is not None:

@@ -92,6 +92,13 @@ _EXPLANATIONS = {
         "Check that the agent and the servers have the same CA in ca_file, and valid "
         "certificates from that CA.",
     ),
+    ("certificate", "name"): Explanation(
+        "critical",
+        "A server's certificate is not valid for {}, so agents cannot open new "
+        "connections to it",
+        "Replace cert_file and key_file with a server certificate for this datacenter "
+        "and domain. The agent reloads them.",
+    ),
     ("registration", "denied"): Explanation(
         "critical",
         "The catalog is outdated, because ACLs deny the registration of {}",

@@ -37,6 +37,14 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         "Servers are alive but are not Raft peers",
         "The operations check and the leader's log give the reason.",
     )
+    yield from on_nodes(
+        "warning",
+        _bootstrapping(cluster) if len(servers) > 1 else (),
+        "Servers with bootstrap_expect = 1 or bootstrap = true start a second cluster "
+        "if they lose their data",
+        "Remove the setting, list the other servers in retry_join, and restart the "
+        "server.",
+    )
     if cluster.health.failure_tolerance < 1:
         voters = [server for server in servers if server.voter]
         healthy = sum(server.healthy for server in voters)
@@ -54,6 +62,12 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
             "One more server failure causes an outage.",
             fix,
         )
+
+
+def _bootstrapping(cluster: Cluster) -> list[str]:
+    with contextlib.suppress(UnavailableError):
+        return [member.name for member in cluster.alive if "bootstrap" in member.tags]
+    return []
 
 
 def _kept_out(cluster: Cluster, assessed: list[ServerHealth]) -> set[str]:

@@ -159,3 +159,14 @@ def test_openssl_3_0_is_named_on_the_tls_servers_of_a_large_cluster(agents, name
         },
     }
     assert [finding.nodes for finding in findings("openssl", responses)] == named
+
+
+@pytest.mark.parametrize(("names", "expected"), [("a", []), ("abc", [("a",)])])
+def test_bootstrap_mode_is_reported_once_the_cluster_has_grown(names, expected):
+    servers = [{"Name": name, "Healthy": True, "Voter": True} for name in names]
+    responses = {
+        "status/leader": "127.0.0.1:8300",
+        "operator/autopilot/health": {"FailureTolerance": 1, "Servers": servers},
+        "agent/members": [{"Name": "a", "Status": 1, "Tags": {"bootstrap": "1"}}],
+    }
+    assert [one.nodes for one in findings("quorum", responses)] == expected
