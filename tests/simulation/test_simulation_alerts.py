@@ -7,6 +7,7 @@ in several ways.
 import asyncio
 import json
 from collections import Counter, defaultdict
+from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
 
@@ -220,7 +221,8 @@ class Process:
         await self.request()
         self.world.kv[key] = value
 
-    async def lead(self, key, work, value, **_):
+    @asynccontextmanager
+    async def lock(self, key, value, **_):
         world = self.world
         await self.request()
         while world.holder:
@@ -237,7 +239,7 @@ class Process:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(watch_lock)
                 try:
-                    await work(None)
+                    yield None
                 except TransportError as error:
                     failure = error
         finally:
