@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -331,6 +332,8 @@ def test_a_stopping_server_finishes_calls_and_takes_no_new_ones() -> None:
             with pytest.raises(RpcConnectionError) as caught:
                 await rpc.call("KVS.Get")
             assert not caught.value.sent
+            # The server's next poll is then due in the iteration that ends the call.
+            time.sleep(0.05)  # noqa: ASYNC251
             rpc.caller.waiting[0].set_result(Reply("finished"))
             assert (await call).value == "finished"
             await stopping

@@ -245,6 +245,9 @@ class RpcServer:
             if not self.service.running:
                 break
             await asyncio.sleep(_POLL_S)
+        if self._links:
+            # The reply to the last call is written in a later iteration of the loop.
+            await asyncio.sleep(_POLL_S)
         if self._timer is not None:
             self._timer.cancel()
         for transport in list(self._transports):
