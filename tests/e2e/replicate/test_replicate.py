@@ -227,7 +227,7 @@ def test_deletes_that_are_refused(sides: Sides) -> None:
     assert source.agent.request("DELETE", "/v1/kv/app/?recurse")[0] == 200
     empty = run(source, destination, "-once", "-prefix=app/@dc1")
     assert empty.returncode == 14
-    assert "is empty" in empty.stderr
+    assert "was empty" in empty.stderr
     assert len(destination.rows("app/")) == 11
     source.put_key("app/heartbeat", "1")
     assert run(source, destination, "-once", "-prefix=app/@dc1").returncode == 14

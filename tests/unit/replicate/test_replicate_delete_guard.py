@@ -144,7 +144,7 @@ def test_origins_with_one_mapping_keep_separate_blocks() -> None:
         source.drop("app/a")
         source.drop("app/b")
         for name in "cd":
-            with pytest.raises(IncompletePassError, match=r"2 deletes.*is empty"):
+            with pytest.raises(IncompletePassError, match=r"2 deletes.*was empty"):
                 await sync(source)
             source.set("app/new", "1")
             third.drop(f"app/{name}")

@@ -216,7 +216,7 @@ def test_deletes_are_blocked_just_past_each_limit(change, reason):
     [
         ("a", Position(7, "a", 1.0), 5, ""),
         ("", Position(7, "a", 0.0), 0, ""),
-        ("a", Position(6, "a", 1.0), 5, "is at index 6, and was at 7"),
+        ("a", Position(6, "a", 1.0), 5, "went back from index 7 to 6"),
         ("a", Position(7, "b", 1.0), 5, "is a different cluster"),
         ("a", Position(7, "a", 2.0), 5, "was restored from a snapshot"),
         ("a", Position(9, "a", 1.0), 4, "has no record of the deletes"),

@@ -40,7 +40,7 @@ def discontinuity(status: Status, now: Position, prefix_index: int = 0) -> str:
         return ""
     if now.index < status.source_index:
         return (
-            f"is at index {now.index}, and was at {status.source_index}: "
+            f"went back from index {status.source_index} to {now.index}: "
             "stale, restored, or another cluster"
         )
     if status.cluster and now.cluster != status.cluster:

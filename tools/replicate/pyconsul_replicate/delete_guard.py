@@ -245,7 +245,7 @@ def _emptied(missing: int, context: PassContext) -> str:
     """Describe a source that has lost all of its keys together, or return ``""``."""
     # A single key is an ordinary deletion, unless the prefix might be mistyped.
     if not context.source_keys:
-        return "is empty (no keys)" if missing > (0 if context.is_first else 1) else ""
+        return "was empty (no keys)" if missing > (0 if context.is_first else 1) else ""
     if context.is_first or context.has_survivors or missing <= context.source_keys:
         return ""
     return "was emptied, and has only new keys"
