@@ -123,7 +123,9 @@ class ChangeFilter:
         if first and self._skip_first:
             self._finish(ids)
             return None
-        if not fresh and not (first and not self._resumed and not self._diff):
+        # A resumed watch has run before, so a failure is no sign of misconfiguration.
+        first = first and not self._resumed
+        if not fresh and not (first and not self._diff):
             return None
         return self._call(index, fresh, first)
 

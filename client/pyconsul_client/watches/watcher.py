@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 import anyio
 import msgspec
@@ -29,6 +29,7 @@ from ..view import Rules, Views
 from .change_filter import ChangeFilter, Invocation
 from .debounce import Burst
 from .handlers import HandlerResult
+from .payload import event_index, shape
 
 if TYPE_CHECKING:
     from ..blocking.trust import Request
@@ -117,6 +118,19 @@ class EventIdStore(Protocol):
 
     def release(self) -> None:
         """Release the storage, so that another watch can use it."""
+        ...
+
+
+@runtime_checkable
+class EventStore(EventIdStore, Protocol):
+    """Storage that also keeps unhandled events, which a restarted agent has lost."""
+
+    def pending(self) -> list[Any]:
+        """Return the received events that are not handled yet, oldest first."""
+        ...
+
+    def receive(self, events: list[Any]) -> None:
+        """Keep events until ``add`` gets their IDs; raise OSError on failure."""
         ...
 
 
@@ -326,8 +340,27 @@ class Watcher:
             self._waiting.clear()
         elif len(self._waiting) == QUEUE_MAX:
             self._waiting.pop()
-        self._waiting.append((self._view.index, self._view.data, self._view.trust))
+        data = self._with_pending(self._view.data)
+        self._waiting.append((self._view.index, data, self._view.trust))
         self._changed.set()
+
+    def _with_pending(self, data: Any) -> Any:
+        """Store a result's events, and prepend the unhandled events that it lacks."""
+        if not isinstance(self._slot, EventStore):
+            return data
+        try:
+            events = shape("event", data)
+            for event in events:
+                event_index(event)
+        except ValueError:
+            return data  # Malformed events are not stored; the filter reports them.
+        try:
+            self._slot.receive(events)
+        except OSError as error:
+            self._reports.wrong(f"Error saving the received events: {error}")
+        ids = {event["ID"] for event in events}
+        lost = [event for event in self._slot.pending() if event["ID"] not in ids]
+        return [*lost, *events]
 
     async def _handle(self, call: Invocation) -> tuple[bool, bool]:
         """Invoke the watch handler for the change ``call``, and report the result.

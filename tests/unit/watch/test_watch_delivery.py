@@ -77,7 +77,7 @@ class SlowHandler:
 class History:
     def __init__(self, seed, watch, options, failure_rate=0.4, state=None):
         self.rng, self.source = random.Random(seed), Source()
-        self.started, self.succeeded = [], []
+        self.started, self.succeeded, self.forgotten = [], [], []
         self.failure_rate = failure_rate
         (self._plan,) = read_plans([watch], [], handlers=False)
         self._options, self._state = options, state
@@ -97,6 +97,11 @@ class History:
                     case "restart":
                         await watches.stop(signal.SIGTERM)
                         watches.configure([])
+                    case "reboot":
+                        await watches.stop(signal.SIGTERM)
+                        watches.configure([])
+                        self.forgotten += self.source.items
+                        self.source.set([])
                 watches.configure([plan])
                 write(self)
                 await asyncio.sleep(self.rng.uniform(0, 2))
@@ -150,9 +155,9 @@ def versions(items):
 def test_each_event_is_in_exactly_one_successful_call(seed, parallel, tmp_path):
     state, options = SeenFile(str(tmp_path / "seen")), WatchOptions(parallel=parallel)
     history = History(seed, {"type": "event"}, options, state=state)
-    history.run(fire, ["token", "handler", "restart"])
+    history.run(fire, ["token", "handler", "restart", "reboot"])
     state.close()
-    assert ids(*history.succeeded) == ids(history.source.items)
+    assert ids(*history.succeeded) == ids(history.forgotten, history.source.items)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -259,6 +259,27 @@ def test_old_events_are_not_handled_after_a_restart(agent, tmp_path):
     assert told(3) == ["e3"]
 
 
+def test_a_failed_event_survives_a_reboot_and_does_not_end_the_watch(agent, tmp_path):
+    bad, good = (
+        {"ID": f"00000000-0000-0000-0000-00000000000{n}", "Name": name}
+        for n, name in enumerate(("bad", "good"))
+    )
+    words = (f"-state-file={tmp_path}/seen", "-type=event", "-skip-first", "grep good")
+    agent.put("/v1/event/list", [], index=5)
+    with Command(tmp_path, *words) as command:
+        asked_from(agent, 5)
+        agent.put("/v1/event/list", [bad], index=6)
+        until(lambda: "exit status 1" in command.err.read_text())
+        assert command.end() == 0
+    agent.put("/v1/event/list", [], index=7)
+    with Command(tmp_path, *words) as command:
+        until(lambda: "exit status 1" in command.err.read_text())
+        agent.put("/v1/event/list", [good], index=8)
+        command.until('"good"')
+        assert command.end() == 0
+        assert '"bad"' in command.out.read_text()
+
+
 def test_a_state_file_that_is_none(agent, tmp_path):
     (tmp_path / "seen").write_text("something else")
     agent.put("/v1/event/list", [], index=5)

@@ -158,7 +158,10 @@ class _Execution:
                 try:
                     await self._session.clean()
                 except ClientError as error:
-                    print_stderr(f"The job's keys expire with its session: {error}")
+                    print_stderr(
+                        "Failed to remove the job. Unfinished commands can continue "
+                        f"until its session expires: {error}"
+                    )
                 for number in _STOP_SIGNALS:
                     remove_handler(work.get_loop(), number)
 
@@ -214,7 +217,7 @@ class _Execution:
         except (ClientError, asyncio.CancelledError):
             # Any expected node might have started without being seen.
             _name_unknown(
-                (results.acked | (collector.expected or set())) - results.exited
+                results.acked.union(collector.expected or ()) - results.exited
             )
             raise
         _name_unknown(results.unfinished)

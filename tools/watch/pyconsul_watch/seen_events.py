@@ -1,6 +1,7 @@
 """Store the IDs of handled user events, so that a restart does not repeat them.
 
-The state file is JSON that maps each watch to the IDs of its latest events. It is
+The state file is JSON that maps each watch to the IDs of its latest events. It also
+holds the unhandled events, because an agent loses its events when it restarts. It is
 replaced atomically, and is locked by the process that uses it.
 """
 
@@ -26,6 +27,8 @@ VERSION = 1
 class _State(msgspec.Struct, kw_only=True):
     version: int
     events: dict[str, list[str]] = {}
+    pending: dict[str, dict[str, dict[str, Any]]] = {}
+    """Each watch's unhandled events by ID, oldest first."""
 
 
 class Slot:
@@ -44,6 +47,20 @@ class Slot:
         known = dict.fromkeys([*(self.ids or ()), *ids])
         self.ids = list(known)[-IDS_MAX:]
         self._file.save(self.name, self.ids)
+
+    def pending(self) -> list[Any]:
+        """Return the received events that are not handled yet, oldest first."""
+        return [*self._file.pending(self.name).values()]
+
+    def receive(self, events: list[Any]) -> None:
+        """Keep events until ``add`` gets their IDs; raise OSError on failure."""
+        pending = self._file.pending(self.name)
+        known = {*(self.ids or ()), *pending}
+        if new := {event["ID"]: event for event in events if event["ID"] not in known}:
+            pending.update(new)
+            for key in [*pending][:-IDS_MAX]:
+                del pending[key]
+            self._file.write()
 
     def release(self) -> None:
         """Mark this state file entry as no longer in use by its watch.
@@ -95,9 +112,20 @@ class SeenFile:
         if self._claimed.get(slot.name) is slot:
             del self._claimed[slot.name]
 
+    def pending(self, name: str) -> dict[str, dict[str, Any]]:
+        """Return one watch's unhandled events by ID; ``write`` saves any changes."""
+        return self._state.pending.setdefault(name, {})
+
     def save(self, name: str, ids: list[str]) -> None:
         """Store one watch's event IDs and rewrite the file; raises OSError."""
         self._state.events[name] = ids
+        pending = self.pending(name)
+        for key in ids:
+            pending.pop(key, None)
+        self.write()
+
+    def write(self) -> None:
+        """Rewrite the file; raises OSError."""
         descriptor = -1
         try:
             with replacing(self._path) as file:
