@@ -37,6 +37,8 @@ INSTANCES = [
     {"node": "d é", "id": "web #1/{'é\";", "address": "127.0.0.3", "port": 8001},
     {"node": "d é", "id": "web_#1/{'é\";", "address": "127.0.0.3", "port": 8001},
 ]
+# The leading hyphen makes glibc fail the first name without a DNS query.
+BAD_ADDRESSES = ("-x.invalid", "a..b", "a b", "127.0.0.1:80", "127.0.0.1/8", "/run/web")
 
 
 def examples():
@@ -75,6 +77,8 @@ def cases():
             invalid = [{**i, "meta": {"weight": weight}} for i, weight in weights]
             invalid.append({"node": "e", "address": "127.0.0.4", "port": 0})
             yield pytest.param(text, invalid, id=f"{name}-invalid")
+            bad = [{"address": address, "port": 8002} for address in BAD_ADDRESSES]
+            yield pytest.param(text, INSTANCES + bad, id=f"{name}-addresses")
 
 
 @pytest.mark.parametrize(("text", "instances"), list(cases()))
@@ -87,7 +91,7 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     if output.startswith("location"):
         output = f"server {{ listen 127.0.0.1:{free_port()}; {output} }}"
     else:
-        assert output.count(":8001") == sum(1 for i in instances if i["port"])
+        assert output.count(":8001") == sum(i["port"] == 8001 for i in instances)
     if output.rstrip().endswith("}"):
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         output += "".join(f"{kind}_temp_path {kind};" for kind in kinds)
