@@ -189,8 +189,8 @@ class Keys(VaultKeys, group=GROUP):
     )
     max_deletes = maybe(
         number,
-        "Maximum number of deletes per pass. The default is 100 or a tenth of the "
-        "destination's keys, whichever is larger.",
+        "Maximum number of deletes per pass and per minute. The default is 100 or a "
+        "tenth of the destination's keys, whichever is larger.",
         group=SAFETY,
     )
     max_stale = field(
