@@ -169,6 +169,7 @@ class ViewCore:
         "blocking",
         "data",
         "index",
+        "inherited",
         "monotonic",
         "ready",
         "rules",
@@ -189,6 +190,8 @@ class ViewCore:
         self.index = 0
         """The index to block on, or 0 if there is none."""
         self.data: Any = None
+        self.inherited: Any = None
+        """The data from before a reload, whose hidden keys the first result keeps."""
         self.ready = False
         """Whether a response has been accepted yet."""
         self.trust = Trust.UNKNOWN
@@ -277,17 +280,21 @@ class ViewCore:
         digest = hashlib.blake2b(body, digest_size=16, salt=salt).digest()
         result = decoded or (lambda: decode(query, status, body))
         keeps = self.rules.keep_hidden and query.kind is Kind.KV_PAIRS
-        if keeps and trust is Trust.PARTIAL and self.data and digest != self._digest:
+        old = self.data if self.ready else self.inherited
+        merges = keeps and trust is Trust.PARTIAL and bool(old)
+        visible = None
+        if merges and digest != self._digest:
             self._hidden = self._hidden or HiddenKeys()
-            merged = self._hidden.merge(self.data, result())
+            merged = self._hidden.merge(old, visible := result())
             if self._hidden.unchecked:
                 return self._probe_next_key(query, self._hidden)
             verdict = self.answered(freshness_of(headers), digest, lambda: merged)
         else:
             verdict = self.answered(freshness_of(headers), digest, result)
         if verdict is not Verdict.DISTRUSTED:
-            self.trust, self._hidden = trust, None
-            self.remember(self.data)
+            self.trust, self._hidden, self.inherited = trust, None, None
+            # A probe of a kept key would fail, and so prevent real deletions.
+            self.remember(visible if merges else self.data)
         return verdict
 
     def _starts_probing(self, query: Query, trust: Trust) -> bool:

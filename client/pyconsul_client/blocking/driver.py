@@ -304,7 +304,8 @@ class View(Generic[Data]):
         The verdict says whether the data changed, stayed the same, or the response was
         discarded. Raises ClientError if the response reports an error.
         """
-        if not self.core.ready:
-            self.core.remember(self.data)  # The view might have inherited data.
+        if self.data and not self.core.ready and self.core.inherited is None:
+            self.core.inherited = self.data
+            self.core.remember(self.data)
         has_token = self._options is None or bool(self._options.token)
         return self.core.received(self.query, response, has_token=has_token)

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -214,21 +215,41 @@ def test_a_tool_drops_a_deleted_key_but_not_a_hidden_one(tenant, start, tmp_path
     def expect(*names):
         until(lambda: (tmp_path / "keys").read_text().split() == list(names))
 
+    (tmp_path / "c.hcl").write_text('max_stale = "3s"')
     if tool == "envconsul":
         child = "env | grep -o '^[ab][0-9]' | sort >keys; exec sleep 120"
-        start(tool, f"-prefix={tenant.name}", "sh", "-c", child)
+        words = [f"-prefix={tenant.name}", "sh", "-c", child]
     else:
         text = f"{{{{ ls('{tenant.name}') | map(attribute='key') | join(' ') }}}}"
         (tmp_path / "in.j2").write_text(text)
-        start(tool, "-template=in.j2:keys")
+        words = ["-template=in.j2:keys"]
+    process = start(tool, "-config=c.hcl", *words)
     expect("a1", "b1")
     tenant.add("a2")
     expect("a1", "a2", "b1")
     tenant.allow("a")
     tenant.remove("a1")
     expect("a2", "b1")
+    (tmp_path / "c.hcl").write_text('max_stale = "5s"')  # This replaces the views.
+    (tmp_path / "keys").unlink()
+    process.send_signal(signal.SIGHUP)
+    expect("a2", "b1")
+    tenant.add("a3")
+    expect("a2", "a3", "b1")
     tenant.remove("b1")
-    expect("a2")
+    expect("a2", "a3")
+
+
+def test_the_last_visible_key_can_be_deleted_after_a_kept_one(tenant):
+    query = Queries().kv_prefix(f"{tenant.name}/")
+    core = ViewCore(Rules(keep_hidden=True), random.Random(0))
+    refresh(core, query, tenant.options, 0.0)
+    tenant.allow("b")
+    refresh(core, query, tenant.options, 60.0)
+    refresh(core, query, tenant.options, 120.0)
+    tenant.remove("b1")
+    refresh(core, query, tenant.options, 180.0)
+    assert [pair.key[-2:] for pair in core.data] == ["a1"]
 
 
 def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):

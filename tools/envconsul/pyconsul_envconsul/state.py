@@ -38,6 +38,7 @@ class State:
                 self.parent.pop(name, None)
         self.results: Results = {}
         """The results from which ``from_consul`` was built; empty for the cache."""
+        self._results_origin: object = None
         self.from_consul: Variables = {}
         self._from_vault: Results = {}
         self.variables: Variables = {}
@@ -126,8 +127,18 @@ class State:
 
     def set_results(self, results: Results) -> None:
         """Record Consul's results, which take effect with ``merge``."""
-        self.results = results
+        self.results, self._results_origin = results, self._origin()
         self.from_consul = self.collect(self.config.sources, results)
+
+    def last_result(self, query: SourceQuery) -> QueryResult | None:
+        """Return a query's result, unless it came from another agent or datacenter."""
+        is_same = self._results_origin == self._origin()
+        return self.results.get(query) if is_same else None
+
+    def _origin(self) -> object:
+        options = self.config.options
+        agent = options.host, options.port, options.socket_path, options.prefix
+        return agent, options.datacenter, options.namespace
 
     def merge(self, secrets: Results, *, is_running: bool = False) -> bool:
         """Combine Consul's variables with Vault's; return whether they can be used.

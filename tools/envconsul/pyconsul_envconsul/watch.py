@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from pyconsul_client.advice import explained
 from pyconsul_client.client import Client
 from pyconsul_client.queries import Kind, Query
+from pyconsul_client.records import KVPair
 from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Rules, Views
 
@@ -23,7 +24,6 @@ from .sources import KeyValues
 if TYPE_CHECKING:
     from pyconsul_client.blocking.trust import Reply
     from pyconsul_client.errors import ClientError
-    from pyconsul_client.records import KVPair
 
     from .sources import QueryResult, SourceQuery
     from .state import Results, State
@@ -102,8 +102,9 @@ class Watch:
                 rules=rules,
             ) as self._views,
         ):
-            for query in self._queries:
-                self._views.get(query)
+            for query, question in self._queries.items():
+                last = self._state.last_result(question)
+                self._views.get(query).core.inherited = _pairs_of(last)
             await asyncio.Event().wait()
 
     def _changed(self, query: Query) -> None:
@@ -147,6 +148,15 @@ def result_of(query: Query, data: Any, index: int = 0) -> QueryResult:
         keys.read_index = index
         return keys
     return data or []
+
+
+def _pairs_of(result: QueryResult | None) -> list[KVPair] | None:
+    if not isinstance(result, KeyValues):
+        return None
+    return [
+        KVPair(key=key, value=value, modify_index=index)
+        for (key, value), index in zip(result, result.indexes, strict=False)
+    ]
 
 
 def _first_error(error: BaseException) -> BaseException:
