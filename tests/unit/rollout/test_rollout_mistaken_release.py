@@ -51,3 +51,38 @@ def test_a_repeated_abort_says_that_the_first_has_worked():
     fleet.run(10)
     with pytest.raises(ValueError, match="is already aborted"):
         fleet.overview.aborted()
+
+
+def test_new_hosts_avoid_a_release_that_the_others_have_rolled_back(fleet):
+    added = fleet.add(), fleet.add()
+    fleet.run(60)
+    assert [host.exits for host in added] == [0, 0]
+    assert fleet.all_run("good 0")
+    fleet.put("good 1")
+    assert fleet.run(120, lambda: fleet.all_run("good 1") and fleet.is_complete)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_host_that_was_stopped_during_the_release_starts_with_its_cache(size):
+    fleet = Fleet(size, RULES, has_caches=True)
+    fleet.crashing.add("mistake")
+    fleet.put("mistake")
+    fleet.run(20)
+    for host in fleet.hosts[:2]:
+        host.stop(is_graceful=True, back_in=30)
+    fleet.run(5)
+    release(fleet)
+    fleet.run(90)
+    assert [host.exits for host in fleet.hosts] == [0] * size
+    assert fleet.all_run("good 0")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_fix_gets_a_trial_without_another_release(fleet, restarts):
+    fleet.put("bad 1")
+    assert fleet.run(60, lambda: fleet.shared.state.halt == "failed")
+    for host in fleet.hosts * restarts:
+        host.stop(is_graceful=True, back_in=1)
+    fleet.run(40)
+    fleet.put("good 1")
+    assert fleet.run(120, lambda: fleet.all_run("good 1") and fleet.is_complete)

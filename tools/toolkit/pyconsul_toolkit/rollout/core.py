@@ -400,8 +400,8 @@ class Host(Generic[T]):
 
     def _admit(self) -> Request | None:
         """Decide a start or a reload, unless the host must wait or needs a trial."""
-        start = self._own.start
-        result = start and start.next(self.shared, self.wanted, self._view.live)
+        start, view = self._own.start, self._view
+        result = start and start.next(self.shared, self.wanted, view.live, view.records)
         if isinstance(result, Write | Fetch | Recall):
             return result
         self._own.conclude(result)

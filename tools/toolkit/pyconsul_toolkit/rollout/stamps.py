@@ -145,7 +145,7 @@ class Memory(Struct):
     live: list[str] = []
     """The hexadecimal names of the cached variables that are service membership."""
     rolled_back: dict[str, str] = {}
-    """The digest of each source of a released change that did not run on this host."""
+    """The digest of each source of a change that did not run on this host."""
 
     def restore(self, stored: Memory) -> None:
         """Take over a cache's memory. The protocol keeps using ``numbers``."""

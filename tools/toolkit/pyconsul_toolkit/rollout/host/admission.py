@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
-from ..decision import Decision, decide_about, first_readings
+from ..decision import Decision, changes, decide_about, first_readings
 from ..ledger import Shared
 from ..messages import Fetch, Recall, Start, Stop, Write
+from ..records import HostRecord
 from ..rules import Rules
 from ..stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 from .numbering import Numbering
@@ -55,7 +56,11 @@ class Admission(Generic[T]):
         )
 
     def next(
-        self, shared: Shared, wanted: Candidate[T], live: Set[str] | None
+        self,
+        shared: Shared,
+        wanted: Candidate[T],
+        live: Set[str] | None,
+        records: Mapping[str, HostRecord] | None = None,
     ) -> Start[T] | Stop | Write | Fetch | Recall | None:
         """Return the result, a request that it depends on, or ``None`` to wait."""
         self.has_read = True
@@ -66,6 +71,10 @@ class Admission(Generic[T]):
         if decision.may_run and self.avoids(shared, wanted):
             problem = f"version {wanted.version} was rolled back on this host"
             return self.otherwise(shared, wanted, problem)
+        if decision.action == "apply" and not (is_brief or decision.unproven):
+            earlier = self._before_failed_release(shared, wanted, records)
+            if earlier is not None:
+                return earlier
         if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
             return (
@@ -111,6 +120,37 @@ class Admission(Generic[T]):
             and self._has_rolled_back(released)
             and self._usable(shared, self.fallback) is not None
         )
+
+    def _before_failed_release(
+        self,
+        shared: Shared,
+        wanted: Candidate[T],
+        records: Mapping[str, HostRecord] | None,
+    ) -> Start[T] | Fetch | Recall | None:
+        """Choose earlier data if hosts have rolled back a release that none runs."""
+        ledger = shared.ledger
+        forced = {name: m for name, m in wanted.marks.items() if name in ledger.latest}
+        if shared.release.command != "release" or not shared.is_forced(forced):
+            return None
+        if records is None:
+            return Fetch(with_records=True)
+        hosts = records.values()
+        is_running = any(not changes(forced, host.sources) for host in hosts)
+        if is_running or not any(host.has_failed_alone for host in hosts):
+            return None
+        problem = f"version {wanted.version} was rolled back on other hosts"
+        if fallback := self._usable(shared, self.fallback):
+            return Start(fallback, f"{problem}; {self._with_fallback}")
+        marks = {name: m for name, m in ledger.previous.items() if name in forced}
+        if not (marks and all(is_recallable(*each) for each in marks.items())):
+            return None
+        if (recall := Recall(marks, wanted.members(marks))) != self._recall:
+            self._recall, self.recalled = recall, None
+            return recall
+        if self.recalled is None or self._problem_of(self.recalled):
+            return None
+        self._numbering.label(self.recalled.inputs)
+        return Start(self.recalled, f"{problem}; starting with the previous release")
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide_about(shared, candidate, self.accepted, is_start=True)

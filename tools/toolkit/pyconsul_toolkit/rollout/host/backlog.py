@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from ..decision import changes, is_same_change
 from ..ledger import Shared
-from ..stamps import Candidate
+from ..stamps import Candidate, Marks
 
 T = TypeVar("T")
 
@@ -27,6 +27,8 @@ class Backlog(Generic[T]):
 
     def __init__(self, newest: Candidate[T]) -> None:
         self.newest = newest
+        self.failed: Marks | None = None
+        """A release that this host has rolled back, which must not block its fix."""
         self._earlier: deque[Candidate[T]] = deque(maxlen=VERSIONS)
         self._counts: Counter[str] = Counter()
 
@@ -69,6 +71,8 @@ class Backlog(Generic[T]):
         if is_undone and not ledger.unreleased(before):
             return newest
         for each in (newest, *reversed(self._earlier), chosen):
+            if each is not newest and each.marks == self.failed:
+                continue
             if not (changed := changes(each.marks, before)):
                 continue
             if not all(read.mark for read in each.inputs.values()):

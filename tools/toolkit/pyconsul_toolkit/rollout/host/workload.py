@@ -69,6 +69,7 @@ class Workload(Generic[T]):
         self._pacing = pacing
         self._rollback: _Rollback[T] | None = None
         self._number = 0
+        self._is_released = False
         self._chosen: object = None
         self._decided: tuple[object, Decision] | None = None
 
@@ -302,12 +303,17 @@ class Workload(Generic[T]):
         if not (turn.can_fail or turn.is_over):
             number = None if turn.trial else self._number
             self._rollback = _Rollback(turn.candidate, reason, not turn.trial, number)
-            if not turn.trial:  # The ledger does not keep a restart from this change.
-                inputs = turn.candidate.inputs.items()
-                self.memory.rolled_back = {
-                    name: each.digest for name, each in inputs if name in turn.changed
-                }
-                self.actions.append(Remember())
+            if not turn.trial:
+                self.backlog.failed, self._chosen = turn.candidate.marks, None
+        # An operator can also release a failed trial. A failed fix must not displace
+        # the release that it was meant to repair.
+        is_fix = turn.trial and self._is_released and self.memory.rolled_back
+        if self.accepted is not None and not (turn.is_over or is_fix):
+            inputs = turn.candidate.inputs.items()
+            self.memory.rolled_back = {
+                name: each.digest for name, each in inputs if name in turn.changed
+            }
+            self.actions.append(Remember())
 
     def fail_trial(self, now: float, reason: str) -> None:
         """Fail the trial of a healthy host, whose rollback needs a slot."""
@@ -319,6 +325,7 @@ class Workload(Generic[T]):
     def follow(self, now: float, shared: Shared) -> None:
         """Act on what other hosts and operators have decided about the turn."""
         turn, self._number = self.turn, shared.state.number
+        self._is_released = shared.has_release and shared.release.command == "release"
         self.choose(shared)
         if turn is not None and self._is_overtaken(shared, turn):
             if turn.kind == "change":
