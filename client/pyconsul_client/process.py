@@ -396,19 +396,23 @@ class Runner:
         grace: float = GRACE,
         output: Tail | None = None,
         sweep: bool = True,
+        started: Callable[[Child], None] | None = None,
     ) -> Outcome:
         """Run a command to completion; ``timeout`` and ``grace`` are in seconds.
 
         ``grace`` is the time between SIGTERM and SIGKILL. If the buffer ``output`` is
         given, it captures the command's output, and any processes that the command
         leaves behind are killed unless ``sweep`` is false. A failure of the command is
-        reported in the result and is never raised.
+        reported in the result and is never raised. ``started`` is called with the child
+        process once it is running.
         """
         assert not self.busy, "one command at a time"
         self._idle = anyio.Event()
 
-        def started(child: Child) -> None:
+        def on_start(child: Child) -> None:
             self._child = child
+            if started is not None:
+                started(child)
 
         try:
             return await run(
@@ -419,7 +423,7 @@ class Runner:
                 grace=grace,
                 output=output,
                 sweep=sweep and output is not None,
-                started=started,
+                started=on_start,
             )
         finally:
             self._child = None

@@ -6,7 +6,7 @@ from typing import Protocol
 
 import msgspec
 
-from ..process import Runner, Tail
+from ..process import Child, Runner, Tail
 from .change_filter import Invocation
 
 
@@ -69,10 +69,14 @@ class CommandHandler:
             timeout=self._timeout or None,
             output=tail,
             sweep=False,
+            started=self._on_start,
         )
         reason = "" if outcome.ok else str(outcome)
         output = "" if tail is None else tail.text()
         return HandlerResult(reason, output, outcome.started)
+
+    def _on_start(self, child: Child) -> None:
+        """Let a subclass act before the command gets its input."""
 
     def send_signal(self, number: int) -> None:
         """Forward a signal to the command's process group."""

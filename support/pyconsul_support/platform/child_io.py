@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from subprocess import DEVNULL, Popen
 from threading import Thread
 from typing import IO
 
@@ -39,7 +40,11 @@ async def read(pipe: IO[bytes], size: int) -> bytes:
 
 
 def discard_until_eof(pipe: IO[bytes]) -> None:
-    """Keep reading a copy of the pipe in a thread, so that its writers can continue."""
+    """Keep reading a prepared pipe, so that its writers can continue.
+
+    On Unix, ``cat`` reads it, so that they get no SIGPIPE after this process exits.
+    Without ``cat``, a thread does.
+    """
 
     def discard(descriptor: int) -> None:
         with suppress(OSError), open(descriptor, "rb", buffering=0) as file:
@@ -47,7 +52,20 @@ def discard_until_eof(pipe: IO[bytes]) -> None:
                 time.sleep(0.005)  # An endless writer must not keep this process busy.
 
     if sys.platform != "win32":
+        with suppress(BlockingIOError):
+            if not os.read(pipe.fileno(), _CHUNK):
+                return
         os.set_blocking(pipe.fileno(), True)
+        with suppress(OSError):
+            reader = Popen(
+                ["/bin/cat"],
+                stdin=pipe,
+                stdout=DEVNULL,
+                stderr=DEVNULL,
+                start_new_session=True,
+            )
+            Thread(target=reader.wait, daemon=True).start()
+            return
     Thread(target=discard, args=(os.dup(pipe.fileno()),), daemon=True).start()
 
 

@@ -9,7 +9,8 @@ SIGKILL after a grace period. On Windows, it terminates the child's job immediat
 The child therefore cannot outlive the lock when the holder is suspended or killed. This
 module has few imports, because a watchdog starts with every child.
 
-``pyconsul-template`` writes the time ``inf``, so only its death stops its child.
+``pyconsul-template`` and ``pyconsul watch`` write the time ``inf``, so only their death
+stops the child.
 """
 
 import os

@@ -200,6 +200,41 @@ def test_events_are_handled_once_over_restarts(agent: Any, watch: Start) -> None
     ended(process)
 
 
+@pytest.mark.parametrize(("stop", "trap"), [("kill", ""), ("terminate", "exit 0")])
+def test_an_interrupted_call_ends_and_is_repeated(agent, watch, tmp_path, stop, trap):
+    words = ("-type=event", "-state-file=seen")
+    app = "until [ -e go ]; do sleep 0.1; done; touch alive"
+    process = watch(
+        *words,
+        f"trap '{trap}' TERM; if grep deploy; then "
+        "for i in $(seq 60); do sleep 1; done; else "
+        f"nohup sh -c '{app}' >/dev/null & echo []; fi",
+    )
+    try:
+        assert line(process) == []
+        agent.put("/v1/event/fire/deploy", b"")
+        events = line(process)
+        getattr(process, stop)()
+        process.communicate(timeout=30)  # A surviving handler keeps the pipe open.
+    finally:
+        (tmp_path / "go").touch()
+    until((tmp_path / "alive").exists)
+    assert line(watch(*words, "-once", "cat")) == events
+
+
+def test_an_application_can_print_after_the_capturing_process_exits(tmp_path):
+    app = "(until [ -e go ]; do sleep 0.1; done; echo text && touch alive) &"
+    code = (
+        "import asyncio; from pyconsul_client.process import Tail, run; "
+        f"asyncio.run(run(['sh', '-c', {app!r}], output=Tail(), sweep=False))"
+    )
+    try:
+        subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+    finally:
+        (tmp_path / "go").touch()
+    until((tmp_path / "alive").exists)
+
+
 @pytest.mark.timeout(200)
 def test_the_recorded_cases() -> None:
     """What the reference did."""

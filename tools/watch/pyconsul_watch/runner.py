@@ -24,6 +24,7 @@ from pyconsul_toolkit.daemon import STOP_SIGNALS, Daemon
 
 from .json_lines import LineHandler, standard_output
 from .seen_events import SeenFile
+from .supervised_handler import SupervisedHandler
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
@@ -119,6 +120,8 @@ class _Command:
         handler: Handler
         if plan.http is not None:
             handler = RequestHandler(plan.http)
+        elif plan.argv and setup.seen is not None:
+            handler = SupervisedHandler(plan.argv, setup.timeout, self._say)
         elif plan.argv:
             handler = CommandHandler(plan.argv, setup.timeout)
         else:
