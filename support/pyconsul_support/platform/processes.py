@@ -126,6 +126,18 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
             pass  # The process has exited, or (on macOS) is a zombie.
 
 
+def has_group_members(pid: int) -> bool:
+    """Return whether a reaped child's group has processes that can be signalled."""
+    if sys.platform == "win32":
+        return False  # The child's job has been released.
+    else:
+        try:
+            os.killpg(pid, 0)
+        except (ProcessLookupError, PermissionError):
+            return False
+        return True
+
+
 def release(pid: int) -> None:
     """Let the processes that an exited child has left behind outlive this process."""
     if sys.platform == "win32":

@@ -222,6 +222,20 @@ def test_an_interrupted_call_ends_and_is_repeated(agent, watch, tmp_path, stop, 
     assert line(watch(*words, "-once", "cat")) == events
 
 
+def test_subprocesses_of_an_interrupted_call_can_clean_up_but_end(watch, tmp_path):
+    process = watch(
+        "-type=event",
+        "-state-file=seen",
+        "(trap 'sleep 0.2; touch cleaned' TERM; echo []; "
+        "for i in $(seq 600); do sleep 0.1; done) & wait",
+    )
+    assert line(process) == []
+    process.terminate()
+    process.communicate(timeout=30)  # A surviving subprocess keeps the pipe open.
+    assert process.returncode == 0
+    assert (tmp_path / "cleaned").exists()
+
+
 def test_an_application_can_print_after_the_capturing_process_exits(tmp_path):
     app = "(until [ -e go ]; do sleep 0.1; done; echo text && touch alive) &"
     code = (

@@ -7,6 +7,7 @@ import base64
 import json
 import logging
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -133,6 +134,18 @@ def test_what_goes_on_in_the_background_is_not_waited_for(
     monkeypatch.setattr(remote_exec, "QUIET_S", 0.05)
     keys = answers(Store({"Command": "echo a; sleep 5 & exit 2"}))
     assert (keys["out/00000"], keys["exit"]) == (b"a\n", b"2")
+
+
+def test_a_background_application_can_print_after_the_job(tmp_path: Path) -> None:
+    app = "until [ -e go ]; do sleep 0.1; done; echo text && touch alive"
+    try:
+        assert answers(Store({"Command": f"cd {tmp_path}; ({app}) &"}))["exit"] == b"0"
+    finally:
+        (tmp_path / "go").touch()
+    deadline = time.monotonic() + 20
+    while not (tmp_path / "alive").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
 
 
 def test_the_leader_is_asked_for_what_is_not_here_yet() -> None:

@@ -278,6 +278,8 @@ async def _run(argv: list[str], wait: float, results: _ResultWriter) -> int:
         except _AbandonedError:
             await child.stop(grace=GRACE_S)
             raise
+        # Closing the pipe would kill background applications at their next write.
+        child.detach()
     return KILLED if code < 0 else code
 
 
