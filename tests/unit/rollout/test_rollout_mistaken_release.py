@@ -2,7 +2,7 @@
 
 import pytest
 from rollout_fleet import Fleet
-from rollout_operator import release
+from rollout_operator import release, revert
 from rollout_tools import SEALED
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
@@ -86,3 +86,19 @@ def test_a_fix_gets_a_trial_without_another_release(fleet, restarts):
     fleet.run(40)
     fleet.put("good 1")
     assert fleet.run(120, lambda: fleet.all_run("good 1") and fleet.is_complete)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_revert_skips_a_release_only_if_no_host_ran_it(fleet, is_released, has_run):
+    if has_run:
+        fleet.crashing.clear()
+        fleet.hosts[0].stop(is_graceful=True, back_in=1)
+        fleet.run(60)
+    fleet.put("good 1")
+    if is_released:
+        release(fleet)
+    assert fleet.run(120, lambda: fleet.all_run("good 1") and fleet.is_complete)
+    revert(fleet, previous=True)
+    expected = "mistake" if has_run else "good 0"
+    assert fleet.run(60, lambda: fleet.all_run(expected) and fleet.is_complete)

@@ -131,7 +131,9 @@ class Control:
                 raise ControlError(
                     "Another operator has just released a version. Nothing was changed"
                 )
-            return shared.forced(plan.marks, release)
+            forced = shared.forced(plan.marks, release)
+            is_unused = shared.is_release_unused(plan.overview.hosts)
+            return forced.skipping(shared.ledger) if is_unused else forced
 
         await self._write(released)
 

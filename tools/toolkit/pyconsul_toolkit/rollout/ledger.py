@@ -23,7 +23,14 @@ from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_support.limits import Limit
 
 from .groups import SOURCES_BYTES_MAX
-from .records import FAILED_VERSIONS, LEDGER_SUFFIX, State, decode_state, state_key
+from .records import (
+    FAILED_VERSIONS,
+    LEDGER_SUFFIX,
+    HostRecord,
+    State,
+    decode_state,
+    state_key,
+)
 from .releases import Release, decode_release, release_key, tag_of
 from .stamps import SECRETS, TEMPLATES, Mark, Marks
 
@@ -84,6 +91,8 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     probe_was_failing: bool = False
     """Whether the fleet-wide probe was already failing, so that it can only hold."""
     skips_probe: bool = False
+    replaces_unused: bool = False
+    """Whether no host ran the last release when the trial began."""
 
     @property
     def is_active(self) -> bool:
@@ -172,6 +181,11 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     seen: tuple[int, str, tuple[int, ...]] = (0, "", ())
     """The number, halt and failed versions in ``.lock`` at the ledger's last write."""
 
+    @property
+    def before_release(self) -> dict[str, Mark]:
+        """The sources of the last released change, and their marks before it."""
+        return {n: self.previous[n] for n in self.latest if n in self.previous}
+
     def unreleased(self, marks: Marks) -> dict[str, Mark]:
         """Return those of ``marks`` that are not released."""
         released = self.released
@@ -255,6 +269,15 @@ class Shared(Struct, frozen=True):
             self.has_release
             and not self.ledger.unreleased(changed)
             and any(tag_of(*each) in self.release.tags for each in changed.items())
+        )
+
+    def is_release_unused(self, hosts: Iterable[HostRecord]) -> bool:
+        """Return whether all hosts run what preceded an operator's release."""
+        before = self.ledger.before_release
+        running = [host for host in hosts if not host.is_starting]
+        return bool(self.has_release and before and running) and not any(
+            host.is_older or host.status == "applying" or differ(before, host.sources)
+            for host in running
         )
 
     def failure_of(
@@ -342,6 +365,10 @@ class Shared(Struct, frozen=True):
                 previous[name] = before[-1]
         return self.with_ledger(released=released, previous=previous)
 
+    def skipping(self, unused: Ledger) -> Shared:
+        """Return the record in which a revert skips the last release of ``unused``."""
+        return self.with_ledger(previous=self.ledger.previous | unused.before_release)
+
     def used(self, sources: Iterable[str]) -> Shared:
         """Return the record in which ``sources`` are the last to be dropped."""
         released = dict(self.ledger.released)
@@ -357,6 +384,8 @@ class Shared(Struct, frozen=True):
             .released(trial.changed)
             .with_ledger(trial=None, passed=trial.id, latest=(*trial.changed,))
         )
+        if trial.replaces_unused:
+            shared = shared.skipping(self.ledger)
         done = self.state.done + len(trial.members)
         return shared.with_state(replace(self.state, proven=True, done=done))
 

@@ -248,8 +248,7 @@ class Overview(Struct, frozen=True):
     @property
     def before_release(self) -> dict[str, Mark | None]:
         """The sources of the last released change, and their marks before it."""
-        ledger = self.shared.ledger
-        return {n: ledger.previous[n] for n in ledger.latest if n in ledger.previous}
+        return {**self.shared.ledger.before_release}
 
     @property
     def last_command(self) -> str:

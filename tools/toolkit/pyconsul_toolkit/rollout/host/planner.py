@@ -222,6 +222,7 @@ class Planner(Generic[T]):
                 probe_was_failing=replaced.probe_was_failing
                 if replaced
                 else own.baseline.is_fleet_failing,
+                replaces_unused=shared.is_release_unused(running),
                 hosts=hosts,
                 steps=len(rules.steps),
                 limit=rules.step(0).hosts(hosts),
