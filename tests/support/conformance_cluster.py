@@ -55,10 +55,8 @@ async def run(kind: str, folder: Path, flags: list[str]) -> str:
     count = 2 if kind == "follower" else 3
     others = [f"{block}.{number}" for number in range(1, count + 1)]
     agents = LoopAgents()
-    # The case's own file comes later, so it can override these defaults.
-    defaults = folder / "defaults.json"
-    defaults.write_text(json.dumps({"connect": {"enabled": True}}))
-    shared.insert(0, f"-config-file={defaults}")
+    # Test agents disable the mesh with a flag, which only another flag overrides.
+    shared.insert(0, settings_flag({"connect": {"enabled": wants_mesh(flags)}}))
 
     async def start(name: str, *own: str, ports: dict[str, int]) -> None:
         flags = [
@@ -93,6 +91,13 @@ async def run(kind: str, folder: Path, flags: list[str]) -> str:
     while not (problem := await agents.problem("node1")):  # noqa: ASYNC110 - it has no event
         await asyncio.sleep(0.2)
     return problem
+
+
+def wants_mesh(flags: list[str]) -> bool:
+    """Return whether the case's configuration leaves the service mesh enabled."""
+    files = [flag.split("=")[1] for flag in flags if flag.endswith("/case.json")]
+    configs = [json.loads(Path(file).read_text()) for file in files]
+    return all(config.get("connect", {}).get("enabled", True) for config in configs)
 
 
 def await_leader(address: str) -> None:
