@@ -84,6 +84,9 @@ def until_statuses(agent, *expected):
 
     def has_them(pairs):
         state, hosts = records(pairs)
+        reported = {(each["Status"], each.get("Health")) for each in hosts.values()}
+        if ("current", "unknown") in reported:  # The host has only just started.
+            return False
         busy = sum(status in ("applying", "canary") for status in expected)
         statuses = sorted(record["Status"] for record in hosts.values())
         return statuses == sorted(expected) and len(state.get("Holders", ())) == busy

@@ -66,6 +66,9 @@ class Judge:
     4. No host accepts unhealthy content.
     5. A rotated credential arrives in time, and never goes back.
     6. A host that is shown as current runs everything that it has read.
+
+    1 and 2 do not count a host that runs a change early because its accepted content
+    has crashed twice and was not running. Its health in that time proves nothing.
     """
 
     def __init__(self, fleet):
@@ -136,6 +139,8 @@ class Judge:
             self._check_spread(host)
 
     def _check_spread(self, host):
+        if host.runs_early:
+            return
         fleet, text = self.fleet, self._accepted_texts.get(host)
         repeated = [each for each in self._attempts if each.is_repeated_by(host, text)]
         if not repeated:
@@ -157,6 +162,8 @@ class Judge:
             raise Violation(4, host.name, host.running)
 
     def healthy(self, host):
+        if host.runs_early:
+            host.since = dict.fromkeys(host.since, self.fleet.now)
         for each in host.running.items():
             since = self.fleet.now - host.since[each]
             self._healthy_s[each] = max(self._healthy_s[each], since)
@@ -179,7 +186,7 @@ class Judge:
             )
             if not unproven:
                 self._suspects.discard(host)
-            elif not (host.is_exempt or host.ignores_changes):
+            elif not (host.is_exempt or host.ignores_changes or host.runs_early):
                 trials[host] = unproven
         if not (trials and self.checks_trials):
             return

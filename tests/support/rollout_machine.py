@@ -29,6 +29,10 @@ class Host:
         self.is_exempt = self.ignores_changes = self.uses_files = False
         self.cut_until = self.read_at = self._ready_at = -1.0
         self.restarts, self.exits = -1, 0
+        self.crashes = 0
+        """How often the child of this process has crashed with its accepted data."""
+        self.was_down = False
+        """Whether it left that data after two crashes, while no child was running."""
         self.since, self.read = {}, {}
         self._phase = fleet.random.random()
         self._health = [(-math.inf, True)]
@@ -50,6 +54,13 @@ class Host:
         turn = self.core.turn
         is_released = turn and turn.is_forced and not turn.is_applied
         return bool(turn and (self.process.writes or is_released))
+
+    @property
+    def runs_early(self):
+        """Whether the host runs a change outside a trial, and has the right to."""
+        turn = self.core and self.core.turn
+        is_leaving = turn and turn.kind == "rollback" and not turn.is_applied
+        return bool(self.was_down and turn and (turn.is_early or is_leaving))
 
     def runs_any(self, values):
         return any(not values.isdisjoint(each) for each in self.running.values())
@@ -103,6 +114,7 @@ class Host:
 
     def _ended(self, back_in):
         self.process = self.running = None
+        self.crashes, self.was_down = 0, False
         self.fleet.applying.discard(self)
         if back_in is not None:
             self.fleet.after(back_in, self.start)
@@ -114,6 +126,7 @@ class Host:
 
     def trying(self, values):
         fleet, turn = self.fleet, self.core and self.core.turn
+        self.was_down |= self.crashes >= 2 and not self.running
         if turn and not turn.has_passed and self not in fleet.applying:
             self.is_exempt &= self.is_cut_off
             fleet.applying.add(self)
@@ -125,6 +138,10 @@ class Host:
             turn = self.core.turn
             if turn is None or turn.has_passed or turn.kind != "change":
                 self.fleet.applying.discard(self)
+
+    def child_crashed(self):
+        self.running = None
+        self.crashes += not (self.core and self.core.turn)
 
     def child_started(self, running, values):
         fleet, before = self.fleet, self.running
@@ -144,6 +161,7 @@ class Host:
             )
 
     def accepted(self):
+        self.crashes, self.was_down = 0, False
         self._judge(self.fleet.judge.accepted, self)
 
     def _judge(self, check, *arguments):

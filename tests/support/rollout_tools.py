@@ -92,7 +92,7 @@ class Child:
 
     def crash(self):
         if self._process is self._process.host.process and not self._exit.done():
-            self._process.host.running = None
+            self._process.host.child_crashed()
             self._exit.set_result(1)
 
     def stop(self, number=9):

@@ -150,8 +150,9 @@ def test_steps_wait_for_a_promotion_and_for_the_probe(agent, start, tmp_path):
     until("all hosts", lambda: count("two") == 3)
     until_statuses(agent, *["current"] * 3)
 
-    set_result("1")
     put(agent, app__MODE="three")
+    until("the next canary", lambda: overview(agent).can_promote)
+    set_result("1")  # A probe that fails before the change cannot fail it.
     state, _ = until_statuses(agent, "failed", "held", "held")
     assert state["Reason"] == "the fleet-wide probe's command exited with status 1"
     assert count("three") == 1

@@ -135,7 +135,7 @@ class Adapter(Generic[T]):
     async def _roll_out(self, block: RolloutBlock) -> None:
         plan, tool, held = self._plan, self._tool, self._tool.held
         self._tasks.create_task(
-            self.children.follow_fallback(self._has_next, self._warn)
+            self.children.follow_fallback(self._has_next, self._warn, self._set_down)
         )
         wanted = await self._first_inputs()
         host = make_host(
@@ -242,6 +242,10 @@ class Adapter(Generic[T]):
         """Return whether a version that has not failed is on its way to this host."""
         status = self.rollout.host.record().status if self.rollout else "current"
         return status not in ("current", "held", "failed")
+
+    def _set_down(self, is_down: bool) -> None:
+        if self.rollout is not None:
+            self.rollout.set_down(is_down)
 
     def _warn(self, text: str) -> None:
         assert self._plan.rollout is not None

@@ -109,6 +109,11 @@ class Host(Generic[T]):
         return self._own.needs_baseline(self.shared)
 
     @property
+    def needs_readiness(self) -> bool:
+        """Whether the caller must keep reporting the host's health to ``checked``."""
+        return bool(self._own.readiness.health) and self.turn is None
+
+    @property
     def needs_fleet_probe(self) -> bool:
         """Whether the caller must keep reporting results to ``fleet_probed``."""
         return self.rules.has_probe and (self._awaits_probe or self.is_leading)
@@ -214,6 +219,15 @@ class Host(Generic[T]):
         if self.needs_baseline:
             self._own.baseline.measured(now, is_healthy)
 
+    def checked(self, now: float, is_healthy: bool | None) -> None:
+        """Report the host's health with its accepted data; ``None`` if unknown."""
+        if self.needs_readiness:
+            self._own.readiness.measured(now, is_healthy)
+
+    def set_down(self, is_down: bool) -> None:
+        """Report whether the fallback has crashed repeatedly, and is not running."""
+        self._own.is_down = is_down
+
     def probed(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health since ``applied``; ``None`` if it is unknown."""
         if (turn := self.turn) is None or not turn.is_applied:
@@ -244,6 +258,10 @@ class Host(Generic[T]):
         """Act on the timers that have expired."""
         self._own.tick(now)
         self._own.follow(now, self.shared)
+        if self._own.is_down and self._pacing.is_fresh:
+            is_usable = not self.problem_of(self._own.wanted)
+            if is_usable and all(i.mark for i in self._own.wanted.inputs.values()):
+                self._own.begin_early(now, self.shared)
         if not self.needs_baseline:
             self._own.baseline.clear()
 

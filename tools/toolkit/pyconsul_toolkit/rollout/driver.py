@@ -184,6 +184,7 @@ class Rollout(Generic[T]):
         self._request: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
         self._measuring: asyncio.Task[None] | None = None
+        self._checking: asyncio.Task[None] | None = None
         self._is_watching = False
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, self._random.random)
         self._health: Health | None = None
@@ -218,6 +219,11 @@ class Rollout(Generic[T]):
     def cancel_refresh(self) -> None:
         """Report that the data of the pending refresh has changed back."""
         self.host.cancel_refresh()
+        self._wake.set()
+
+    def set_down(self, is_down: bool) -> None:
+        """Report the state of the fallback, as for ``Host.set_down``."""
+        self.host.set_down(is_down)
         self._wake.set()
 
     def unreachable(self, problem: str) -> None:
@@ -289,6 +295,7 @@ class Rollout(Generic[T]):
         self._measuring = self._kept(
             self._measuring, host.needs_baseline, self._measure
         )
+        self._checking = self._kept(self._checking, host.needs_readiness, self._check)
         if (record := host.record()) != self._record:
             if self._record.status == "current":
                 self._pending_since = now
@@ -345,6 +352,8 @@ class Rollout(Generic[T]):
             level, text = "warn", f"{version} waits for 'pyconsul rollout promote'"
         else:
             text = f"applying {version}" + " as a canary" * (record.status == "canary")
+        if record.is_early:
+            text += "; the host runs a change early, because its last version crashes"
         if record.health == "failing" and record.status != "failed":
             text += "; the host is unhealthy"
         if host.turn is not None and host.turn.is_forced:
@@ -417,6 +426,17 @@ class Rollout(Generic[T]):
             self._wake.set()
             await asyncio.sleep(BASELINE_PROBE_S if is_healthy else delay)
             delay = min(2 * delay, BASELINE_PROBE_S)
+
+    async def _check(self) -> None:
+        """Find out when a host that has started, or is unhealthy, becomes healthy."""
+        block, registration = self._block.healthy, self._registration
+        health = Health(block, self._link, registration, self._now, is_baseline=True)
+        while True:
+            is_healthy = await health.measure()
+            self.host.checked(self._now(), is_healthy)
+            self._wake.set()
+            is_starting = is_healthy or self._record.is_unconfirmed
+            await asyncio.sleep(PROBE_S if is_starting else BASELINE_PROBE_S)
 
     async def _probe_fleet(self) -> None:
         block, logged = self._block.probe, ""

@@ -48,6 +48,13 @@ def next_step(overview: Overview) -> NextStep:
             "release",
             "",
         )
+    if overview.is_down and can_undo:
+        return step(
+            "If the hosts keep restarting, write a fix or undo the last change",
+            "revert -previous",
+        )
+    if overview.is_down:
+        return step("If the hosts keep restarting, write a fix. Then run", "wait", "")
     if overview.can_promote:
         return step(
             "If the change works, let it continue", "promote", overview.trial_label
@@ -60,6 +67,14 @@ def next_step(overview: Overview) -> NextStep:
         return step("If you know that the version is good, release it", "release")
     if overview.phase == "running":
         return step("To follow the rollout", "status -watch", "")
+    is_unhealthy = any(host.health == "failing" for host in overview.hosts)
+    if is_unhealthy and can_undo:
+        return step(
+            "Repair the unhealthy hosts. If this version is the cause, undo it",
+            "revert -previous",
+        )
+    if is_unhealthy:
+        return step("Repair the unhealthy hosts, and check again", "status", "")
     if can_undo:
         return step(
             "No action is needed. If this version is bad, undo it", "revert -previous"

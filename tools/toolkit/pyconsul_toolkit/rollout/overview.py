@@ -137,8 +137,12 @@ class Overview(Struct, frozen=True):
 
     @property
     def current(self) -> int:
-        """The number of hosts that have no change to apply."""
-        behind = {host.host for host in self.hosts if not self.is_current(host)}
+        """The number of hosts that have started, and have no change to apply."""
+        behind = {
+            host.host
+            for host in self.hosts
+            if host.is_unconfirmed or not self.is_current(host)
+        }
         return self.total - len(behind)
 
     @property
@@ -159,6 +163,8 @@ class Overview(Struct, frozen=True):
                 {"failing": "unhealthy", "unknown": "health unknown"}.get(
                     host.health, ""
                 ),
+                "has just started" * host.is_unconfirmed,
+                "runs a change early" * host.is_early,
                 _unversioned(host),
                 "has not read the released version" * is_unaware,
                 "older release" * host.is_older,
@@ -167,6 +173,11 @@ class Overview(Struct, frozen=True):
             detail = "; ".join(filter(None, details))
             listed.setdefault(host.host, ListedHost(host, detail))
         return [*listed.values()]
+
+    @property
+    def is_down(self) -> bool:
+        """Whether there is no host, or all have just started, as in a crash loop."""
+        return all(host.is_unconfirmed for host in self.hosts)
 
     @property
     def blocked_starts(self) -> list[str]:
@@ -194,6 +205,8 @@ class Overview(Struct, frozen=True):
         trial = self.shared.ledger.trial
         if not self.hosts:
             return "no host is running"
+        if self.is_down:
+            return "no host has stayed healthy since its start"
         if self.is_only_failed:
             return "some hosts cannot run the released version"
         if trial is None or trial.is_over:

@@ -82,7 +82,7 @@ def _is_about(own: Mapping[str, Mark], marks: Marks) -> bool:
 def _runs(overview: Overview, host: HostRecord, marks: Marks, index: int) -> bool:
     if host.is_older:
         return host.status == "current" and (host.version or 0) >= index
-    if host.status == "applying" or host.is_rolling_back:
+    if host.status == "applying" or host.is_rolling_back or host.is_unconfirmed:
         return False
     trial = overview.shared.ledger.trial
     # After a new key is deleted again, a canary still runs it under the earlier stamp.

@@ -77,6 +77,8 @@ class Planner(Generic[T]):
         is_ready = is_settled and all(i.mark for i in own.wanted.inputs.values())
         if is_ready and (plan := self._changed(now)) is not None:
             return plan
+        if turn is not None and turn.is_early and own.awaits_change(shared):
+            return Plan(shared)
         if turn is not None and own.accepted is None:
             own.roll_back(now, turn, "its trial has ended")
         elif turn is not None and own.accepted is not None:

@@ -41,11 +41,19 @@ class Turn(Struct, Generic[T], eq=False):
     """Whether the host was already failing before the change."""
     is_forced: bool = False
     """Whether an operator has released the change, so that probes only pace it."""
+    is_early: bool = False
+    """Whether the host runs the change before its step, because its fallback crashes.
+    Such a turn is also ``is_over``: it proves nothing, and awaits a regular one."""
 
     @property
     def can_fail(self) -> bool:
         """Whether a failure of this host is evidence against the change."""
         return not (self.was_unhealthy or self.is_forced or self.is_over)
+
+    @property
+    def ignores_probes(self) -> bool:
+        """Whether the turn repairs an unhealthy host, and passes in any case."""
+        return self.was_unhealthy and (self.is_forced or self.kind == "rollback")
 
     @property
     def timeout_at(self) -> float:
@@ -64,7 +72,7 @@ class Turn(Struct, Generic[T], eq=False):
 
     def probed(self, now: float, is_healthy: bool | None, rules: Rules) -> bool:
         """Record the host's health; return whether it has failed while baking."""
-        if self.was_unhealthy and (self.is_forced or self.kind == "rollback"):
+        if self.ignores_probes:
             is_healthy = True  # Waiting for the timeout would only delay the repair.
         if is_healthy is None:
             # An unreachable agent is no reason to restart a running child.

@@ -16,6 +16,7 @@ from .admission import Admission, released_states
 from .backlog import Backlog
 from .baseline import Baseline
 from .pacing import Pacing
+from .readiness import Readiness
 from .turn import Turn
 
 T = TypeVar("T")
@@ -54,6 +55,9 @@ class Workload(Generic[T]):
         self.actions: list[Action[T]] = []
         self.backlog = Backlog(wanted)
         self.baseline = Baseline(rules)
+        self.readiness = Readiness(rules)
+        self.is_down = False
+        """Whether the fallback has crashed repeatedly, and is not running now."""
         self.wanted = wanted
         """The data to apply next, which is usually the newest."""
         self.is_quiet: bool = True
@@ -179,6 +183,8 @@ class Workload(Generic[T]):
             status, target = "canary" if turn.is_canary else "applying", turn.candidate
         elif turn is not None and rollback is not None and rollback.has_failed:
             status, target, is_rolling_back = "failed", rollback.candidate, True
+        elif turn is not None and turn.is_early:
+            status, waits_for = "waiting", self.decide(shared).waits_for or "slot"
         elif turn is not None:
             status = "applying"
         elif accepted is None or target.differences(accepted.inputs):
@@ -203,9 +209,10 @@ class Workload(Generic[T]):
             {} if newest is accepted else changes(newest.marks, sources),
             waits_for,
             is_starting=accepted is None,
-            health=self._health,
+            health=self.readiness.health if status == "current" else self._health,
             has_failed_alone=is_alone and status == "failed",
             has_backlog=self.wanted is not newest,
+            is_early=turn is not None and turn.is_early,
         )
 
     @property
@@ -241,6 +248,8 @@ class Workload(Generic[T]):
             self.start, self.has_stopped = None, True
             self.actions.append(result)
         elif result is not None:
+            if self.accepted is None and not self.rules.is_brief:
+                self.readiness.reset("unknown")
             self.accepted, self.start = result.candidate, None
             self.backlog = Backlog(self.backlog.newest)
             self._pacing.must_read = True
@@ -276,13 +285,40 @@ class Workload(Generic[T]):
 
     def begin(self, now: float, turn: Turn[T]) -> None:
         """Apply a turn for which the host has got a slot."""
+        if self.turn is not None and self.turn.is_early:  # It began during the claim.
+            turn.has_effect = turn.was_unhealthy = True
         self._apply(now, turn)
         if turn.kind == "change":
             self._rollback = None
 
+    def begin_early(self, now: float, shared: Shared) -> None:
+        """Apply the wanted data without a slot if the host has nothing that runs."""
+        if not self.is_down or self.turn or self.start or self.accepted is None:
+            return
+        decision, trial = self.decide(shared), shared.ledger.trial
+        has_tried = self.has_failed_alone(shared) or (
+            trial is not None
+            and self.name in trial.inconclusive
+            and is_same_change(trial, decision.unproven)
+        )
+        is_held = has_tried or shared.state.paused or not self.is_settled
+        if self.awaits_change(shared) and not is_held:
+            turn = Turn("change", self.wanted, has_effect=True, was_unhealthy=True)
+            turn.is_early = turn.is_over = True
+            self.begin(now, turn)
+
+    def awaits_change(self, shared: Shared) -> bool:
+        """Return whether the wanted data is a change that has not failed."""
+        decision = self.decide(shared)
+        return decision.action != "keep" and decision.failure is None
+
     def finish(self, turn: Turn[T]) -> None:
         """End the turn, and accept its change."""
         self.turn, self._pacing.must_read = None, True
+        if turn.has_effect:
+            # Some turns of an unhealthy host pass whatever the probes find.
+            is_measured = not turn.ignores_probes and turn.has_passed
+            self.readiness.reset("" if is_measured else "failing")
         self._pacing.wake()
         if turn.kind == "change":
             self.finished, self.accepted = turn, turn.candidate
@@ -390,5 +426,5 @@ class Workload(Generic[T]):
         """Apply the turn's data, or apply it again together with a refresh."""
         turn.begin(now, self.rules)
         self.baseline.clear()
-        self.turn, self.refresh_by = turn, None
+        self.turn, self.refresh_by, self.is_down = turn, None, False
         self.actions.append(Apply(turn.candidate, turn.kind == "change"))
