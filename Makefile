@@ -92,7 +92,7 @@ unit: $(VENV)/.dev
 	$(BIN)/python $(PYTEST)
 
 long: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) -m long
+	$(BIN)/python $(PYTEST) -m long --timeout=600
 
 e2e: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) tests/e2e tests/interop
