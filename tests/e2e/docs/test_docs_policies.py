@@ -9,6 +9,7 @@ from secured_agent import SecuredAgent
 from typed_docs import ROOT
 
 TOOLS = "e2e/federation/test_secured_tools.py"
+REPLICATION = "unit/replicate/replicate_simulation.py"
 TESTS = {
     "contrib/helm/pyconsul/README.md": ["interop/test_helm_install.py"],
     "docs/how-to/mesh/consul-k8s.md": ["interop/test_consul_k8s.py"] * 2,
@@ -20,7 +21,7 @@ TESTS = {
     ],
     "docs/how-to/tools/envconsul.md": [TOOLS],
     "docs/how-to/tools/kv-sync.md": ["e2e/replicate/test_kv_sync.py"],
-    "docs/how-to/tools/replicate.md": [TOOLS],
+    "docs/how-to/tools/replicate.md": [TOOLS, *[REPLICATION] * 2],
     "docs/how-to/tools/rollouts.md": [TOOLS] * 2,
     "docs/how-to/tools/template.md": [TOOLS],
     "docs/how-to/use/alerts.md": ["e2e/watch/test_alerts.py"],
