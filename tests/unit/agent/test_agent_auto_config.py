@@ -110,11 +110,11 @@ def token(**claims: Any) -> str:
     return jwt.encode(claims | {"iat": 1_600_000_000, "exp": 4e9}, KEY, "ES256")
 
 
-def test_what_cannot_work_is_refused() -> None:
+def test_what_cannot_work_is_refused(tmp_path) -> None:
     with pytest.raises(ConfigError, match="without configuring TLS"):
-        made({"data_dir": "/x", "auto_config": {"enabled": True}})
+        made({"data_dir": str(tmp_path), "auto_config": {"enabled": True}})
     wrong = authorization(claim_assertions=["value.node =="])
-    config = made({"data_dir": "/x", "server": True, "auto_config": wrong})
+    config = made({"data_dir": str(tmp_path), "server": True, "auto_config": wrong})
     pools = Pools(config, lambda event: None, lambda event: None)
     with pytest.raises(StartError, match=r"authorization\.static has invalid"):
         auto_config_options(config, pools)

@@ -126,6 +126,11 @@ def drop_all_packets(sock):
 def test_the_connection_of_a_vanished_client_is_closed(
     monkeypatch, has_unacknowledged_data
 ):
+    try:
+        with socket.socket() as probe:
+            drop_all_packets(probe)
+    except PermissionError:
+        pytest.skip("a filter on a TCP socket needs root on this kernel")
     for name in ("_KEEPALIVE_IDLE_S", "_KEEPALIVE_INTERVAL_S", "_KEEPALIVE_PROBES"):
         monkeypatch.setattr(grpc_server, name, 1)
 
