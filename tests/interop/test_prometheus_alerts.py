@@ -19,7 +19,7 @@ from running_agent import free_port
 from typed_docs import ROOT, blocks
 
 from pyconsul.agent.metrics.catalog import METRICS
-from pyconsul_toolkit.prometheus import sanitize_name
+from pyconsul_support.runtime.prometheus import sanitize_name
 
 pytestmark = [
     pytest.mark.interop,

@@ -93,7 +93,7 @@ def install() -> None:
     from pyconsul.state.memdb.schema import Table
     from pyconsul.types.acl import ACLToken
     from pyconsul_client.options import Options
-    from pyconsul_toolkit import logger
+    from pyconsul_support.runtime import logger
 
     def on_entry(text: str, handler: logging.Handler, *_: Any) -> None:
         # pytest's handlers also get the records of components that run without a log.

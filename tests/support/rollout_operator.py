@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from pyconsul_toolkit.rollout import control
-from pyconsul_toolkit.rollout.releases import Release
-from pyconsul_toolkit.rollout.revert import plan_revert
+from pyconsul_client.rollout import control
+from pyconsul_client.rollout.releases import Release
+from pyconsul_client.rollout.revert import plan_revert
 
 OPERATOR = Release(user="operator")
 

@@ -26,22 +26,23 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Kind
 from pyconsul_client.records import ServiceEntry
+from pyconsul_client.rollout.groups import SOURCES_BYTES_MAX
 from pyconsul_envconsul import cache, coordinator, startup, watch
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_envconsul.service import Service
 from pyconsul_envconsul.state import State
+from pyconsul_support.runtime.daemon import background
+from pyconsul_support.runtime.exits import FAILED, ToolError
+from pyconsul_support.settings import schema
 from pyconsul_template import coordination
 from pyconsul_template.data import held
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine import runner
 from pyconsul_template.errors import RunError, TemplateError
 from pyconsul_template.settings.build import settings_from_dict
-from pyconsul_toolkit import agent_link, common, registration, schema
-from pyconsul_toolkit.daemon import background
-from pyconsul_toolkit.exits import FAILED, ToolError
+from pyconsul_toolkit import agent_link, common, registration
 from pyconsul_toolkit.rollout import adapter, driver, health, restart_cache
 from pyconsul_toolkit.rollout.fleet_probe import NoResultError
-from pyconsul_toolkit.rollout.groups import SOURCES_BYTES_MAX
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.vault.records import Secret

@@ -29,11 +29,11 @@ from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import Settings
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Keys
+from pyconsul_support.settings import schema
 from pyconsul_support.system.secret_sources import SOURCES, SecretReader
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.settings.files import normalize_values
 from pyconsul_template.settings.schema import FileConfig
-from pyconsul_toolkit import schema
 
 PAGES = sorted(
     str(path.relative_to(ROOT))

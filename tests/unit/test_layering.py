@@ -46,8 +46,8 @@ FLOORS = {
 }
 IMPURE = {"asyncio", "anyio", "socket", "ssl", "time", "logging"}
 SHARED = {"pyconsul_support", "pyconsul_client", "pyconsul_toolkit"}
-# What each import root may take from the others. The command line reaches the
-# tools by lazy imports; a tool is never reached from further down.
+# What each import root may take from the others. Of the server's packages, only
+# the CLI imports from ``tools/``, so a change to a tool cannot break the agent.
 MAY_IMPORT = {
     "pyconsul_support": set[str](),
     "pyconsul_client": {"pyconsul_support"},
@@ -56,8 +56,9 @@ MAY_IMPORT = {
     "pyconsul_replicate": SHARED,
     "pyconsul_template": SHARED,
     "pyconsul_watch": SHARED,
-    "pyconsul": {*SHARED, "pyconsul_replicate", "pyconsul_watch"},
+    "pyconsul": {"pyconsul_support", "pyconsul_client"},
 }
+CLI_MAY_IMPORT = {*SHARED, "pyconsul_replicate", "pyconsul_watch"}
 # The rooms inside of a room, and what each may import of the others; what it is
 # for stands first in its ``__init__.py``. A file beside the folders that others
 # build on has a row of its own, "." are all other files there.
@@ -84,6 +85,8 @@ INNER = {
         "platform": ".",
         "system": ". formats platform",
         "http2": ".",
+        "runtime": ". formats platform system",
+        "settings": ". formats platform system",
     },
     "pyconsul_toolkit": {
         "signalling": "",
@@ -100,6 +103,7 @@ INNER = {
         "api": "errors http .",
         "blocking": "errors backoff http .",
         "mesh": "errors .",
+        "rollout": "errors api .",
         "sync": "errors api blocking .",
         "watches": "errors blocking .",
         ".": ALL,  # the documented modules
@@ -263,9 +267,10 @@ def problems(source: str, module: str) -> list[str]:
     room = room_of(module)
     found: list[str] = []
     names = [name for name, _ in imports(source, module)]
+    allowed = CLI_MAY_IMPORT if room == "cli" else MAY_IMPORT[root]
     for name in names:
         other = name.split(".")[0]
-        if other != root and other in MAY_IMPORT and other not in MAY_IMPORT[root]:
+        if other != root and other in MAY_IMPORT and other not in allowed:
             found.append(f"{module} imports {name}: not for {root}")
         for house, rooms in INNER.items():
             if not (name.startswith(f"{house}.") and module.startswith(f"{house}.")):
@@ -359,6 +364,8 @@ def test_every_inner_room_is_listed_and_says_what_it_is_for() -> None:
         ("pyconsul_client.cache", "from pyconsul.types import records"),
         ("pyconsul_template.engine.runner", "import pyconsul.config"),
         ("pyconsul_client.cache", "import pyconsul_watch.cli"),
+        ("pyconsul.agent.main", "from pyconsul_toolkit import common"),
+        ("pyconsul.ui.pages.rollouts", "import pyconsul_replicate.sync"),
         ("pyconsul_template.settings.build", "import pyconsul_template.cli"),
         ("pyconsul.net.rpc.codec.reply_formats", "from pyconsul.net.rpc import pool"),
         ("pyconsul.http.wire.server", "from pyconsul.http.reads import read"),

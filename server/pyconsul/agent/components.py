@@ -47,9 +47,9 @@ from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_support.runtime.notify import Notifier
+from pyconsul_support.runtime.reaper import reap_orphans
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_toolkit.notify import Notifier
-from pyconsul_toolkit.reaper import reap_orphans
 
 if TYPE_CHECKING:
     from pyconsul.agent.advice.tasks import AdviceTasks

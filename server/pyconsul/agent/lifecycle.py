@@ -30,8 +30,8 @@ from pyconsul.lib.system_clock import SystemClock
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_support.platform import signals
 from pyconsul_support.platform.permissions import make_directories
+from pyconsul_support.runtime.notify import Notifier, for_this_process
 from pyconsul_support.system.atomic_files import replace_file
-from pyconsul_toolkit.notify import Notifier, for_this_process
 
 log = logging.getLogger("agent")
 GRACEFUL_S = 15.0

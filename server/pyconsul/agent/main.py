@@ -92,7 +92,7 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
     from pyconsul.agent.logs.output import open_logs
     from pyconsul.agent.preflight import validate_platform
     from pyconsul.agent.tls_files import AgentTls
-    from pyconsul_toolkit.log_handlers import StandardStream
+    from pyconsul_support.runtime.log_handlers import StandardStream
 
     try:
         validate_platform(config)  # Before any file is created.

@@ -14,10 +14,8 @@ from msgspec import Struct, ValidationError, convert
 
 from pyconsul_client import settings
 from pyconsul_client.errors import SettingsError, reason_of
-from pyconsul_support.system.secret_sources import find_reference
-from pyconsul_support.system.text_file import read_text
-from pyconsul_toolkit import schema
-from pyconsul_toolkit.schema import (
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -28,6 +26,8 @@ from pyconsul_toolkit.schema import (
     number,
     text,
 )
+from pyconsul_support.system.secret_sources import find_reference
+from pyconsul_support.system.text_file import read_text
 
 AZURE_CLOUDS = {
     "AZUREPUBLICCLOUD": ("core.windows.net", "login.microsoftonline.com"),

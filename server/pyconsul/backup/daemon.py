@@ -25,12 +25,12 @@ from pyconsul_client.errors import (
 from pyconsul_client.lock_keys import Mutex
 from pyconsul_client.locks import LockRules, now
 from pyconsul_client.options import Options
-from pyconsul_toolkit.daemon import Daemon
-from pyconsul_toolkit.logger import ToolLogger
-from pyconsul_toolkit.notify import Notifier
-from pyconsul_toolkit.prometheus import Metric
-from pyconsul_toolkit.status import StatusPage
-from pyconsul_toolkit.status_http import StatusServer
+from pyconsul_support.runtime.daemon import Daemon
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.notify import Notifier
+from pyconsul_support.runtime.prometheus import Metric
+from pyconsul_support.runtime.status import StatusPage
+from pyconsul_support.runtime.status_http import StatusServer
 
 HEARTBEAT_S = TTL_S / 3
 RETRY_S = 3.0

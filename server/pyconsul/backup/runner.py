@@ -28,8 +28,8 @@ from pyconsul.lib.tasks import Tasks
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.locks import now
 from pyconsul_client.options import Options
+from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.system.encrypted_files import exposure_warning
-from pyconsul_toolkit.logger import ToolLogger
 
 T = TypeVar("T")
 

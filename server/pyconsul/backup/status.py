@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 
 from pyconsul.backup.config import Destination
 from pyconsul_client.backoff import backoff_delay
-from pyconsul_toolkit.prometheus import Metric, attribute_metrics
+from pyconsul_support.runtime.prometheus import Metric, attribute_metrics
 
 RETRY_S = 10.0
 """Seconds until the first retry of a failed backup."""

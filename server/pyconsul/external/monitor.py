@@ -25,9 +25,9 @@ from pyconsul_client.queries import Query
 from pyconsul_client.records import CatalogNode, HealthCheck, KVPair
 from pyconsul_client.view import Rules, Views
 from pyconsul_support.formats.durations import SECOND
-from pyconsul_toolkit.logger import ToolLogger
-from pyconsul_toolkit.prometheus import Metric
-from pyconsul_toolkit.status import StatusPage
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.prometheus import Metric
+from pyconsul_support.runtime.status import StatusPage
 
 from . import catalog_writes
 from .core import CheckState, definition_of, owner

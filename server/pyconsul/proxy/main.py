@@ -15,10 +15,10 @@ from pyconsul.proxy.runner import Proxy
 from pyconsul_client.client import Client
 from pyconsul_client.options import from_flags
 from pyconsul_support.platform.host import raise_open_files_limit
-from pyconsul_toolkit.daemon import Daemon, background
-from pyconsul_toolkit.log_handlers import StandardStream
-from pyconsul_toolkit.status import StatusPage
-from pyconsul_toolkit.status_http import serving
+from pyconsul_support.runtime.daemon import Daemon, background
+from pyconsul_support.runtime.log_handlers import StandardStream
+from pyconsul_support.runtime.status import StatusPage
+from pyconsul_support.runtime.status_http import serving
 
 if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from pyconsul_toolkit.prometheus import Metric
+from pyconsul_support.runtime.prometheus import Metric
 
 PREFIX = "pyconsul_proxy_"
 

@@ -30,7 +30,7 @@ from pyconsul_client.mesh.shared_queries import SharedQueries
 from pyconsul_client.mesh.upstream import Upstream
 from pyconsul_client.queries import Query
 from pyconsul_support.formats.host_port import join_host_port
-from pyconsul_toolkit.prometheus import Metric
+from pyconsul_support.runtime.prometheus import Metric
 
 _log = logging.getLogger("proxy")
 _RETRY_S = 5.0

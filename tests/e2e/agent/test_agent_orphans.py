@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_toolkit.reaper import OrphanReaper
+from pyconsul_support.runtime.reaper import OrphanReaper
 
 NAMESPACES = ["unshare", "--user", "--map-root-user", "--pid", "--net", "--fork"]
 

@@ -31,7 +31,7 @@ from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul_support.limits import Limit
-from pyconsul_toolkit.prometheus import number, sanitize_name
+from pyconsul_support.runtime.prometheus import number, sanitize_name
 
 
 class Clock:

@@ -12,7 +12,7 @@ from pyconsul.agent.metrics.registry import KEPT, Metrics
 from pyconsul.agent.metrics.settings import TelemetrySettings
 from pyconsul.agent.metrics.sinks import dogstatsd_line, lines, statsd_line
 from pyconsul.agent.metrics.telemetry import Telemetry
-from pyconsul_toolkit.statsd import DATAGRAM_BYTES, address_of, datagrams
+from pyconsul_support.runtime.statsd import DATAGRAM_BYTES, address_of, datagrams
 
 
 def filled() -> Metrics:

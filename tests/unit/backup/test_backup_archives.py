@@ -16,7 +16,7 @@ from pyconsul.backup.storage import Directory
 from pyconsul.state.snapshot_archive import SnapshotMeta
 from pyconsul.types.gomsgpack import pack
 from pyconsul_client.options import Options
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 KEY = bytes(range(32))
 STATE = pack({"LastIndex": 7}) + b"\x02" + pack({"Key": "a", "Value": "b"})

@@ -11,7 +11,7 @@ from pyconsul.backup.config import Config, load
 from pyconsul.cli.commands.snapshot_agent import KEYS, configuration
 from pyconsul.cli.main import load_command
 from pyconsul_client.errors import SettingsError
-from pyconsul_toolkit.schema import flagged
+from pyconsul_support.settings.schema import flagged
 
 AGENT = load_command("snapshot agent")
 

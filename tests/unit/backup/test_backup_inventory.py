@@ -17,7 +17,7 @@ from pyconsul.backup.sources import open_archive
 from pyconsul.state.snapshot_archive import SnapshotMeta, read_archive_file
 from pyconsul.types.gomsgpack import pack
 from pyconsul_client.options import Options
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 HOUR, YEAR = 3600, 365 * 86400
 

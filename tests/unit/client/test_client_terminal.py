@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.logger import ToolLogger
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from click.shell_completion import ShellComplete
 
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError, SettingsError
+from pyconsul_support.runtime.exits import ToolError
 from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import Tool, ToolArguments, setting_flags
-from pyconsul_toolkit.exits import ToolError
 
 ENDS = {
     "flag": FlagError("f"),

@@ -5,11 +5,12 @@ import os
 import signal
 
 from pyconsul_client.errors import SettingsError
+from pyconsul_support.runtime.daemon import Daemon
+from pyconsul_support.runtime.exits import STOPPED
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.status import StatusPage
 from pyconsul_toolkit.common import Common
-from pyconsul_toolkit.daemon import Daemon, serve
-from pyconsul_toolkit.exits import STOPPED
-from pyconsul_toolkit.logger import ToolLogger
-from pyconsul_toolkit.status import StatusPage
+from pyconsul_toolkit.reloading import serve
 
 
 def test_a_daemon_restarts_its_work_with_the_last_valid_settings(tmp_path, capfd):

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from pyconsul_toolkit.log_handlers import Naming, RotatingFile, SyslogHandler
-from pyconsul_toolkit.syslog import INFO, MESSAGE_BYTES, Syslog
+from pyconsul_support.runtime.log_handlers import Naming, RotatingFile, SyslogHandler
+from pyconsul_support.runtime.syslog import INFO, MESSAGE_BYTES, Syslog
 
 
 class Clock:

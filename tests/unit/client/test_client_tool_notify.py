@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_toolkit.notify import Notifier
+from pyconsul_support.runtime.notify import Notifier
 
 
 def test_a_manager_that_is_not_there() -> None:

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_toolkit.addresses import split_address
-from pyconsul_toolkit.exits import ToolError
-from pyconsul_toolkit.prometheus import Metric, exposition
-from pyconsul_toolkit.status import StatusPage, StatusResponse, fetch_status
-from pyconsul_toolkit.status_http import StatusServer, respond
+from pyconsul_support.runtime.addresses import split_address
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.runtime.prometheus import Metric, exposition
+from pyconsul_support.runtime.status import StatusPage, StatusResponse
+from pyconsul_support.runtime.status_http import StatusServer, respond
+from pyconsul_toolkit.status_command import fetch_status
 
 
 def find(path: str, host: str) -> StatusResponse:

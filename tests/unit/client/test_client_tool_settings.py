@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 
 from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_support.formats.hcl import loads
-from pyconsul_toolkit import common, schema
+from pyconsul_support.runtime.logger import ToolLogger, level_of
+from pyconsul_support.settings import schema
+from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import Tool, setting_flags
-from pyconsul_toolkit.logger import ToolLogger, level_of
 
 SCHEMA = common.Common.keys | {"prefix": schema.Many({"path": schema.text})}
 TOOL = Tool("", lambda _: 0, setting_flags(SCHEMA), version="{}", verbs={})

@@ -7,8 +7,8 @@ import signal
 import pytest
 
 from pyconsul_client.backoff import Backoff
+from pyconsul_support.runtime.exits import STOPPED
 from pyconsul_support.system.signals import forwarded, parse_signal
-from pyconsul_toolkit.exits import STOPPED
 from pyconsul_toolkit.supervisor_rules import (
     EXIT,
     KILL_GROUP,

@@ -15,10 +15,10 @@ from pyconsul.types.errors import ConfigError
 from pyconsul_client.errors import SettingsError
 from pyconsul_envconsul.config import Settings
 from pyconsul_replicate.config import Keys
+from pyconsul_support.settings import schema
 from pyconsul_support.system.secret_sources import SOURCES
 from pyconsul_template.settings.files import normalize_values
 from pyconsul_template.settings.schema import FileConfig
-from pyconsul_toolkit import schema
 
 SECRET = "s3cret value"
 SECRET_NAME = re.compile(

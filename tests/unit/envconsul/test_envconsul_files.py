@@ -20,8 +20,9 @@ from pyconsul_envconsul.config import SCHEMA, CommandLine, Config
 from pyconsul_envconsul.json_flatten import flattened
 from pyconsul_envconsul.output import difference, write_private
 from pyconsul_envconsul.sources import Key, Prefix
-from pyconsul_toolkit import common, schema
-from pyconsul_toolkit.exits import ToolError
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.settings import schema
+from pyconsul_toolkit import common
 
 
 def config(*argv: str, environ: dict[str, str] | None = None) -> Config:

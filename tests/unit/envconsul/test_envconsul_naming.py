@@ -16,8 +16,8 @@ from pyconsul_envconsul.fetch import target
 from pyconsul_envconsul.naming import Format, FormatError, read_path
 from pyconsul_envconsul.sources import Key, Prefix, Service, Source
 from pyconsul_envconsul.watch import query_of
+from pyconsul_support.runtime.exits import ToolError
 from pyconsul_toolkit.environ import EnvironmentFilter
-from pyconsul_toolkit.exits import ToolError
 
 ROW = {
     "ServiceID": "web-1",

@@ -11,9 +11,10 @@ import pytest
 
 from pyconsul_envconsul.status import fetch
 from pyconsul_replicate.status import fetch as fetch_replicate
-from pyconsul_toolkit.exits import FAILED, ToolError
-from pyconsul_toolkit.status import StatusPage, fetch_status
-from pyconsul_toolkit.status_http import StatusServer
+from pyconsul_support.runtime.exits import FAILED, ToolError
+from pyconsul_support.runtime.status import StatusPage
+from pyconsul_support.runtime.status_http import StatusServer
+from pyconsul_toolkit.status_command import fetch_status
 
 GOOD: dict[str, Any] = {
     "child": {"pid": 7, "restarts": 2, "running": True},

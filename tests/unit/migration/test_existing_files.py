@@ -12,6 +12,7 @@ from pyconsul_client.errors import ApiError, ends_single_read
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import SCHEMA, CommandLine
 from pyconsul_envconsul.naming import Format, FormatError
+from pyconsul_support.runtime.logger import LEVELS
 from pyconsul_template import cli
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.errors import TemplateError
@@ -20,7 +21,6 @@ from pyconsul_template.languages import open_single
 from pyconsul_template.settings.flags import settings_of
 from pyconsul_template.settings.plans import TemplateSource
 from pyconsul_toolkit import common
-from pyconsul_toolkit.logger import LEVELS
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ from pyconsul_replicate.model import Rules, parse_pair
 from pyconsul_replicate.report import JobSettings
 from pyconsul_replicate.store import Store
 from pyconsul_replicate.twoway.sync import TwoWayJob
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 QUIET = 9
 """A level no line has."""

@@ -29,7 +29,7 @@ from pyconsul_replicate.agent_client import RenewingTransport
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import load
 from pyconsul_replicate.runner import Runner
-from pyconsul_toolkit.daemon import cancel
+from pyconsul_support.runtime.daemon import cancel
 
 ROOT, TOKEN = (str(uuid.UUID(digit * 32)) for digit in "12")
 ROUTES = build_routes(HttpOptions(acl_enabled=True))

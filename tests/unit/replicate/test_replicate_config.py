@@ -12,7 +12,7 @@ from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Config, load
 from pyconsul_replicate.runner import Runner
 from pyconsul_replicate.status_page import JobsPage
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 
 def read(*argv: str, **environ: str) -> Config:

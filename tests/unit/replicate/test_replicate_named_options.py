@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pyconsul_replicate.config import FLAGS, KEYS
-from pyconsul_toolkit.schema import Blocks
+from pyconsul_support.settings.schema import Blocks
 
 E2E = Path(__file__).parents[2] / "e2e" / "replicate"
 SIDES = ("source.", "destination.")

@@ -5,10 +5,10 @@ import itertools
 
 from pyconsul.testing import run_agent
 from pyconsul_client.options import resolve
+from pyconsul_client.rollout.stamps import Candidate, Input, Mark, Memory
+from pyconsul_support.runtime.daemon import background
 from pyconsul_toolkit.agent_link import AgentLink
-from pyconsul_toolkit.daemon import background
 from pyconsul_toolkit.rollout.driver import Rollout, make_host
-from pyconsul_toolkit.rollout.stamps import Candidate, Input, Mark, Memory
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 

@@ -11,8 +11,8 @@ from rollout_operator import release, revert
 from rollout_tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
 
-from pyconsul_toolkit.rollout.control import ControlError
-from pyconsul_toolkit.rollout.next_step import next_step
+from pyconsul_client.rollout.control import ControlError
+from pyconsul_client.rollout.next_step import next_step
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
 pytestmark = pytest.mark.long

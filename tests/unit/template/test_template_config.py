@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from template_process import until
 
+from pyconsul_support.settings import schema
 from pyconsul_template import cli
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, ConfigError
@@ -17,7 +18,6 @@ from pyconsul_template.settings.build import parse_template_flag, settings_from_
 from pyconsul_template.settings.commands import parse_command
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.plans import Command, Settings, Wait
-from pyconsul_toolkit import schema
 
 
 def load_files(paths):

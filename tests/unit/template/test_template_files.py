@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul_support.runtime.logger import LEVELS
+from pyconsul_support.settings import schema
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.build import build, settings_from_dict
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.flags import settings_of
-from pyconsul_toolkit import schema
-from pyconsul_toolkit.logger import LEVELS
 
 HCL = """
 consul {

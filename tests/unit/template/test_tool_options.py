@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from pyconsul_envconsul import config as envconsul
+from pyconsul_support.settings.schema import Blocks
 from pyconsul_template.settings import flags, schema
-from pyconsul_toolkit.schema import Blocks
 
 E2E = Path(__file__).parents[2] / "e2e"
 TEMPLATE = ("test_template_*.py", "test_ctmpl_process.py", "test_haproxy_template.py")

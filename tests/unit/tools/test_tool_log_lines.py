@@ -4,9 +4,9 @@ import logging
 
 import pytest
 
+from pyconsul_support.runtime.logger import LINE_BYTES, ToolLogger
 from pyconsul_support.system.standard_streams import StreamWriter
 from pyconsul_template.logs import Formatter
-from pyconsul_toolkit.logger import LINE_BYTES, ToolLogger
 
 
 @pytest.fixture(params=["ToolLogger", "pyconsul-template"])

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError, reason_of
 from pyconsul_support.platform.service import run_program
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit import exits
 from pyconsul_toolkit.commandline import Tool, ToolArguments
-from pyconsul_toolkit.exits import ToolError
 
 from .config import FLAGS, CommandLine
 

@@ -10,11 +10,10 @@ import signal
 
 from pyconsul_client.commandline import BOOL, FILE, KEY, PAIR, SERVICE, Flag, Kind
 from pyconsul_client.errors import ClientError, FlagError
-from pyconsul_toolkit import common, exits, schema
-from pyconsul_toolkit.commandline import setting_flags
-from pyconsul_toolkit.exits import ToolError
-from pyconsul_toolkit.logins import Logins
-from pyconsul_toolkit.schema import (
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -27,9 +26,12 @@ from pyconsul_toolkit.schema import (
     strings,
     text,
 )
+from pyconsul_support.settings.values import child_reload_signal
+from pyconsul_toolkit import common
+from pyconsul_toolkit.commandline import setting_flags
+from pyconsul_toolkit.logins import Logins
 from pyconsul_toolkit.supervised_child import Program
 from pyconsul_toolkit.supervisor_rules import ChildRules
-from pyconsul_toolkit.values import child_reload_signal
 from pyconsul_toolkit.vault_settings import (
     interval,
 )
@@ -44,8 +46,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
+    from pyconsul_support.settings.schema import Values
     from pyconsul_toolkit.commandline import ToolArguments
-    from pyconsul_toolkit.schema import Values
 
     from .cache import Cache
     from .secret_source import SecretSource

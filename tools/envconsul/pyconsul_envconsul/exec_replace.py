@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_client.errors import reason_of
 from pyconsul_support.platform import processes
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.exits import ToolError
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
 
 
 def exec_command(

@@ -20,8 +20,8 @@ from pyconsul_client.blocking.trust import (
 )
 from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.oneshot import request
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.exits import ToolError
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
 
 from .sources import KeyValues
 

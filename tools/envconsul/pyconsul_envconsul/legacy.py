@@ -6,11 +6,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
-from pyconsul_toolkit import common, schema
+from pyconsul_support.settings import schema
+from pyconsul_toolkit import common
 
 if TYPE_CHECKING:
+    from pyconsul_support.settings.schema import Values
     from pyconsul_toolkit.commandline import ToolArguments
-    from pyconsul_toolkit.schema import Values
 
 _KEYS: dict[str, tuple[str, ...]] = {
     "consul": ("consul.address",),

@@ -7,11 +7,11 @@ import os
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from pyconsul_toolkit.addresses import split_address
-from pyconsul_toolkit.exits import ToolError
-from pyconsul_toolkit.prometheus import Metric
-from pyconsul_toolkit.status import StatusPage
-from pyconsul_toolkit.status_http import serving
+from pyconsul_support.runtime.addresses import split_address
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.runtime.prometheus import Metric
+from pyconsul_support.runtime.status import StatusPage
+from pyconsul_support.runtime.status_http import serving
 
 if TYPE_CHECKING:
     from pyconsul_toolkit.rollout.status import RolloutStatus

@@ -14,8 +14,8 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from pyconsul_support.platform import signals
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.lifecycle import Lifecycle
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.lifecycle import Lifecycle
 from pyconsul_toolkit.supervised_child import ChildProcess
 
 from .environment import filtered

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from pyconsul_toolkit import exits
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
 from pyconsul_toolkit.agent_link import wait_for
-from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.vault.errors import GaveUpError, MissingSecretError, RejectedError
 from pyconsul_toolkit.vault.manager import SecretManager
 from pyconsul_toolkit.vault.records import Secret

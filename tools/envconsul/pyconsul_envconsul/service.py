@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.watches.debounce import Burst
 from pyconsul_support.platform import signals
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.daemon import Daemon, background, cancel
-from pyconsul_toolkit.exits import ToolError
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.daemon import Daemon, background, cancel
+from pyconsul_support.runtime.exits import ToolError
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 

@@ -10,8 +10,8 @@ import time
 from typing import TYPE_CHECKING
 
 from pyconsul_client.backoff import Backoff
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.exits import ToolError
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
 
 from .fetch import fetch_all
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import reason_of
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.runtime.notify import NAMES, Notifier
 from pyconsul_toolkit.environ import inherited_environment
-from pyconsul_toolkit.exits import ToolError
-from pyconsul_toolkit.notify import NAMES, Notifier
 from pyconsul_toolkit.supervised_child import ChildProcess
 
 from .environment import collect, drop_oversized, encoded, filtered

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.status import format_status
+from pyconsul_toolkit.status_command import format_status
 
 
 def fetch(address: str, *, as_json: bool = False) -> str:

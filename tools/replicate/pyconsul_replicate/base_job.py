@@ -18,8 +18,8 @@ from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Delete, KeyFilter
 from pyconsul_replicate.report import Counters, JobSettings
 from pyconsul_replicate.store import Listing, Store
-from pyconsul_toolkit.daemon import background
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.daemon import background
+from pyconsul_support.runtime.logger import ToolLogger
 
 T = TypeVar("T")
 

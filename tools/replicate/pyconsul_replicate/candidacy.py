@@ -14,7 +14,7 @@ from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.lock_keys import Attempt, Mutex
 from pyconsul_client.options import Options
 from pyconsul_client.transport import REQUEST_TIMEOUT
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 from .agent_client import RenewingTransport
 from .base_job import BaseJob

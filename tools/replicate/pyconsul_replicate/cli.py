@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError
 from pyconsul_support.platform.service import run_program
-from pyconsul_toolkit import common, exits
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.exits import ToolError
+from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import Tool
-from pyconsul_toolkit.daemon import serve
-from pyconsul_toolkit.exits import ToolError
 from pyconsul_toolkit.logins import Logins
+from pyconsul_toolkit.reloading import serve
 
 from .config import FLAGS, Config, load
 from .runner import Runner

@@ -12,9 +12,8 @@ from pyconsul_client.commandline import BOOL, KEY, Flag
 from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_client.options import Options
 from pyconsul_replicate.model import compile_patterns
-from pyconsul_toolkit import common, schema
-from pyconsul_toolkit.commandline import STATUS_FORMAT, setting_flags
-from pyconsul_toolkit.schema import (
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -27,6 +26,8 @@ from pyconsul_toolkit.schema import (
     one_of,
     text,
 )
+from pyconsul_toolkit import common
+from pyconsul_toolkit.commandline import STATUS_FORMAT, setting_flags
 from pyconsul_toolkit.vault_settings import VaultKeys, VaultSettings, vault_settings
 
 from .content import Content
@@ -44,8 +45,8 @@ from .report import JobSettings
 from .twoway.merge import POLICIES
 
 if TYPE_CHECKING:
+    from pyconsul_support.settings.schema import Values
     from pyconsul_toolkit.commandline import ToolArguments
-    from pyconsul_toolkit.schema import Values
 
 DEFAULT_STATUS_DIR = "service/consul-replicate/statuses"
 GROUP = "Replication Options"

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 from .base_job import BaseJob
 from .batches import Fence

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.logger import ToolLogger
 
 from .model import Entry, Rules
 from .plan import Plan

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import ClientError
 from pyconsul_replicate.model import PrefixMapping
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit import exits
-from pyconsul_toolkit.logger import ToolLogger
 
 from .agent_client import Agent
 from .config import Config, Side

@@ -8,7 +8,7 @@ import msgspec
 
 from pyconsul_replicate.report import Counters
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.status import format_status
+from pyconsul_toolkit.status_command import format_status
 
 
 class _Row(Counters, kw_only=True):

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pyconsul_toolkit.prometheus import attribute_metrics
-from pyconsul_toolkit.status import StatusPage
+from pyconsul_support.runtime.prometheus import attribute_metrics
+from pyconsul_support.runtime.status import StatusPage
 
 from .base_job import BaseJob
 

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 
 from pyconsul_client.errors import OptionsError
+from pyconsul_support.runtime.exits import BAD_CONFIG, FAILED, OK
 from pyconsul_support.system.terminal import printable
 from pyconsul_template.data.nomad_lookups import NOMAD_CALL, VARIABLE_CALL
 from pyconsul_template.data.source import NoData, Source
@@ -21,7 +22,6 @@ from pyconsul_template.languages import is_detected, open_single, open_template
 from pyconsul_template.settings.flags import settings_of
 from pyconsul_template.settings.plans import Settings, TemplatePlan
 from pyconsul_toolkit.commandline import ToolArguments
-from pyconsul_toolkit.exits import BAD_CONFIG, FAILED, OK
 
 
 def check(call: ToolArguments) -> int:

@@ -23,6 +23,7 @@ from pyconsul_client.commandline import exit_process
 from pyconsul_client.commandline import run as run_command
 from pyconsul_support.platform.event_loop import new_event_loop
 from pyconsul_support.platform.service import run_program
+from pyconsul_support.runtime.exits import FAILED, OK, ToolError
 from pyconsul_support.system.terminal import printable
 from pyconsul_template import logs
 from pyconsul_template.data.source import NoData, Source, ViewsLike
@@ -31,7 +32,6 @@ from pyconsul_template.languages import open_template
 from pyconsul_template.settings.flags import FLAGS, settings_of
 from pyconsul_template.settings.plans import Settings
 from pyconsul_toolkit.commandline import Tool, ToolArguments
-from pyconsul_toolkit.exits import FAILED, OK, ToolError
 from pyconsul_toolkit.logins import Logins
 
 log = logging.getLogger("pyconsul_template")
@@ -147,7 +147,7 @@ def _render(call: ToolArguments) -> int:
 
 def _status(call: ToolArguments) -> int:
     from pyconsul_template.status.report import Status, overview
-    from pyconsul_toolkit.status import fetch_status
+    from pyconsul_toolkit.status_command import fetch_status
 
     address = settings_of(call, needs_template=False).status_addr
     if not address:

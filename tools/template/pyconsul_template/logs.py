@@ -6,17 +6,17 @@ import logging
 from datetime import datetime
 
 from pyconsul_support.platform.host import HAS_SYSLOG
-from pyconsul_template.errors import ConfigError
-from pyconsul_template.settings.plans import Settings
-from pyconsul_toolkit.common import NO_SYSLOG
-from pyconsul_toolkit.log_handlers import (
+from pyconsul_support.runtime.log_handlers import (
     Naming,
     RotatingFile,
     StandardStream,
     SyslogHandler,
 )
-from pyconsul_toolkit.logger import format_line
-from pyconsul_toolkit.syslog import Syslog
+from pyconsul_support.runtime.logger import format_line
+from pyconsul_support.runtime.syslog import Syslog
+from pyconsul_template.errors import ConfigError
+from pyconsul_template.settings.plans import Settings
+from pyconsul_toolkit.common import NO_SYSLOG
 
 NAME = "pyconsul-template"
 """The default program name in syslog."""

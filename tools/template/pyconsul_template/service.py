@@ -22,6 +22,10 @@ from pyconsul_client.errors import ClientError
 from pyconsul_client.queries import Query
 from pyconsul_client.view import Views
 from pyconsul_support.platform.signals import forwarded
+from pyconsul_support.runtime.daemon import Daemon, background
+from pyconsul_support.runtime.exits import BAD_CONFIG, FAILED, OK, STOPPED, ToolError
+from pyconsul_support.runtime.lifecycle import PidFileError
+from pyconsul_support.runtime.status_http import serving
 from pyconsul_support.system.file_watcher import WatchedFiles
 from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.commands import server_environment
@@ -45,10 +49,6 @@ from pyconsul_template.status.report import (
     summary,
 )
 from pyconsul_template.status.statsd import report_metrics
-from pyconsul_toolkit.daemon import Daemon, background
-from pyconsul_toolkit.exits import BAD_CONFIG, FAILED, OK, STOPPED, ToolError
-from pyconsul_toolkit.lifecycle import PidFileError
-from pyconsul_toolkit.status_http import serving
 
 if TYPE_CHECKING:
     from pyconsul_template.coordination import Coordination

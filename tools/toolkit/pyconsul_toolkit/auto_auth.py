@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_support.platform.permissions import HAS_OWNERS, NO_OWNERS
-
-from . import schema
-from .schema import as_list, boolean, text
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import as_list, boolean, text
 
 if TYPE_CHECKING:
-    from .schema import Schema, Values
+    from pyconsul_support.settings.schema import Schema, Values
 
 _METHODS: dict[str, dict[str, str]] = {
     "approle": {

@@ -22,18 +22,19 @@ from pyconsul_client.commandline import (
     one_of,
 )
 from pyconsul_client.errors import ClientError, FlagError, OptionsError, SettingsError
+from pyconsul_support.runtime import exits
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.values import duration, integer, number
 
-from . import exits, schema
 from .common import AGENT, basic_auth
-from .logger import ToolLogger
-from .values import duration, integer, number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from click.shell_completion import CompletionItem
 
-    from .schema import Key, Schema, Values
+    from pyconsul_support.settings.schema import Key, Schema, Values
 
 GENERAL = "General Options"
 STATUS_FORMAT = Flag(

@@ -17,11 +17,14 @@ from pyconsul_client.errors import OptionsError, SettingsError
 from pyconsul_client.options import Options, resolve
 from pyconsul_support.platform.host import HAS_SYSLOG
 from pyconsul_support.platform.signals import HAS_RELOAD_SIGNALS, SIGNALS
-
-from . import schema
-from .environ import EnvironmentFilter
-from .logger import DEFAULT_FACILITY, LEVELS, ToolLogger, level_of
-from .schema import (
+from pyconsul_support.runtime.logger import (
+    DEFAULT_FACILITY,
+    LEVELS,
+    ToolLogger,
+    level_of,
+)
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     One,
     boolean,
@@ -37,12 +40,18 @@ from .schema import (
     text,
     words,
 )
-from .values import child_reload_signal, string_map, tool_reload_signal
+from pyconsul_support.settings.values import (
+    child_reload_signal,
+    string_map,
+    tool_reload_signal,
+)
+
+from .environ import EnvironmentFilter
 
 DEFAULT_ATTEMPTS = 12
 BACKOFF_MAX_S = 24 * 3600.0
 if TYPE_CHECKING:
-    from .schema import Arrange, Schema, Values
+    from pyconsul_support.settings.schema import Arrange, Schema, Values
 
 AGENT = "Consul Options"
 EXEC = "Child Options"

@@ -13,9 +13,9 @@ from contextlib import suppress
 
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.runtime.daemon import background, cancel
 
 from .agent_link import CLOSE_S, AgentLink, wait_for
-from .daemon import background, cancel
 from .probes import probe
 from .workload_settings import RegisterBlock
 

@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 from pyconsul_support.platform import processes, signals
 from pyconsul_support.platform.shell import PREFIX, system_argv, with_shell_traps
 from pyconsul_support.platform.watchdog import clock
-
-from .exits import FAILED, ToolError
+from pyconsul_support.runtime.exits import FAILED, ToolError
 
 if TYPE_CHECKING:
     from pyconsul_support.platform.process_tree import Handling

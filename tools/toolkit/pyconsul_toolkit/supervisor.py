@@ -11,9 +11,9 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from pyconsul_support.platform import signals
+from pyconsul_support.runtime.daemon import cancel
+from pyconsul_support.runtime.exits import STOPPED, ToolError
 
-from .daemon import cancel
-from .exits import STOPPED, ToolError
 from .signalling.reload_pacing import ReloadPacing
 from .supervised_child import SHELL, ChildProcess, Program
 from .supervisor_rules import (

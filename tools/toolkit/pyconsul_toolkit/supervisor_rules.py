@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.platform.signals import SIGKILL
-
-from .exits import KILLED, STOPPED
+from pyconsul_support.runtime.exits import KILLED, STOPPED
 
 SPAWN = "spawn"
 """Action: start the child with the latest environment."""

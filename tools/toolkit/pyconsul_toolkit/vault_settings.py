@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from . import common, schema
-from .schema import (
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -24,8 +24,10 @@ from .schema import (
     words,
 )
 
+from . import common
+
 if TYPE_CHECKING:
-    from .schema import Values
+    from pyconsul_support.settings.schema import Values
 
 VAULT_GROUP = "Vault Options"
 DEFAULT_ADDRESS = "https://127.0.0.1:8200"

@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pyconsul_client.errors import SettingsError
-
-from .schema import (
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -22,11 +21,12 @@ from .schema import (
     text,
     words,
 )
-from .values import string_map
+from pyconsul_support.settings.values import string_map
+
 from .vault_settings import VaultKeys, vault_settings
 
 if TYPE_CHECKING:
-    from .schema import Values
+    from pyconsul_support.settings.schema import Values
 
 ROLLOUT_GROUP = "Rollout Options"
 

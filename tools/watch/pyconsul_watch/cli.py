@@ -298,7 +298,7 @@ def _watch(
     import anyio
 
     from pyconsul_client.watches.watcher import WatchOptions
-    from pyconsul_toolkit.reaper import reap_orphans
+    from pyconsul_support.runtime.reaper import reap_orphans
 
     from .runner import Setup, run_watches
     from .seen_events import SeenFile

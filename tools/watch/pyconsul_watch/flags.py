@@ -39,7 +39,7 @@ _OUTPUTS = ("json", "jsonl", "yaml", "table")
 
 
 def _debounce(text: str) -> tuple[float, float]:
-    from pyconsul_toolkit.schema import wait_times
+    from pyconsul_support.settings.schema import wait_times
 
     return wait_times(text)
 

@@ -103,7 +103,7 @@ def _run(flags: Flags) -> int:
     # Imported lazily, because asyncio and the client dominate the startup time.
     import anyio
 
-    from pyconsul_toolkit.reaper import reap_orphans
+    from pyconsul_support.runtime.reaper import reap_orphans
 
     from .lock_run import run
 

@@ -19,8 +19,8 @@ from pyconsul_client.process import Outcome, start_failure
 from pyconsul_support.platform import child_io, processes, signals, watchdog
 from pyconsul_support.platform.foreground import lend_terminal
 from pyconsul_support.platform.service import is_windows_service
-from pyconsul_toolkit.daemon import background
-from pyconsul_toolkit.exits import FAILED, ToolError
+from pyconsul_support.runtime.daemon import background
+from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules

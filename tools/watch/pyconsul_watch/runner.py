@@ -19,8 +19,8 @@ from pyconsul_client.watches.payload import dumps
 from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 from pyconsul_support.platform import signals
+from pyconsul_support.runtime.daemon import STOP_SIGNALS, Daemon
 from pyconsul_support.system.standard_streams import StreamWriter
-from pyconsul_toolkit.daemon import STOP_SIGNALS, Daemon
 
 from .json_lines import LineHandler, standard_output
 from .seen_events import SeenFile

@@ -23,8 +23,8 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.http.routing import StreamSink
 from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import SECOND
-from pyconsul_toolkit import syslog
-from pyconsul_toolkit.log_handlers import (
+from pyconsul_support.runtime import syslog
+from pyconsul_support.runtime.log_handlers import (
     DAY_S,
     SEVERITIES,
     FallibleHandler,

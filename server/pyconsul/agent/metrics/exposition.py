@@ -9,7 +9,7 @@ from typing import Any
 
 from pyconsul.agent.metrics.process import process_metrics
 from pyconsul.agent.metrics.registry import INTERVAL_S, Interval, Key, SeriesSnapshot
-from pyconsul_toolkit.prometheus import Metric, exposition, sanitize_name
+from pyconsul_support.runtime.prometheus import Metric, exposition, sanitize_name
 
 QUANTILES = (0.5, 0.9, 0.99)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import psutil
 
 from pyconsul_support.platform.host import open_files, open_files_limit
-from pyconsul_toolkit.prometheus import Metric
+from pyconsul_support.runtime.prometheus import Metric
 
 
 class Usage(NamedTuple):

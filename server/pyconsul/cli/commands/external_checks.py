@@ -86,8 +86,8 @@ def _external_checks(flags: Flags) -> int:
 
     import anyio
 
-    from pyconsul_toolkit.exits import ToolError
-    from pyconsul_toolkit.reaper import reap_orphans
+    from pyconsul_support.runtime.exits import ToolError
+    from pyconsul_support.runtime.reaper import reap_orphans
 
     # The monitor logs status changes itself, in the format of the other tools.
     logging.getLogger("agent").setLevel(logging.ERROR)
@@ -108,8 +108,8 @@ async def _monitor(flags: Flags, prefix: str) -> None:
     from pyconsul.agent.checks.dial import ClientTls
     from pyconsul.external.monitor import Monitor, Settings
     from pyconsul_client.client import Client
-    from pyconsul_toolkit.daemon import until_stopped
-    from pyconsul_toolkit.logger import LEVELS, ToolLogger
+    from pyconsul_support.runtime.daemon import until_stopped
+    from pyconsul_support.runtime.logger import LEVELS, ToolLogger
 
     tls = ClientTls(
         ca_file=flags.text("check-ca-file"),

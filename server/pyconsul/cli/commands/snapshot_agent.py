@@ -21,10 +21,10 @@ from pyconsul_client.commandline import (
 )
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.options import Options
-from pyconsul_toolkit import schema
+from pyconsul_support.settings import schema
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.logger import ToolLogger
+    from pyconsul_support.runtime.logger import ToolLogger
 
 _PREFIXES = {
     "log": "log-",
@@ -117,7 +117,7 @@ def _run(flags: Flags) -> int:
 
 
 def _logger(config: Config) -> ToolLogger:
-    from pyconsul_toolkit.logger import ToolLogger, level_of
+    from pyconsul_support.runtime.logger import ToolLogger, level_of
 
     try:
         log = ToolLogger(level_of(config.log.level), "snapshot")

@@ -14,8 +14,8 @@ from pyconsul_support.platform.files import (
     open_descriptor,
     sync_directory,
 )
+from pyconsul_support.runtime.log_handlers import RotatingFile
 from pyconsul_support.system.standard_streams import PIPE_BUF
-from pyconsul_toolkit.log_handlers import RotatingFile
 
 _STANDARD_STREAMS = {"/dev/stdout": 1, "/dev/stderr": 2}
 

@@ -9,8 +9,8 @@ import logging
 from collections.abc import Iterator
 
 from pyconsul.lib.operations import Operation, OperationGroup, Registry
-from pyconsul_toolkit.logger import ToolLogger
-from pyconsul_toolkit.prometheus import Metric
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.prometheus import Metric
 
 
 class _ToolHandler(logging.Handler):

@@ -34,19 +34,19 @@ from pyconsul.ui.kv.rollouts import (
 from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul_toolkit.rollout.changed_keys import changed_keys
-from pyconsul_toolkit.rollout.control import Control, ControlError, check_version
-from pyconsul_toolkit.rollout.ledger import Shared
-from pyconsul_toolkit.rollout.next_step import command_line, next_step
-from pyconsul_toolkit.rollout.overview import Overview
-from pyconsul_toolkit.rollout.releases import Release
-from pyconsul_toolkit.rollout.revert import (
+from pyconsul_client.rollout.changed_keys import changed_keys
+from pyconsul_client.rollout.control import Control, ControlError, check_version
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.next_step import command_line, next_step
+from pyconsul_client.rollout.overview import Overview
+from pyconsul_client.rollout.releases import Release
+from pyconsul_client.rollout.revert import (
     Revert,
     RevertError,
     plan_revert,
     revert_command,
 )
-from pyconsul_toolkit.rollout.stamps import Mark
+from pyconsul_client.rollout.stamps import Mark
 
 KEYS_SHOWN = 50
 DIFF_SIZE = 16, 240

@@ -229,7 +229,7 @@ async def _wait_for_rollouts(flags: Flags, job: SyncJob) -> int:
     from base64 import b64decode
 
     from pyconsul_client.client import Client
-    from pyconsul_toolkit.rollout.waiting import wait_for_change
+    from pyconsul_client.rollout.waiting import wait_for_change
 
     from .rollouts import report
 
@@ -284,7 +284,7 @@ async def _run_mode(flags: Flags, job: SyncJob) -> bool:
         source = _source(flags, job, cleanup)
         if not settings.watch:
             return await job.sync(await _read_when_idle(source))
-        from pyconsul_toolkit.logger import LEVELS, ToolLogger
+        from pyconsul_support.runtime.logger import LEVELS, ToolLogger
 
         from .watch import SyncWatch
 

@@ -13,11 +13,11 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
+from pyconsul_client.rollout.revert import Recorded, Restore
+from pyconsul_client.rollout.stamps import KeySource
+from pyconsul_client.rollout.waiting import Outcome
 from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.rollout.revert import Recorded, Restore
-from pyconsul_toolkit.rollout.stamps import KeySource
-from pyconsul_toolkit.rollout.waiting import Outcome
 
 from ..batches import Operation, batches, too_large
 from ..plan import Delete, Write

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from pyconsul_client.errors import ClientError
 from pyconsul_support.platform.signals import SIGHUP
-from pyconsul_toolkit.daemon import Daemon, background
-from pyconsul_toolkit.logger import ToolLogger
+from pyconsul_support.runtime.daemon import Daemon, background
+from pyconsul_support.runtime.logger import ToolLogger
 
 from ..errors import IncompletePassError
 from .job import SyncJob

@@ -16,11 +16,11 @@ from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.process import start_failure
 from pyconsul_support.platform import processes
 from pyconsul_support.platform.shell import command_of
+from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan
 from pyconsul_toolkit.agent_link import wait_for
-from pyconsul_toolkit.exits import FAILED, ToolError
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules

@@ -8,6 +8,7 @@ import re
 from collections.abc import AsyncGenerator, Iterator, Mapping
 
 from pyconsul_support.platform.sockets import open_unix_connection
+from pyconsul_support.runtime.addresses import split_address
 from pyconsul_template.actions.haproxy import (
     ServerState,
     Update,
@@ -15,7 +16,6 @@ from pyconsul_template.actions.haproxy import (
     differences,
     parse_state,
 )
-from pyconsul_toolkit.addresses import split_address
 
 TIMEOUT_S = 5.0
 RELOAD_S = 10.0

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.options import Options
+from pyconsul_support.runtime.daemon import cancel
 from pyconsul_template.settings.plans import HealthPlan
-from pyconsul_toolkit.daemon import cancel
 
 log = logging.getLogger("pyconsul_template")
 

@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Callable
 
 from pyconsul_client.options import Options
+from pyconsul_support.runtime.daemon import background, cancel
 from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.health import wait_healthy
 from pyconsul_template.settings.plans import RESTART, HealthPlan
-from pyconsul_toolkit.daemon import background, cancel
 
 _STARTED = "started"
 

@@ -14,11 +14,7 @@ import msgspec
 
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
-from pyconsul_template.data.source import QueryResult, ViewsLike
-from pyconsul_template.data.template_texts import Texts
-from pyconsul_template.data.vault_lookups import VaultQuery
-from pyconsul_toolkit.rollout.messages import Recalled
-from pyconsul_toolkit.rollout.stamps import (
+from pyconsul_client.rollout.stamps import (
     TEMPLATES,
     Candidate,
     Input,
@@ -31,6 +27,10 @@ from pyconsul_toolkit.rollout.stamps import (
     stamp_of_pairs,
     stamp_of_templates,
 )
+from pyconsul_template.data.source import QueryResult, ViewsLike
+from pyconsul_template.data.template_texts import Texts
+from pyconsul_template.data.vault_lookups import VaultQuery
+from pyconsul_toolkit.rollout.messages import Recalled
 from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 

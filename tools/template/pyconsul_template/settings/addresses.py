@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from pyconsul_support.formats.host_port import partition_host_port, split_host_port
 from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
+from pyconsul_support.runtime.addresses import split_address
 from pyconsul_template.errors import ConfigError
-from pyconsul_toolkit.addresses import split_address
 
 PREFIX = "haproxy-socket:"
 """The prefix of a ``notify`` value that holds an HAProxy socket address."""

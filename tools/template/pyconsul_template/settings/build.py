@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.options import Options
 from pyconsul_support.platform.paths import partition_path
+from pyconsul_support.settings import schema
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.addresses import (
     PREFIX,
@@ -56,10 +57,10 @@ from pyconsul_template.settings.sets_and_variables import (
     variables,
     with_commands,
 )
-from pyconsul_toolkit import common, schema
+from pyconsul_toolkit import common
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.schema import Values
+    from pyconsul_support.settings.schema import Values
 
 
 def settings_from_dict(content: Mapping[str, Any], **options: Any) -> Settings:

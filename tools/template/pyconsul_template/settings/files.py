@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from pyconsul_support.settings import config_files as directories
+from pyconsul_support.settings import schema
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.schema import Decimal, FileConfig
-from pyconsul_toolkit import config_files as directories
-from pyconsul_toolkit import schema
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.schema import Values
+    from pyconsul_support.settings.schema import Values
 
 KEYS = FileConfig.keys
 SUFFIXES = (*directories.SUFFIXES, ".conf", ".cfg")

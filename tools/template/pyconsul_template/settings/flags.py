@@ -12,24 +12,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
+from pyconsul_support.runtime import exits
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import integer, number
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.build import build, parse_template_flag
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.plans import Settings
 from pyconsul_template.settings.schema import TemplateBlock
-from pyconsul_toolkit import common, exits, schema
+from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import (
     STATUS_FORMAT,
     ToolArguments,
     ToolUsageError,
     setting_flags,
 )
-from pyconsul_toolkit.schema import integer, number
 
 if TYPE_CHECKING:
     import click
 
-    from pyconsul_toolkit.schema import Values
+    from pyconsul_support.settings.schema import Values
 
 
 class _WrongValueError(ToolUsageError):

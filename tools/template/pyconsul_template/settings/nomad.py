@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_toolkit import common, schema
-from pyconsul_toolkit.schema import (
+from pyconsul_support.settings import schema
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     field,
@@ -19,9 +19,10 @@ from pyconsul_toolkit.schema import (
     number,
     text,
 )
+from pyconsul_toolkit import common
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.schema import Values
+    from pyconsul_support.settings.schema import Values
 
 NOMAD_GROUP = "Nomad Options"
 DEFAULT_ADDRESS = "127.0.0.1:4646"

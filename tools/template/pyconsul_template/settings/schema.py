@@ -11,9 +11,7 @@ from collections.abc import Callable
 
 from pyconsul_support.platform import permissions
 from pyconsul_support.platform.signals import SIGNALS
-from pyconsul_template.settings.nomad import NOMAD_GROUP, NomadSettings
-from pyconsul_toolkit import common
-from pyconsul_toolkit.schema import (
+from pyconsul_support.settings.schema import (
     Block,
     boolean,
     duration,
@@ -31,7 +29,9 @@ from pyconsul_toolkit.schema import (
     text,
     words,
 )
-from pyconsul_toolkit.values import child_reload_signal
+from pyconsul_support.settings.values import child_reload_signal
+from pyconsul_template.settings.nomad import NOMAD_GROUP, NomadSettings
+from pyconsul_toolkit import common
 from pyconsul_toolkit.workload_settings import ROLLOUT_GROUP, WorkloadSettings
 
 _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")

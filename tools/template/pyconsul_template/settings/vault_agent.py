@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_support.settings.schema import as_list
 from pyconsul_template.errors import ConfigError
-from pyconsul_toolkit.schema import as_list
 from pyconsul_toolkit.vault_settings import NOT_A_PROXY
 
 if TYPE_CHECKING:
-    from pyconsul_toolkit.schema import Values
+    from pyconsul_support.settings.schema import Values
 
 _ROTATION = ("log_rotate_bytes", "log_rotate_duration", "log_rotate_max_files")
 _RESTART = ("restart_on_secret_changes", "restart_stop_signal")

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from pyconsul_support.runtime.prometheus import Metric
+from pyconsul_support.runtime.status import PLAIN, StatusPage, StatusResponse
 from pyconsul_template.settings.addresses import NO, may_read
 from pyconsul_template.status.report import Status, metrics
-from pyconsul_toolkit.prometheus import Metric
-from pyconsul_toolkit.status import PLAIN, StatusPage, StatusResponse
 
 PREFIX = "pyconsul_template_"
 """The prefix of Prometheus metric names."""

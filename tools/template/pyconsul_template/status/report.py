@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, cast
 import anyio
 import msgspec
 
+from pyconsul_support.runtime.prometheus import Metric, attribute_metrics
 from pyconsul_support.system.terminal import printable
 from pyconsul_template.actions.child import Child
 from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import acl_warning, describe, describe_error
 from pyconsul_template.engine.runner import Runner
-from pyconsul_toolkit.prometheus import Metric, attribute_metrics
 from pyconsul_toolkit.rollout.status import RolloutStatus, rollout_metrics
 from pyconsul_toolkit.vault.status import VaultStatus, vault_metrics
 

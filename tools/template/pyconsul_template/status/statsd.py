@@ -7,9 +7,9 @@ import contextlib
 import re
 from collections.abc import Callable
 
+from pyconsul_support.runtime.statsd import send
 from pyconsul_template.settings.schema import TelemetryBlock
 from pyconsul_template.status.report import Status, metrics
-from pyconsul_toolkit.statsd import send
 
 _INVALID_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 

@@ -15,6 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
+from pyconsul_client.rollout.stamps import Candidate, key_source
 from pyconsul_client.watches.debounce import Burst
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
@@ -24,7 +25,6 @@ from .children import Children
 from .driver import RETRY_MAX_S, RETRY_S, ApplyError, Rollout, make_host
 from .messages import Recalled
 from .restart_cache import RestartCache
-from .stamps import Candidate, key_source
 from .status import RolloutStatus
 from .tool import Tool
 

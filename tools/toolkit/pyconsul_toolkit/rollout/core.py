@@ -22,6 +22,10 @@ from collections.abc import Callable, Mapping, Set
 from random import Random
 from typing import Generic, TypeVar
 
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.records import HostRecord
+from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks, Memory, grouped
+
 from .host.admission import Admission
 from .host.numbering import Numbering
 from .host.pacing import Pacing
@@ -31,11 +35,8 @@ from .host.steps import Steps
 from .host.turn import Turn
 from .host.view import View
 from .host.workload import Workload
-from .ledger import Shared
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
-from .records import HostRecord
 from .rules import GRANT_S, Rules
-from .stamps import Candidate, Inputs, Marks, Memory, grouped
 
 T = TypeVar("T")
 

@@ -6,10 +6,18 @@ from typing import Literal, TypeVar
 
 from msgspec import Struct
 
-from .groups import is_group, overlaps
-from .ledger import Failure, Shared, Trial, differ
-from .records import WaitsFor
-from .stamps import ABSENT, TEMPLATES, Candidate, Input, Inputs, Mark, Marks
+from pyconsul_client.rollout.groups import is_group, overlaps
+from pyconsul_client.rollout.ledger import Failure, Shared, Trial, differ
+from pyconsul_client.rollout.records import WaitsFor
+from pyconsul_client.rollout.stamps import (
+    ABSENT,
+    TEMPLATES,
+    Candidate,
+    Input,
+    Inputs,
+    Mark,
+    Marks,
+)
 
 T = TypeVar("T")
 

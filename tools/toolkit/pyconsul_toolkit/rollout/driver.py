@@ -15,6 +15,8 @@ from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
+from pyconsul_client.rollout.records import SESSION_NAME, HostRecord, decode_host
+from pyconsul_client.rollout.stamps import SECRET, Candidate, Memory
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration, instance_id
@@ -37,9 +39,7 @@ from .messages import (
     Watch,
     Write,
 )
-from .records import SESSION_NAME, HostRecord, decode_host
 from .rules import Rules, Step
-from .stamps import SECRET, Candidate, Memory
 from .status import RolloutStatus
 from .store import Store
 

@@ -10,11 +10,11 @@ import msgspec
 from pyconsul_client.caller import Caller
 from pyconsul_client.errors import ClientError
 from pyconsul_client.records import AgentService, HealthCheck
+from pyconsul_support.settings.values import duration
 
 from ..agent_link import AgentLink
 from ..probes import PASSING, is_passing, probe
 from ..registration import Registration
-from ..values import duration
 from ..workload_settings import RolloutHealthBlock
 
 CHECK_TIMEOUT_S = 10.0

@@ -8,9 +8,8 @@ from typing import Any, Generic, TypeVar
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
-
-from .ledger import Shared
-from .stamps import Candidate, Inputs, Marks
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks
 
 T = TypeVar("T")
 

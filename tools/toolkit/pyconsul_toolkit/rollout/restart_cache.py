@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from pyconsul_client.errors import ClientError, reason_of
+from pyconsul_client.rollout.ledger import Shared
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import (
@@ -27,7 +28,6 @@ from pyconsul_support.system.encrypted_files import (
 )
 
 from ..agent_link import AgentLink
-from .ledger import Shared
 from .store import Store
 from .tool import HeldData
 

@@ -11,13 +11,13 @@ from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
+from pyconsul_client.rollout.keys import ClientKeys, earlier_keys
+from pyconsul_client.rollout.ledger import Shared, shared_keys
+from pyconsul_client.rollout.records import HostRecord, decode_host, state_key
+from pyconsul_client.rollout.stamps import Inputs, KeySource, key_source, stamp_of_pairs
 
 from ..agent_link import AgentLink
-from .keys import ClientKeys, earlier_keys
-from .ledger import Shared, shared_keys
 from .messages import Recall, Verify
-from .records import HostRecord, decode_host, state_key
-from .stamps import Inputs, KeySource, key_source, stamp_of_pairs
 
 CONCURRENT_READS = 16
 SESSION_ID_LENGTH = 36

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from pyconsul_client.rollout.stamps import Candidate, Inputs, Memory
+
 from .messages import Recalled
-from .stamps import Candidate, Inputs, Memory
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from ..prometheus import Metric
+from pyconsul_support.runtime.prometheus import Metric
 
 
 class LeaseStatus(Struct, frozen=True, kw_only=True):

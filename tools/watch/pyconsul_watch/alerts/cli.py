@@ -146,8 +146,8 @@ def _run(flags: Flags) -> int:
         return fail(f"Error: {flags.operands[0]} is not an executable program")
     import anyio
 
-    from pyconsul_toolkit.exits import ToolError
-    from pyconsul_toolkit.reaper import reap_orphans
+    from pyconsul_support.runtime.exits import ToolError
+    from pyconsul_support.runtime.reaper import reap_orphans
 
     rules, targets = _health_rules(flags), _receivers(flags)
     reap_orphans()
@@ -214,8 +214,8 @@ async def _send_alerts(
     flags: Flags, rules: HealthRules, targets: list[Receiver]
 ) -> None:
     from pyconsul_client.client import Client
-    from pyconsul_toolkit.daemon import until_stopped
-    from pyconsul_toolkit.logger import LEVELS, ToolLogger
+    from pyconsul_support.runtime.daemon import until_stopped
+    from pyconsul_support.runtime.logger import LEVELS, ToolLogger
 
     from .delivery import FileStore
     from .health import HealthSource

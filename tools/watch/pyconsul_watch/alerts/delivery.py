@@ -14,8 +14,8 @@ import msgspec
 from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
+from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.system.atomic_files import replace_file
-from pyconsul_toolkit.logger import ToolLogger
 
 from .core import Alert, recovery_of, worst
 from .outbox import Outbox, Records, decode_records, encode_records, missed_records

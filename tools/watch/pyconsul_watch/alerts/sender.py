@@ -17,9 +17,9 @@ from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError, LockLostError
 from pyconsul_client.locks import Lock, LockRules
-from pyconsul_toolkit.logger import ToolLogger
-from pyconsul_toolkit.prometheus import Metric, attribute_metrics
-from pyconsul_toolkit.status import StatusPage
+from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.prometheus import Metric, attribute_metrics
+from pyconsul_support.runtime.status import StatusPage
 
 from .core import Condition
 from .delivery import Delivery, KeyStore, Store

@@ -35,28 +35,28 @@ from pyconsul_client.commandline import (
     Flags,
     WrongUsageError,
 )
-from pyconsul_replicate.sync.rollouts import (
-    IncompleteRevertError,
-    apply_revert,
-    transactions,
-    undone_states,
-)
-from pyconsul_toolkit.rollout.control import (
+from pyconsul_client.rollout.control import (
     ClientBackend,
     Control,
     ControlError,
     check_version,
 )
-from pyconsul_toolkit.rollout.keys import ClientKeys
-from pyconsul_toolkit.rollout.ledger import Shared
-from pyconsul_toolkit.rollout.next_step import command_line
-from pyconsul_toolkit.rollout.overview import Overview
-from pyconsul_toolkit.rollout.releases import Release
-from pyconsul_toolkit.rollout.revert import (
+from pyconsul_client.rollout.keys import ClientKeys
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.next_step import command_line
+from pyconsul_client.rollout.overview import Overview
+from pyconsul_client.rollout.releases import Release
+from pyconsul_client.rollout.revert import (
     Revert,
     RevertError,
     plan_revert,
     revert_command,
+)
+from pyconsul_replicate.sync.rollouts import (
+    IncompleteRevertError,
+    apply_revert,
+    transactions,
+    undone_states,
 )
 
 T = TypeVar("T")

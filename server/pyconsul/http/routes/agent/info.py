@@ -36,7 +36,7 @@ from pyconsul.http.routing import (
     token_of,
 )
 from pyconsul.types.errors import AclDisabledError, BadRequestError
-from pyconsul_toolkit.prometheus import CONTENT_TYPE
+from pyconsul_support.runtime.prometheus import CONTENT_TYPE
 
 EXPOSITION = f"Content-Type: {CONTENT_TYPE}\r\n".encode()
 LEVELS = ("trace", "debug", "info", "warn", "err", "error")

@@ -7,12 +7,20 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.records import HostRecord
+from pyconsul_client.rollout.stamps import (
+    Candidate,
+    Inputs,
+    Mark,
+    Marks,
+    is_recallable,
+    key_source,
+)
+
 from ..decision import Decision, changes, decide_about, first_readings
-from ..ledger import Shared
 from ..messages import Fetch, Recall, Start, Stop, Write
-from ..records import HostRecord
 from ..rules import Rules
-from ..stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 from .numbering import Numbering
 
 T = TypeVar("T")

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Generic, TypeVar
 
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.stamps import Candidate, Marks
+
 from ..decision import changes, is_same_change
-from ..ledger import Shared
-from ..stamps import Candidate, Marks
 
 T = TypeVar("T")
 

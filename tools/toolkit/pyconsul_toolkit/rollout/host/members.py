@@ -7,7 +7,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from ..ledger import Shared
+from pyconsul_client.rollout.ledger import Shared
+
 from .turn import Turn
 
 T = TypeVar("T")

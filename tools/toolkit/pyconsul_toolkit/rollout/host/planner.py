@@ -9,10 +9,11 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pyconsul_client.rollout.ledger import Failure, Member, Shared, Trial, differ
+from pyconsul_client.rollout.records import Slot
+from pyconsul_client.rollout.stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
+
 from ..decision import UNNUMBERED, is_same_change, vouched
-from ..ledger import Failure, Member, Shared, Trial, differ
-from ..records import Slot
-from ..stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 from .members import blamed
 from .pacing import RECOUNT_MAX_S, RECOUNT_S
 from .steps import Steps

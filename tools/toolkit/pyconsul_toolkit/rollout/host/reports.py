@@ -7,8 +7,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from ..ledger import Shared
-from ..records import Slot
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.records import Slot
+
 from .members import with_progress, with_stopped
 from .workload import Workload
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from ..ledger import Shared, Trial
-from ..records import HostRecord
+from pyconsul_client.rollout.ledger import Shared, Trial
+from pyconsul_client.rollout.records import HostRecord
+
 from ..rules import Rules
 
 CENSUS_S = 1.0

@@ -7,8 +7,9 @@ from typing import Generic, Literal, TypeVar
 
 from msgspec import Struct
 
+from pyconsul_client.rollout.stamps import Candidate, Mark
+
 from ..rules import Rules
-from ..stamps import Candidate, Mark
 
 T = TypeVar("T")
 

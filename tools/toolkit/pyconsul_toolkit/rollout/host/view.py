@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
-from ..ledger import Shared
-from ..records import HostRecord
-from ..stamps import Inputs
+from pyconsul_client.rollout.ledger import Shared
+from pyconsul_client.rollout.records import HostRecord
+from pyconsul_client.rollout.stamps import Inputs
+
 from .members import without_dead
 
 

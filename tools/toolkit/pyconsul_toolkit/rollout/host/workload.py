@@ -6,12 +6,13 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from pyconsul_client.rollout.ledger import Failure, Shared, text_of
+from pyconsul_client.rollout.records import PROTOCOL, HostRecord, HostStatus, WaitsFor
+from pyconsul_client.rollout.stamps import Candidate, Marks, Memory
+
 from ..decision import Decision, changes, decide_about, is_same_change
-from ..ledger import Failure, Shared, text_of
 from ..messages import Accept, Action, Apply, Remember, Start, Stop
-from ..records import PROTOCOL, HostRecord, HostStatus, WaitsFor
 from ..rules import Rules
-from ..stamps import Candidate, Marks, Memory
 from .admission import Admission, released_states
 from .backlog import Backlog
 from .baseline import Baseline

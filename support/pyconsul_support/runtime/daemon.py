@@ -13,21 +13,17 @@ from collections.abc import (
     Coroutine,
     Mapping,
 )
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
-from pyconsul_client.errors import ClientError
+from pyconsul_support.errors import ClientError
 from pyconsul_support.platform import signals
 
-from .common import Common
-from .exits import STOPPED
 from .lifecycle import Lifecycle
-from .logger import ToolLogger
 from .notify import Notifier
 from .status import StatusPage
 from .status_http import serving
 
 T = TypeVar("T")
-S = TypeVar("S", bound=Common)
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -118,57 +114,6 @@ class Daemon(Lifecycle):
                 (task, reload, self.stopped), return_when=asyncio.FIRST_COMPLETED
             )
             return task.result() if task.done() else None
-
-
-class Work(Protocol):
-    """What a daemon does with one version of its settings."""
-
-    @property
-    def page(self) -> StatusPage:
-        """The status page."""
-        ...
-
-    def summary(self) -> str:
-        """Return the status line for systemd."""
-        ...
-
-    async def run(self) -> int:
-        """Run until finished or cancelled; return the exit status."""
-        ...
-
-
-async def serve(
-    settings: S,
-    load: Callable[[], S],
-    start: Callable[[S], Work],
-    status_addr: Callable[[S], str],
-    journal: ToolLogger,
-) -> int:
-    """Run a daemon that starts its work again on each reload; return the exit status.
-
-    ``load`` reads the settings again. If it fails, the previous settings stay in use.
-    """
-    with Daemon(settings.pid_file) as daemon:
-        daemon.handle_signals(
-            (settings.kill_signal, signal.SIGTERM), settings.reload_signal
-        )
-        while True:
-            work = start(settings)
-            async with (
-                background(daemon.systemd.send_heartbeats(work.summary)),
-                serving(status_addr(settings), work.page),
-            ):
-                daemon.systemd.ready()
-                status = await daemon.run(work.run())
-            if status is not None or daemon.stopped.done():
-                daemon.systemd.stopping()
-                return STOPPED if status is None else status
-            daemon.begin_reload()
-            try:
-                settings = load()
-                journal.info("settings reloaded")
-            except ClientError as error:
-                journal.error(f"reload: {error}; keeping the previous settings")
 
 
 async def until_stopped(

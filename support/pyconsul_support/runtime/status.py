@@ -1,30 +1,20 @@
-"""A tool's status page, and the ``status`` subcommand that reads it."""
+"""A daemon's status page."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from pyconsul_client.errors import TransportError
-from pyconsul_client.oneshot import request
-from pyconsul_client.options import Options
-
-from .addresses import split_address
-from .exits import FAILED, ToolError
 from .prometheus import CONTENT_TYPE, exposition
 
 if TYPE_CHECKING:
     from .prometheus import Metric
 
-    T = TypeVar("T")
-
 StatusResponse = tuple[int, str, bytes]
 """A response as ``(status code, content type, body)``."""
 JSON = "application/json"
 PLAIN = "text/plain; charset=utf-8"
-FETCH_TIMEOUT_S = 5.0
-"""Timeout in seconds for fetching a running instance's status."""
 
 
 class StatusPage:
@@ -84,46 +74,3 @@ def _encode(document: object, indent: int) -> bytes:
     import msgspec
 
     return msgspec.json.format(msgspec.json.encode(document), indent=indent)
-
-
-def fetch_status(address: str) -> object:
-    """Fetch and decode ``/status`` from the tool that serves its status at ``address``.
-
-    Raises ToolError (exit status 14) on failure.
-    """
-    options = Options()
-    try:
-        options.socket_path, options.host, options.port = split_address(address)
-        code, _, body = request(
-            "GET", "/status", options=options, timeout=FETCH_TIMEOUT_S
-        )
-        if code != 200:
-            raise ValueError(f"unexpected HTTP status {code}")
-        return json.loads(body)
-    except (TransportError, ValueError) as error:
-        reason = getattr(error.__cause__, "strerror", None) or str(error)
-        raise ToolError(FAILED, f"{address}: {reason.lower()}") from error
-
-
-def format_status(
-    address: str,
-    kind: type[T],
-    overview: Callable[[T], str],
-    tool: str,
-    *,
-    as_json: bool = False,
-) -> str:
-    """Return the output of the ``status`` subcommand for the instance at ``address``.
-
-    ``overview`` formats the document, which has the type ``kind``. ``tool`` is the
-    tool's name with its article. Raises ToolError (exit status 14) on failure.
-    """
-    import msgspec
-
-    document = fetch_status(address)
-    if as_json:
-        return json.dumps(document, indent=2) + "\n"
-    try:
-        return overview(msgspec.convert(document, kind))
-    except (msgspec.ValidationError, KeyError, TypeError) as error:
-        raise ToolError(FAILED, f"{address}: not {tool}") from error

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
-from pyconsul_client.errors import SettingsError
+from pyconsul_support.errors import SettingsError
 from pyconsul_support.formats.govalues import parse_bool
 from pyconsul_support.system.text_file import read_text
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_client.errors import ClientError
+from pyconsul_support.errors import ClientError
 
 OK = 0
 ERROR = 11

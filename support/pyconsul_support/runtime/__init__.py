@@ -1,0 +1,1 @@
+"""What every daemon needs: logs, metrics, signals, systemd and a status page."""
