@@ -24,6 +24,7 @@ from pyconsul.agent.xds.tls_detection import GrpcTls, TlsDetector, TlsMode
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import grpc_accepts_tls, grpc_requires_tls
 from pyconsul.lib.extras import install_advice
+from pyconsul.lib.gil import GilSharer
 from pyconsul.lib.input_accounts import input_budget
 from pyconsul.lib.tasks import Tasks
 from pyconsul.mesh.envoy.inputs import InputKey, Settings
@@ -191,7 +192,7 @@ class XdsServer:
         )
         server_node = config.node_name if backend else ""
         thread.start(
-            partial(_make_proxies, sources, settings, use, server_node),
+            partial(_make_proxies, sources, settings, use, server_node, loop),
             config.performance.enable_xds_load_balancing,
         )
         return thread
@@ -213,10 +214,12 @@ def _make_proxies(
     settings: Settings,
     use: Callable[[Iterable[InputKey], Iterable[InputKey]], None],
     server_node: str,
+    agent_loop: AbstractEventLoop,
 ) -> Proxies:
     from pyconsul.agent.xds.streams import Proxies
 
-    return Proxies(sources.known, settings, use, server_node)
+    checkpoint = GilSharer(agent_loop).checkpoint
+    return Proxies(sources.known, settings, use, server_node, checkpoint)
 
 
 class _Thread:

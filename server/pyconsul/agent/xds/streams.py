@@ -81,7 +81,8 @@ class _ProxyState:
 class Proxies:
     """Tracks the proxies that have a connected Envoy and keeps them up to date.
 
-    ``server_node`` is the agent's node name if the agent is a server.
+    ``server_node`` is the agent's node name if the agent is a server. ``checkpoint`` is
+    called before each update and request, and can pause the thread.
     """
 
     def __init__(
@@ -90,7 +91,9 @@ class Proxies:
         settings: Settings,
         use: Use,
         server_node: str = "",
+        checkpoint: Callable[[], None] = lambda: None,
     ) -> None:
+        self.checkpoint = checkpoint
         self._server_node = server_node.lower()
         self.movable: dict[Stream, None] = {}
         """The authorized streams of agentless proxies, oldest first."""
@@ -161,6 +164,7 @@ class Proxies:
         if proxy is None:
             return
         del self._due[proxy]
+        self.checkpoint()
         try:
             self._update(proxy)
         except Exception:
@@ -288,6 +292,7 @@ class Stream:
         """Handle an encoded discovery request from Envoy."""
         if self._is_over or (key := self._key) is None:
             return
+        self._proxies.checkpoint()
         received = protobuf.read(message)
         if received.refusal and hash(received.refusal) not in self._logged:
             if len(self._logged) >= _LOGGED_MAX:
