@@ -167,6 +167,7 @@ def settings_reader(page: str) -> Callable[[str, Path], object]:
         "docs/how-to/tools/rollouts.md": Settings.keys,
         "docs/how-to/tools/vault.md": Settings.keys,
         "docs/how-to/tools/login.md": Settings.keys,
+        "docs/reference/envconsul.md": Settings.keys,
         "docs/reference/vault.md": Settings.keys,
         "docs/how-to/tools/replicate.md": Keys.keys,
     }

@@ -54,7 +54,7 @@ class ListenerTLS(TLSVersions, frozen=True, kw_only=True):
     """Serves TLS with a certificate from the mesh CA."""
     sds: _StoredSDS = wire_name("SDS", None)
     """Serves TLS with a [certificate from an SDS
-    server](how-to/mesh/envoy.md#custom-ingress-certificates) instead.
+    server](reference/envoy.md#custom-ingress-certificates) instead.
     """
 
 

@@ -53,7 +53,7 @@ class MeshHTTP(Record, frozen=True, kw_only=True):
     """The settings for HTTP-based services."""
 
     sanitize_x_forwarded_client_cert: Newer[bool] = False
-    """Removes the [`X-Forwarded-Client-Cert`](how-to/mesh/envoy.md#caller-identity)
+    """Removes the [`X-Forwarded-Client-Cert`](reference/envoy.md#caller-identity)
     header, instead of adding the caller's certificate to it.
     """
     incoming: Annotated[IncomingHTTP | None, _NORMALIZATION] = None

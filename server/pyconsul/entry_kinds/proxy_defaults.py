@@ -40,7 +40,7 @@ class ProxyDefaults(Entry, frozen=True, kw_only=True):
     name: Shown[str] = ""
     """Required. It must be `global`."""
     config: Shown[Plain | None] = None
-    """[Proxy settings](how-to/mesh/envoy.md#proxy-settings), such as `protocol`."""
+    """[Proxy settings](reference/envoy.md#proxy-settings), such as `protocol`."""
     mode: str = ""
     """`direct`, or `transparent` for a [transparent
     proxy](how-to/mesh/envoy.md#transparent-proxy).

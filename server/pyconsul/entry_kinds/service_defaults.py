@@ -224,7 +224,7 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
     `RequestTimeout`.
     """
     destination: Newer[Destination | None] = None
-    """Addresses [outside the catalog](how-to/mesh/envoy.md#destinations), which
+    """Addresses [outside the catalog](reference/envoy.md#destinations), which
     transparent proxies reach through a terminating gateway.
     """
     rate_limits: Annotated[RateLimits | None, _RATE_LIMITS] = None

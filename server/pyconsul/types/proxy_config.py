@@ -109,7 +109,7 @@ class ExposeConfig(_Block, frozen=True, kw_only=True):
     """The paths and health checks that a proxy serves without mTLS."""
 
     checks: bool = False
-    """[Exposes the health checks](how-to/mesh/envoy.md#expose-health-checks) of the
+    """[Exposes the health checks](reference/envoy.md#expose-health-checks) of the
     service.
     """
     paths: list[ExposePath] | None = None

@@ -273,7 +273,7 @@ def test_a_key_of_the_built_in_proxy_changes_its_plan(key):
 
 
 def test_the_listed_settings_are_reported_and_in_the_manual():
-    manual = (Path(__file__).parents[3] / "docs/how-to/mesh/envoy.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/reference/envoy.md").read_text()
     for kind, paths in WITHOUT_EFFECT.items():
         for path in paths:
             fields = True
