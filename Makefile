@@ -127,7 +127,7 @@ lowest: $(LOWEST)/.dev
 	$(LOWEST)/bin/python $(PYTEST) -m 'not long' $$(grep ^tests tests/lowest.txt)
 
 $(LOWEST)/.dev: $(VENV)/.dev
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
+	$(BIN)/uv venv --quiet --clear --python "$$(command -v $(PYTHON))" $(LOWEST)
 	$(BIN)/uv pip install --quiet --python $(LOWEST)/bin/python \
 	  --resolution lowest-direct --editable . --group dev
 	touch $@

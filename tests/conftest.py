@@ -22,6 +22,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 programs.install()
 
+# Collection creates millions of objects that stay alive. See pytest_collection_finish.
+gc.set_threshold(500_000, 100, 100)
+
 pytest_plugins = ["file_times", "log_check", "scale", "strict_skips"]
 
 # How long an example takes is a matter of what else the machine does.

@@ -20,12 +20,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any
 
 from lossy_link import LossyLink
+from polling import attempts
 
 START_S = 90.0
 _blocks = itertools.count(1)
@@ -295,16 +295,14 @@ class Node:
         self, path: str, right: Callable[[Any], Any], seconds: float = 60.0
     ) -> Any:
         """Repeat a GET until its answer is right; return that answer."""
-        deadline = time.monotonic() + seconds
         last: Any = None
-        while time.monotonic() < deadline:
+        for _ in attempts(seconds, 0.05):
             try:
                 status, last, _ = self.request("GET", path)
                 if status == 200 and right(last):
                     return last
             except (OSError, http.client.HTTPException) as error:
                 last = error
-            time.sleep(0.05)
         raise AssertionError((self.name, path, last, self.tail()))
 
     def tail(self, size: int = 3000) -> str:
@@ -375,8 +373,7 @@ class Cluster:
 
     def leader(self, seconds: float = 60.0, among: list[Node] | None = None) -> Node:
         """Return the server that leads and can serve."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
+        for _ in attempts(seconds, 0.05):
             for node in among or self.servers:
                 if not node.running:
                     continue
@@ -384,7 +381,6 @@ class Cluster:
                     status, stats, _ = node.request("GET", "/v1/agent/self", timeout=2)
                     if status == 200 and stats["Stats"]["consul"]["leader"] == "true":
                         return node
-            time.sleep(0.05)
         raise AssertionError("no leader: " + "\n".join(n.tail() for n in self.servers))
 
     def wait_voters(self, count: int, seconds: float = 60.0) -> None:

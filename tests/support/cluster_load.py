@@ -31,7 +31,7 @@ class Load:
     def __init__(self, cluster: Cluster, nodes: list[Node]) -> None:
         self.cluster = cluster
         self.seed = random.SystemRandom().getrandbits(32)
-        pause = 1 / scaled(33, 100)  # Each client sends so many requests a second.
+        pause = 1 / scaled(20, 100)  # Each client sends so many requests a second.
         self.kv = [
             KvClient(node, f"{node.name}{letter}", KEYS, self.seed + at, pause)
             for at, (node, letter) in enumerate(

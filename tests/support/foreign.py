@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,6 +13,7 @@ from threading import Thread
 from typing import TypeVar
 
 import pytest
+from polling import attempts
 
 T = TypeVar("T")
 
@@ -43,18 +43,14 @@ def running(log: Path, *words: str, **environ: str) -> Iterator[None]:
 
 def eventually(ask: Callable[[], T], right: Callable[[T], object] = bool) -> T:
     """Ask until the answer is right; one that cannot be had yet is not."""
-    deadline = time.monotonic() + 60
-    while True:
-        began = time.monotonic()
+    for _ in attempts(60, 0.05):
         try:
             answer = ask()
             if right(answer):
                 return answer
         except OSError as error:
             answer = error
-        assert time.monotonic() < deadline, answer
-        # An expensive question, such as a command, must not keep a core busy.
-        time.sleep(min(0.05 + 2 * (time.monotonic() - began), 1))
+    raise AssertionError(answer)
 
 
 class Site(ThreadingHTTPServer):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import importlib
 import io
@@ -17,7 +18,10 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
+import msgspec
+
 from pyconsul.testing.forkserver import ForkServer
+from pyconsul.types import gomsgpack, messages, records
 from pyconsul_client.commandline import exit_process
 
 # The server is started with -P, which keeps this directory off the path.
@@ -36,6 +40,12 @@ PACKAGES = (
     "pyconsul_toolkit",
     "pyconsul_watch",
 )
+LAZY_IMPORTS = (
+    "anyio._backends._asyncio",
+    "cryptography.hazmat.backends.openssl",
+    "encodings.idna",
+    "httpcore",
+)
 
 
 def modules() -> Iterator[str]:
@@ -46,6 +56,17 @@ def modules() -> Iterator[str]:
         for found in pkgutil.walk_packages(package.__path__, f"{name}."):
             if not found.name.rpartition(".")[2].startswith("windows_"):
                 yield found.name
+
+
+def compile_codecs() -> None:
+    """Compile the codecs of the records, which is half the cost of an agent's start."""
+    for kind in {**vars(messages), **vars(records)}.values():
+        if not isinstance(kind, msgspec.StructMeta):
+            continue
+        # A type with required fields is compiled on its first use.
+        with contextlib.suppress(TypeError):
+            gomsgpack.decode(gomsgpack.encode(kind()), kind)
+            gomsgpack.from_plain({}, kind)
 
 
 def run(orders: socket.socket) -> None:
@@ -116,4 +137,6 @@ def _status(order: dict[str, Any]) -> int:
 
 if __name__ == "__main__":
     log_tap.install()
-    ForkServer(socket.socket(fileno=int(sys.argv[1])), run, modules()).serve()
+    compile_codecs()
+    imported = [*modules(), *LAZY_IMPORTS]
+    ForkServer(socket.socket(fileno=int(sys.argv[1])), run, imported).serve()

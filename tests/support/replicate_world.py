@@ -17,7 +17,6 @@ import signal
 import ssl
 import subprocess
 import sys
-import time
 import urllib.request
 import uuid
 from collections.abc import Callable, Generator, Iterator
@@ -27,6 +26,7 @@ from typing import Any
 
 import pytest
 from manual_policies import for_any_name, policy
+from polling import attempts
 from running_agent import free_port
 from secured_agent import MANAGEMENT, SecuredAgent
 from wan_front import WanFront
@@ -56,11 +56,10 @@ def _command(flags: tuple[str, ...]) -> list[str]:
 
 def until(ready: Callable[[], Any], seconds: float = 120.0) -> Any:
     """Wait for a condition; return what fulfilled it."""
-    end = time.monotonic() + seconds
-    while not (found := ready()):
-        assert time.monotonic() < end, "waited in vain"
-        time.sleep(0.02)
-    return found
+    for _ in attempts(seconds):
+        if found := ready():
+            return found
+    raise AssertionError(f"the condition is still false after {seconds} s")
 
 
 class Place:

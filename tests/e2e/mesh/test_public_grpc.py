@@ -14,6 +14,7 @@ import pytest
 from cryptography import x509
 from light_envoy import LightEnvoy, plain
 from public_grpc import Client, encode, pod, receive, repeated, with_status
+from running_agent import free_ports
 
 from pyconsul.agent.dataplane.methods import METHODS
 from pyconsul.agent.xds import public_calls
@@ -23,7 +24,6 @@ from pyconsul.lib.input_budget import INPUT_BYTES_MAX
 from pyconsul.mesh.certificates import make_key, make_request
 from pyconsul.mesh.settings import Settings
 from pyconsul.testing import run_agent
-from pyconsul.testing.settings import free_ports
 
 ROOT = "5e1f3c1a-0000-4000-8000-00000000aaaa"
 MESH = {"connect": {"enabled": True}}

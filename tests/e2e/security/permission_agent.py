@@ -23,6 +23,7 @@ from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from oidc_providers import CLI_REDIRECT, shared_stub
+from running_agent import free_ports
 
 from pyconsul.acl.rules import NAMED_RESOURCES, UNNAMED_RESOURCES, Level
 from pyconsul.doctor import lost_servers
@@ -32,7 +33,6 @@ from pyconsul.mesh.settings import Settings
 from pyconsul.net.rpc.framing import PairReader, encode_pair
 from pyconsul.peering.tokens import decode_token
 from pyconsul.testing import run_agent
-from pyconsul.testing.settings import free_ports
 
 ROOT = "11111111-2222-3333-4444-555555555555"
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvyDwy7Cu0="

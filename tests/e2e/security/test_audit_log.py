@@ -14,11 +14,11 @@ import httpx
 import public_grpc
 import pytest
 from certificates import server_files
+from running_agent import free_ports
 from typed_docs import blocks
 
 from pyconsul.http.audit.sink import Sink
 from pyconsul.testing import run_agent, run_cluster
-from pyconsul.testing.settings import free_ports
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 UNKNOWN = "11111111-2222-3333-4444-555555555555"

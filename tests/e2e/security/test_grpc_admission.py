@@ -15,6 +15,7 @@ import pytest
 from light_envoy import PATH as XDS
 from light_envoy import TYPES, LightEnvoy, discovery
 from public_grpc import encode, pod
+from running_agent import free_ports
 
 from pyconsul.agent.dataplane.methods import METHODS, PREFIX
 from pyconsul.agent.xds import streams
@@ -31,7 +32,6 @@ from pyconsul.net.rpc.streaming.grpc_methods import GRPC_METHODS, PEERING_READ_P
 from pyconsul.peering.messages import EXCHANGE_PATH, STREAM_PATH
 from pyconsul.peering.tokens import server_name
 from pyconsul.testing import run_agent
-from pyconsul.testing.settings import free_ports
 from pyconsul_support.http2 import frames, hpack
 from pyconsul_support.http2.frames import frame
 from pyconsul_support.limits import Limit
