@@ -244,4 +244,4 @@ bench-stalls: $(VENV)/.dev
 	$(BIN)/python tests/bench/stalls.py $(ARGS)
 
 clean:
-	rm -rf $(VENV) $(LOWEST) $(NEWEST) .pytest_cache .ruff_cache build dist
+	rm -rf .python $(VENV) $(LOWEST) $(NEWEST) .pytest_cache .ruff_cache build dist

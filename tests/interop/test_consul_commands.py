@@ -11,20 +11,25 @@ from pathlib import Path
 
 import pytest
 from real_consul import needs_consul
+from scale import soak_only
 
 pytestmark = [pytest.mark.interop, needs_consul]
 
 TESTS = Path(__file__).parent.parent
-# Those that ask an agent.
-AREAS = (
-    "catalog config event exec kv lock maint members operator services snapshot watch"
-)
+# The commands that call an agent. The first group has formats beyond the HTTP API.
+AREAS = [
+    "event exec lock snapshot",
+    pytest.param(
+        "catalog config kv maint members operator services watch", marks=soak_only()
+    ),
+]
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("part", ["server", "command"])
-def test_commands_and_agents_understand_each_other(part: str) -> None:
+@pytest.mark.parametrize("areas", AREAS)
+def test_commands_and_agents_understand_each_other(part: str, areas: str) -> None:
     command = [sys.executable, str(TESTS / "run_conformance.py"), f"--consul={part}"]
-    command += [f"--area=cli-{area}" for area in AREAS.split()]
+    command += [f"--area=cli-{area}" for area in areas.split()]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

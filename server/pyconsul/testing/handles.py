@@ -37,6 +37,7 @@ KINDS = ("leader", "follower", "client")
 """The kinds of agent that ``Cluster.agent`` returns."""
 _CLUSTER_PORTS = ("serf_lan", "serf_wan", "server")
 _POLL_S = 0.005
+_MAX_POLL_S = 0.1
 _HEAL_POLL_S = 0.1
 _ALIVE = 1
 _LOG_SHOWN = 3000
@@ -175,7 +176,7 @@ class Agent:
                 last = error
             if problem := self._host.problem(self.name):
                 raise RuntimeError(f"agent {self.name}: {problem}\n{self._tail()}")
-            time.sleep(_POLL_S)
+            _pause(since=deadline - seconds)
         raise TimeoutError(f"agent {self.name}: {path}: {last!r}\n{self._tail()}")
 
     def _tail(self) -> str:
@@ -368,7 +369,7 @@ class Cluster:
                     stats = agent.request("GET", "/v1/agent/self")["Stats"]
                     if stats["consul"]["leader"] == "true":
                         return agent
-            time.sleep(_POLL_S)
+            _pause(since=deadline - START_S)
         raise TimeoutError("the cluster has no leader")
 
     @property
@@ -520,3 +521,8 @@ def _behind(servers: Sequence[Agent], index: int) -> str:
 
 def _raft_stat(server: Agent, name: str) -> int:
     return int(server.request("GET", "/v1/agent/self")["Stats"]["raft"][name])
+
+
+def _pause(since: float) -> None:
+    """Sleep between polls, and longer as the wait that began at ``since`` goes on."""
+    time.sleep(min(_POLL_S + (time.monotonic() - since) / 10, _MAX_POLL_S))

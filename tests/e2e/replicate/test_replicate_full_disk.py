@@ -16,6 +16,7 @@ from cluster import Cluster, Node
 from full_disk import TinyDisk, TinyDisks
 from replicate_world import REPLICATE, until
 from running_agent import free_port
+from scale import soak_only
 
 pytestmark = [
     pytest.mark.skipif(not TinyDisk.possible(), reason="may not mount file systems"),
@@ -107,7 +108,13 @@ class Daemon:
             self.process.wait()
 
 
-@pytest.mark.parametrize("folder", ["service/consul-replicate/statuses", "mine/of/it"])
+@pytest.mark.parametrize(
+    "folder",
+    [
+        "service/consul-replicate/statuses",
+        pytest.param("mine/of/it", marks=soak_only()),
+    ],
+)
 def test_a_full_destination_loses_and_repeats_nothing(
     clusters: tuple[Node, Node, TinyDisk, TinyDisk], tmp_path: Path, folder: str
 ) -> None:
