@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -115,7 +116,7 @@ class Pools:
         """The ``start_join`` addresses that failed at startup, by pool name."""
         self.join_error = ""
         """Why ``retry_join`` last failed; it is empty once the LAN join succeeds."""
-        self._foreign_servers: set[str] = set()
+        self._foreign_since: dict[str, float] = {}
         self._warned: set[str] = set()
         """The servers already reported as using this datacenter's name in another
         cluster.
@@ -324,8 +325,8 @@ class Pools:
 
         Other datacenters could then send requests to either cluster. The sign is a
         server that has this datacenter's name in the WAN pool but is missing from the
-        LAN pool. A new server needs time to appear in both pools, so two consecutive
-        calls must find the server missing. Each server is reported once.
+        LAN pool. A new or restarted server needs time to appear in both pools, so it
+        must stay missing for ``FLOOD_S``. Each server is reported once.
         """
         own = self._config.datacenter
         foreign = {
@@ -335,15 +336,18 @@ class Pools:
             and member.tags.get("dc") == own
             and self.lan.member(member.name.removesuffix(f".{own}")) is None
         }
-        for name in sorted(foreign & self._foreign_servers - self._warned):
+        now = time.monotonic()
+        since = {name: self._foreign_since.get(name, now) for name in foreign}
+        confirmed = {name for name in foreign if now - since[name] >= FLOOD_S}
+        for name in sorted(confirmed - self._warned):
             log.warning(
                 "Another cluster also uses the datacenter name %s: its server is in "
                 "the WAN pool, but not in this datacenter: server=%s",
                 own,
                 name,
             )
-        self._warned |= foreign & self._foreign_servers
-        self._foreign_servers = foreign
+        self._warned |= confirmed
+        self._foreign_since = since
 
     async def join(self, addresses: Sequence[str], *, wan: bool) -> int:
         """Join the LAN or WAN pool and return the number of agents joined.
