@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 
 from pyconsul.types.coordinates import Coord, estimate_rtt
 from pyconsul.types.messages import Row
@@ -138,8 +139,26 @@ def test_the_map_keeps_distances_and_names_groups() -> None:
     assert dots["a0"] == (found.x, found.y)
     pixels = found.rings[0] / found.step
     for name in ("b0", "c0"):
-        real = estimate_rtt(places["a0"], places[name]) - 2e-5
+        real = estimate_rtt(places["a0"], places[name])
         assert math.isclose(math.dist(dots["a0"], dots[name]), real * pixels, abs_tol=4)
     assert found.dots[-1].name == "c0"  # drawn last, so that nothing hides it
     assert [label.name for label in found.labels] == ["a", "b", "c"]
     assert build_network_map({"a": places["a0"]}, states, {}) is None
+
+
+def test_the_rings_show_the_estimated_rtt_of_every_node() -> None:
+    draw = random.Random(1).uniform
+    places = {
+        str(n): Coord(
+            vec=[draw(0, 1e-3) for _ in range(8)],
+            height=draw(0, 2e-3),
+            adjustment=draw(-2e-4, 2e-4),
+        )
+        for n in range(30)
+    }
+    found = build_network_map(places, dict.fromkeys(places, "passing"), {}, "0")
+    assert len(found.dots) == 30
+    for dot in found.dots:
+        rings = math.dist((dot.x, dot.y), (found.x, found.y)) / found.rings[0]
+        rtt = estimate_rtt(places["0"], places[dot.name]) if dot.name != "0" else 0
+        assert math.isclose(rings * found.step, rtt, rel_tol=0.03)

@@ -102,7 +102,7 @@ class AclInitializer:
         _log_failure(propose(server, TOKENS, token))
 
     def _create_management_token(self, secret: str) -> Future[object]:
-        token = _token(str(uuid.uuid4()), secret, "Master Token")
+        token = _token(str(uuid.uuid4()), secret, "Initial Management Token")
         if self._server.state.table_index(BOOTSTRAP) > 1:
             return propose(self._server, TOKENS, token)
         return _bootstrap(self._server, token, 0)

@@ -84,6 +84,8 @@ class DeleteConfirmation:
     fingerprint: str
     lines: Sequence[str]
     affected: Sequence[str] = ()
+    warnings: Sequence[tuple[str, str]] = ()
+    """The headline and the explanation of each warning."""
 
     def render(self, error: str = "") -> TemplateResponse:
         """Return the confirmation page, with the error of a failed deletion."""
@@ -92,6 +94,7 @@ class DeleteConfirmation:
             "back": ("acls", self.kind.plural_path, self.key),
             "began": self.fingerprint,
             "lines": self.lines,
+            "warnings": self.warnings,
             "going": self.affected,
             "wrong": error,
         }

@@ -1,8 +1,8 @@
 """The UI's network map, which draws the nodes' network coordinates in two dimensions.
 
-Network coordinates have eight dimensions and are projected onto their two principal
-components. Distances on the map therefore only approximate the round-trip times. The
-tables next to the map show the round-trip times as numbers.
+A node's distance from the centre is its estimated round-trip time, as in the tables
+next to the map. Its direction comes from the two principal components of the
+coordinates, so the distances between other nodes are only approximate.
 """
 
 from __future__ import annotations
@@ -122,6 +122,11 @@ def _build_map(
         middle = _most_central(largest, coordinates)
     start = coordinates[middle]
     flat = _project({name: coordinates[name].vec for name in coordinates}, start.vec)
+    # The projection omits six dimensions, the heights and the adjustments.
+    for name, (across, down) in flat.items():
+        rtt = 0.0 if name == middle else estimate_rtt(start, coordinates[name])
+        angle = math.atan2(down, across)
+        flat[name] = rtt * math.cos(angle), rtt * math.sin(angle)
     # Scale and centre the bounding box to fill the drawing area.
     xs, ys = [at[0] for at in flat.values()], [at[1] for at in flat.values()]
     wide, high = max(max(xs) - min(xs), 1e-9), max(max(ys) - min(ys), 1e-9)

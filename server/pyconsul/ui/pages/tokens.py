@@ -62,6 +62,16 @@ permission.
 """
 _FIRST = ("key", "service", "node", "session", INTENTION)
 _GRANTS_SHOWN = 300
+_OWN_TOKEN_WARNING = (
+    "This is your own token.",
+    "After you delete it, you need another token to use the UI.",
+)
+_LAST_TOKEN_WARNING = (
+    "This is the last management token,",
+    "apart from any that are local or expire. First create another token with the "
+    "global-management policy. Otherwise, you might have to reset the ACL bootstrap "
+    "on the leader to regain access.",
+)
 RESOURCES = (
     *_FIRST,
     *(name for name in (*NAMED_RESOURCES, *UNNAMED_RESOURCES) if name not in _FIRST),
@@ -297,12 +307,32 @@ async def _confirm_delete(visit: PageRequest) -> Outcome:
 
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     token = await read_token(visit, visit.names[0])
+    warnings: list[tuple[str, str]] = []
+    if token.secret_id == visit.token:
+        warnings.append(_OWN_TOKEN_WARNING)
+    if await _is_last_management_token(visit, token):
+        warnings.append(_LAST_TOKEN_WARNING)
     return DeleteConfirmation(
         TOKEN,
         token.accessor_id,
         token_label(token),
         record_fingerprint(token),
         ["Requests that use this token will be denied."],
+        warnings=warnings,
+    )
+
+
+async def _is_last_management_token(visit: PageRequest, token: ACLToken) -> bool:
+    """Return whether no other token can replace this one as a management token.
+
+    A local token or one that expires is not a replacement.
+    """
+    managers = [*await list_tokens(visit, policy=MANAGEMENT_ID)]
+    for role in await list_records(visit, ROLE, policy=MANAGEMENT_ID):
+        managers += await list_tokens(visit, role=role.id)
+    others = [one for one in managers if one.accessor_id != token.accessor_id]
+    return len(others) < len(managers) and all(
+        one.local or one.expiration_time for one in others
     )
 
 
