@@ -12,6 +12,8 @@ TOOLS = "e2e/federation/test_secured_tools.py"
 REPLICATION = "unit/replicate/replicate_simulation.py"
 TESTS = {
     "contrib/helm/pyconsul/README.md": ["interop/test_helm_install.py"],
+    "docs/getting-started/first-cluster.md": ["e2e/docs/test_docs_first_cluster.py"]
+    * 7,
     "docs/how-to/mesh/consul-k8s.md": ["interop/test_consul_k8s.py"] * 2,
     "docs/how-to/operate/automated-backups.md": ["e2e/backup/test_backup_daemon.py"],
     "docs/how-to/operate/doctor.md": ["e2e/cli/test_cli_doctor.py"],

@@ -32,7 +32,7 @@ def test_the_readme_works_in_one_shell_and_cleans_up(tmp_path: Path) -> None:
         "\n1 1 8080 ",
         "  server web1 127.0.0.1:8080\n",
         "the limit is 10\n",
-        '"Service": "web"',
+        '"Service":"web"',
         ": Linux\n",
         "Permission denied",
         f"left over: [] in {checkout}\n",

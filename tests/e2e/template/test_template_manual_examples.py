@@ -72,6 +72,9 @@ def cases():
     for name, text in examples():
         yield pytest.param(text, INSTANCES, id=f"{name}-odd")
         yield pytest.param(text, [], id=f"{name}-none")
+        if name.endswith(".md"):
+            unknown = {"address": BAD_ADDRESSES[0], "port": 8002}
+            yield pytest.param(text, [*INSTANCES, unknown], id=f"{name}-unresolvable")
         if name == "template.md":
             weights = zip(INSTANCES, ("1000", "-1", "x", "", "1.5"), strict=True)
             invalid = [{**i, "meta": {"weight": weight}} for i, weight in weights]
