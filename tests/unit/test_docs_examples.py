@@ -117,6 +117,8 @@ def test_commands_have_the_flags_of_today(page: str) -> None:
         if language.partition(" ")[0] not in ("", "sh", "powershell"):
             continue
         for name, *words in commands(text):
+            if words == ["$@"]:  # A shell function passes its arguments on.
+                continue
             command = PROGRAMS[name]
             while isinstance(command, click.Group) and words[:1] not in (["-h"], []):
                 _, found, words = command.resolve_command(click.Context(command), words)

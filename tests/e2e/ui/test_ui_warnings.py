@@ -36,7 +36,7 @@ def test_deleting_ones_own_or_the_last_management_token_warns(agent):
     agent.put("/v1/acl/role", MANAGEMENT | {"Name": "admins"})
     second = agent.put("/v1/acl/token", {"Roles": [{"Name": "admins"}]})
     assert (warnings(first), warnings(second)) == (["your own"], [])
-    agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
+    agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}?token={operator}")
     assert warnings(second, operator) == ["the last"]
 
 

@@ -64,7 +64,7 @@ _FIRST = ("key", "service", "node", "session", INTENTION)
 _GRANTS_SHOWN = 300
 _OWN_TOKEN_WARNING = (
     "This is your own token.",
-    "After you delete it, you need another token to use the UI.",
+    "A token cannot delete itself, so first log in with another one.",
 )
 _LAST_TOKEN_WARNING = (
     "This is the last management token,",
