@@ -89,7 +89,8 @@ def is_world_readable(file: int | str) -> bool:
 def restrict_command(path: str) -> str:
     """Return a command that stops other users from reading the file ``path``."""
     if sys.platform == "win32":
-        grants = "SYSTEM:F Administrators:F ACCOUNT:R"
+        # The names of SYSTEM and Administrators depend on the language of Windows.
+        grants = "*S-1-5-18:F *S-1-5-32-544:F ACCOUNT:R"
         return f'icacls "{path}" /inheritance:r /grant:r {grants}'
     else:
         return f"chmod o= {path}"

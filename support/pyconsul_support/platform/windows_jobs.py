@@ -16,6 +16,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -34,6 +35,9 @@ _CREATE_SUSPENDED = 0x4
 _KILLED = 0xC000_0240
 """The exit code of a terminated job: STATUS_REQUEST_ABORTED."""
 _SIGNALS = {_KILLED: SIGKILL, 0xC000_013A: signal.SIGTERM}  # STATUS_CONTROL_C_EXIT
+_POWERSHELL = {"powershell.exe", "pwsh.exe"}
+_WRAPPERS = {"cmd.exe", "conhost.exe"}
+_POLL_S = 0.5
 _jobs: dict[int, Job] = {}
 """The jobs by their first PID, which Windows cannot reuse while its handle is open."""
 _lock = threading.RLock()
@@ -69,7 +73,10 @@ class Job:
     def send(self, number: int) -> None:
         """Send Ctrl+Break; terminate the job for SIGKILL, or if that is impossible."""
         if number in (signal.SIGINT, signal.SIGTERM):
-            if self.process.poll() is not None or _send_break(self.process.pid):
+            if self.process.poll() is not None:
+                return
+            if _send_break(self.process.pid):
+                threading.Thread(target=self._stop_powershell, daemon=True).start()
                 return
         elif number != SIGKILL:
             return
@@ -96,6 +103,23 @@ class Job:
         kind = win32job.JobObjectBasicAccountingInformation
         query = _win32job.QueryInformationJobObject
         return self._is_released and not query(self._handle, kind)["ActiveProcesses"]
+
+    def _stop_powershell(self) -> None:
+        """Terminate the job once it has nothing but PowerShell to wait for.
+
+        PowerShell opens its debugger on Ctrl+Break instead of exiting. An application
+        that its script has started still gets the time to stop gracefully.
+        """
+        while (programs := self._programs()) & _POWERSHELL:
+            time.sleep(_POLL_S)
+            if programs | self._programs() <= _POWERSHELL | _WRAPPERS:
+                _terminate(self._handle)
+                return
+
+    def _programs(self) -> set[str]:
+        kind = win32job.JobObjectBasicProcessIdList
+        pids = _win32job.QueryInformationJobObject(self._handle, kind)
+        return {_program_name(pid) for pid in pids}
 
     def _set_limits(self, flags: int) -> None:
         kind = win32job.JobObjectExtendedLimitInformation
@@ -140,6 +164,14 @@ def is_readable(descriptor: int) -> bool:
         return win32pipe.PeekNamedPipe(msvcrt.get_osfhandle(descriptor), 0)[1] > 0
     except pywintypes.error:
         return True  # The pipe is broken, which a read reports as EOF.
+
+
+def _program_name(pid: int) -> str:
+    """Return the lower-case file name of a process's program, or "" if unknown."""
+    try:
+        return psutil.Process(pid).name().lower()
+    except (psutil.Error, OSError):
+        return ""
 
 
 def _terminate(handle: object) -> None:

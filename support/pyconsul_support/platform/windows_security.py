@@ -42,7 +42,8 @@ def is_private_mode(mode: int) -> bool:
 
 
 @cache
-def _account() -> str:
+def account_sid() -> str:
+    """Return the SID of the account that runs this process."""
     token = _api.OpenProcessToken(win32api.GetCurrentProcess(), _api.TOKEN_QUERY)
     sid, _ = _api.GetTokenInformation(token, _api.TokenUser)
     return _api.ConvertSidToStringSid(sid)
@@ -50,7 +51,7 @@ def _account() -> str:
 
 def _trusted() -> list[str]:
     # Like root, SYSTEM and the administrators can take any file anyway.
-    return list(dict.fromkeys((_account(), _SYSTEM, _ADMINISTRATORS)))
+    return list(dict.fromkeys((account_sid(), _SYSTEM, _ADMINISTRATORS)))
 
 
 def _dacl(accounts: list[str], *, directory: bool = False) -> Any:
@@ -101,7 +102,7 @@ def set_private(path: str, private: bool, *, directory: bool) -> None:
                 path,
                 _api.SE_FILE_OBJECT,
                 dacl | _api.UNPROTECTED_DACL_SECURITY_INFORMATION,
-                *(None, None, _dacl([_account()], directory=directory), None),
+                *(None, None, _dacl([account_sid()], directory=directory), None),
             )
 
 

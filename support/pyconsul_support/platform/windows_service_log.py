@@ -17,6 +17,7 @@ from typing import Any
 
 from .files import open_descriptor
 from .permissions import is_writable_by_others, make_directories
+from .windows_security import account_sid
 
 ROTATE_BYTES = 16 << 20
 """The size at which the file replaces the one older file that is kept."""
@@ -63,6 +64,15 @@ class RotatedLog:
         return open_descriptor(self._path, flags, 0o600, follow_symlinks=False)
 
 
+def open_log(service: str) -> RotatedLog:
+    """Open a service's log file; raises ``OSError``."""
+    try:
+        return RotatedLog(log_path(service))
+    except (PermissionError, FileExistsError):
+        # The directory can belong to the account that ran the service before.
+        return RotatedLog(log_path(f"{service}-{account_sid()}"))
+
+
 class ServiceLog:
     """Sends descriptors 1 and 2 to the service's log file until it is closed."""
 
@@ -76,7 +86,7 @@ class ServiceLog:
         while (null := os.open(os.devnull, os.O_RDWR | os.O_BINARY)) <= 2:
             os.set_inheritable(null, True)
         self._null = null
-        self._log = RotatedLog(log_path(service))
+        self._log = open_log(service)
         self._pipe, writer = os.pipe()
         msvcrt.setmode(self._pipe, os.O_BINARY)
         for number, source in enumerate((null, writer, writer)):

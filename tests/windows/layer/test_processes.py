@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -124,6 +125,41 @@ def test_a_stop_lets_the_child_clean_up():
         return await child.stop(signal.SIGINT, grace=30)
 
     assert asyncio.run(scenario()) == 7
+
+
+@pytest.mark.long
+def test_powershell_is_terminated_after_its_application_has_stopped(tmp_path):
+    """Wine has no PowerShell, so a Python with that name ignores the event."""
+    import win32ts
+
+    win32ts.ProcessIdToSessionId(os.getpid())  # Lets psutil read names under Wine.
+    powershell = shutil.copy(sys._base_executable, tmp_path / "powershell.exe")
+    handle = (
+        "import os, signal, subprocess, sys, time\n"
+        "stops = []\n"
+        "for number in signal.SIGBREAK, signal.SIGINT:\n"
+        "    signal.signal(number, lambda *_: stops.append(1))\n"
+    )
+    script = "subprocess.Popen(sys.argv[1:], stdout=1)\n"
+    script += "for _ in range(900): time.sleep(0.1)"
+    application = (
+        "print(flush=True)\n"
+        "while not stops: time.sleep(0.1)\n"
+        "time.sleep(2); os.mkdir(sys.argv[1])"
+    )
+    argv = [str(powershell), "-S", "-c", handle + script]
+    argv += [sys.executable, "-c", handle + application, str(tmp_path / "drained")]
+    path = f"{sys.base_prefix};{os.environ['PATH']}"
+
+    async def scenario():
+        env = os.environ | {"PATH": path, "PYTHONHOME": sys.base_prefix}
+        child = Child(argv, stdout=subprocess.PIPE, env=env)
+        assert await child.read()
+        async with asyncio.timeout(40):
+            return await child.stop(signal.SIGINT, grace=80)
+
+    assert asyncio.run(scenario()) == -signals.SIGKILL
+    assert (tmp_path / "drained").exists()
 
 
 def test_pipes_carry_every_byte_unchanged():

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from windows_agent import Agent, Service, until
 
-from pyconsul_support.platform import windows_service_log
+from pyconsul_support.platform import windows_security, windows_service_log
 from pyconsul_support.platform.service import service_state
-from pyconsul_support.platform.windows_service_log import RotatedLog, log_path
+from pyconsul_support.platform.windows_service_log import RotatedLog, log_path, open_log
 
 
 def service(module, function, *arguments):
@@ -87,3 +87,16 @@ def test_the_log_keeps_one_older_file(tmp_path, monkeypatch):
             log.write(b"four\n")
     found = {one.name: one.read_bytes() for one in path.parent.iterdir()}
     assert found == {"output.log": b"three\nfour\n", "output.log.1": b"two\n"}
+
+
+def test_a_service_starts_although_its_old_log_is_inaccessible(tmp_path, monkeypatch):
+    monkeypatch.setenv("PROGRAMDATA", str(tmp_path))
+    open_log("web").close()
+    # Wine has one account. Opening a directory is denied like another account's file.
+    os.remove(log_path("web"))
+    os.mkdir(log_path("web"))
+    with closing(open_log("web")) as log:
+        log.write(b"started")
+    path = tmp_path / f"pyconsul-web-{windows_security.account_sid()}" / "output.log"
+    assert path.read_bytes() == b"started"
+    assert windows_security.is_private(str(path))
