@@ -114,6 +114,8 @@ class Pools:
             self._shared.append((self.wan, in_wan))
         self._not_joined: dict[str, Sequence[str]] = {}
         """The ``start_join`` addresses that failed at startup, by pool name."""
+        self.found_servers: Sequence[str] = ()
+        """Servers that were found at startup, to join along with ``retry_join``."""
         self.join_error = ""
         """Why ``retry_join`` last failed; it is empty once the LAN join succeeds."""
         self._foreign_since: dict[str, float] = {}
@@ -228,7 +230,8 @@ class Pools:
         config = self._config
 
         async def join_lan() -> None:
-            await self._join_addresses(config.retry_join, wan=False)
+            addresses = (*self.found_servers, *config.retry_join)
+            await self._join_addresses(addresses, wan=False)
             self.join_error = ""
             joined()
 

@@ -24,6 +24,10 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_authenticated
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
+from pyconsul.agent.cluster.bootstrap_guard import (
+    announce_cluster,
+    find_existing_cluster,
+)
 from pyconsul.agent.cluster.client import acl_cache_settings, rpc_timeouts
 from pyconsul.agent.cluster.dropped_records import report_dropped
 from pyconsul.agent.cluster.first_tokens import first_tokens
@@ -388,6 +392,10 @@ class ServerDelegate:
         The port is closed when the exit stack ``closing`` exits.
         """
         closing.push_async_callback(self.rpc_pool.close)
+        if existing := await find_existing_cluster(self._config, self.rpc_pool):
+            self._bootstraps = False
+            self.driver.disable_bootstrap()
+            self._pools.found_servers = existing
         # Other servers can ask for the log rules as soon as the port is open.
         data_dir = self._config.data_dir
         self._log_rules.open(
@@ -423,6 +431,7 @@ class ServerDelegate:
         self._bootstrap.start()
         tasks = Tasks()
         tasks.start(self.areas.run())
+        tasks.start(announce_cluster(self._config, self._pools.lan.members))
         tasks.start(self.server.history_copies.run())
         tasks.start(watch_clocks(self.server))
         if history_file is not None:

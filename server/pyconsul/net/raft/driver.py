@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from pyconsul.lib.futures import EagerFuture, then
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.pump import RaftPump, Transport
@@ -75,6 +77,10 @@ class RaftDriver(RaftPump):
         self._snapshots.limits = limits
 
     # --- lifecycle ---
+
+    def disable_bootstrap(self) -> None:
+        """Make ``start`` leave an empty log empty, so that a leader can fill it."""
+        self._startup = replace(self._startup, bootstrap=False)
 
     async def start(self) -> None:
         """Open the store, restore the newest snapshot and start Raft.
