@@ -11,7 +11,14 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from generators import cli, config_entries, http_api, python_client, sync_client
+from generators import (
+    agent_tokens,
+    cli,
+    config_entries,
+    http_api,
+    python_client,
+    sync_client,
+)
 from generators.text import DescriptionError
 from pyconsul.agent.dataplane.methods import METHODS as GRPC_METHODS
 from pyconsul.agent.metrics.catalog import SECTIONS
@@ -216,6 +223,7 @@ def _flag_rows() -> Iterator[str]:
 PAGES = {
     "../client/pyconsul_client/sync/generated.py": sync_client.module,
     "design/rpc-methods.md": rpc_methods,
+    "reference/agent-tokens.md": agent_tokens.reference,
     "reference/config-entry-fields.md": config_entries.reference,
     "reference/configuration-keys.md": key_table.table,
     "reference/filters.md": http_api.filters_page,

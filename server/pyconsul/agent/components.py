@@ -27,6 +27,7 @@ from pyconsul.agent.cluster.rejoin_age import RejoinAge
 from pyconsul.agent.diagnostics import Diagnostics
 from pyconsul.agent.listener_options import ui_path
 from pyconsul.agent.listeners import Listeners
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.reload import Reloader
@@ -214,8 +215,12 @@ class Components:
         self._certificate: AutoEncryptClient | None = None
         if wants_certificate(config.raw):
             self._certificate = AutoEncryptClient(
-                config, tls, lambda: agent.tokens.agent, side.server_addresses
+                config,
+                tls,
+                lambda: agent.tokens.secret(Identity.CERTIFICATE),
+                side.server_addresses,
             )
+            side.rpc_pool.on_dropped = self._certificate.check_rejection
         watch_tokens = TokenChoice(
             agent.tokens,
             agent.authorizer_in,
@@ -312,7 +317,10 @@ class Components:
         work.append(self._watch_certificates())
         if not config.disable_coordinates:
             sender = CoordinateSender(
-                caller, self._pools, config, lambda: self._agent.tokens.agent
+                caller,
+                self._pools,
+                config,
+                lambda: self._agent.tokens.secret(Identity.COORDINATES),
             )
             work.append(sender.run())
         tasks = Tasks()
@@ -366,8 +374,12 @@ class Components:
     def _on_leader_change(self, leads: bool) -> None:
         if leads:
             self._agent.sync.request_full_sync()
-            self._entries.write(self._agent.caller, self._agent.tokens.leader)
+            self._write_bootstrap_entries()
             self._ready_if_leading()
+
+    def _write_bootstrap_entries(self) -> None:
+        token = self._agent.tokens.secret(Identity.BOOTSTRAP_ENTRIES)
+        self._entries.write(self._agent.caller, token)
 
     def _on_failure(self) -> None:
         """Shut the agent down with status 1 after a fatal Raft error.
@@ -468,7 +480,7 @@ class Components:
             if self._advice is not None:
                 self._advice.reconfigure(self._config)
             if self._delegate.is_leader():
-                self._entries.write(self._agent.caller, self._agent.tokens.leader)
+                self._write_bootstrap_entries()
         except ConsulError as error:
             self._reloads.failed(error, is_final=True)
             raise

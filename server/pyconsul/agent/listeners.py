@@ -18,6 +18,7 @@ from pyconsul.agent.listener_options import (
     set_socket_permissions,
     ui_path,
 )
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.secrets import redact_arguments
@@ -108,12 +109,12 @@ class Listeners:
 
     def _apply_tokens(self) -> None:
         """Apply the agent's current default token and DNS token to the listeners."""
-        self.http.app.default_token = self._tokens.default
+        self.http.app.default_token = self._tokens.secret(Identity.REQUEST)
         for server in self._dns:
             server.reconfigure(self._dns_options(self._config))
 
     def _dns_options(self, config: AgentConfig) -> DnsOptions:
-        return replace(dns_options(config), token=self._tokens.dns)
+        return replace(dns_options(config), token=self._tokens.secret(Identity.DNS))
 
     def _clear_caches(self) -> None:
         self.http.app.invalidate_cache()

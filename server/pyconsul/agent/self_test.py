@@ -19,6 +19,7 @@ from pyconsul.acl.rules import Level
 from pyconsul.agent.api.info import FullAgent
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.local.anti_entropy import size_factor
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
@@ -139,7 +140,7 @@ class SelfTest:
         tokens = self._agent.tokens.configured()
         if not self._config.server:
             tokens.pop("replication", None)
-        return {"agent": self._agent.tokens.agent} | tokens
+        return {"agent": self._agent.tokens.secret(Identity.NODE)} | tokens
 
     async def _test_token(self, kind: str, secret: str) -> Failure | None:
         # The agent's ACL cache would hide a deleted token until its TTL ends.
@@ -196,7 +197,7 @@ class SelfTest:
     async def _dns_authorizer(self) -> Authorizer | None:
         """Return the DNS token's permissions, or ``None`` if they are not known."""
         try:
-            authz = self._agent.get_authorizer(self._agent.tokens.dns)
+            authz = self._agent.get_authorizer(self._agent.tokens.secret(Identity.DNS))
             if isinstance(authz, Authorizer):
                 return authz
             async with asyncio.timeout(TIMEOUT_S / 2):

@@ -166,9 +166,9 @@ async def test_what_a_token_may_not_do_is_told(
 
 
 @pytest.mark.anyio
-async def test_a_deleted_token_leaves_no_service_behind() -> None:
+async def test_a_deleted_token_leaves_no_service_behind(caplog) -> None:
     it = Pushing()
-    it.state.options.agent_token = "agent"
+    it.state.options.token_for = lambda row, own: row.choose({"agent": "agent"}, own)
     it.state.add_service(NodeService(id="a", service="a"), "deleted")
     push = await it.begin()
     await it.servers.answer()
@@ -181,6 +181,7 @@ async def test_a_deleted_token_leaves_no_service_behind() -> None:
         error = PermissionDeniedError("ACL not found") if token == "deleted" else None
         assert await it.servers.answer(error) == "Catalog.Deregister a"
     assert await push
+    assert "blocked by ACLs" not in caplog.text
     assert not it.state.needs_sync(None)
     assert next(it.state.steps(), None) is None
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.types.errors import ConsulError, NotFoundError, StartError
 
@@ -29,13 +30,13 @@ def tokens(folder: Path | None = None, **given: str) -> AgentTokens:
 def test_a_reload_brings_back_what_the_files_say() -> None:
     held = tokens(default="d")
     changes: list[str] = []
-    held.on_change.append(lambda: changes.append(held.default))
-    assert (held.default, held.agent) == ("d", "d")
+    held.on_change.append(lambda: changes.append(held.secret(Identity.REQUEST)))
+    assert (held.secret(Identity.REQUEST), held.secret(Identity.NODE)) == ("d", "d")
     held.set("acl_token", "x")
     held.set("agent", "a")
-    assert (held.default, held.agent) == ("x", "a")
+    assert (held.secret(Identity.REQUEST), held.secret(Identity.NODE)) == ("x", "a")
     held.apply_config({"default": "d"})
-    assert (held.default, held.agent) == ("d", "d")
+    assert (held.secret(Identity.REQUEST), held.secret(Identity.NODE)) == ("d", "d")
     assert changes == ["x", "x", "d"]
     with pytest.raises(NotFoundError, match='"recovery" is unknown'):
         held.set("recovery", "x")
@@ -60,9 +61,9 @@ def test_stored_tokens_win_over_the_files(tmp_path: Path) -> None:
     assert stored == {"agent_master": "r"}
     assert file.stat().st_mode & 0o777 == 0o600
     held = tokens(tmp_path, default="d", agent_recovery="file")
-    assert (held.default, *held.known) == ("d", "r")
+    assert (held.secret(Identity.REQUEST), *held.known) == ("d", "r")
     held.apply_config({"default": "e"})
-    assert (held.default, *held.known) == ("e", "r")
+    assert (held.secret(Identity.REQUEST), *held.known) == ("e", "r")
     file.write_text("[")
     with pytest.raises(StartError, match=r"acl-tokens\.json"):
         tokens(tmp_path)
@@ -85,7 +86,7 @@ def test_a_damaged_file_is_no_other_token(
         tokens(tmp_path)
     # As Consul and earlier versions write it.
     file.write_text('{"agent": "secret"}')
-    assert tokens(tmp_path).agent == "secret"
+    assert tokens(tmp_path).secret(Identity.NODE) == "secret"
 
 
 def test_a_token_that_cannot_be_persisted_is_never_used(tmp_path: Path) -> None:
@@ -93,4 +94,4 @@ def test_a_token_that_cannot_be_persisted_is_never_used(tmp_path: Path) -> None:
     with pytest.raises(ConsulError, match="the token was not changed"):
         held.set("default", "secret")
     held.apply_config({})
-    assert held.default == ""
+    assert held.secret(Identity.REQUEST) == ""

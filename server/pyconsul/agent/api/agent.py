@@ -22,6 +22,7 @@ from pyconsul.agent.local.from_files import (
     validate_definitions,
     with_token,
 )
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.records import (
     SIDECAR_SUFFIX,
     PlannedCheck,
@@ -58,9 +59,9 @@ class Agent(Registrations):
         super().__init__(config, caller, random=random, clock=clock)
         self.event_log = EventLog()
         self.remote_exec = RemoteExec(
-            config.node_name, caller, lambda: self.tokens.agent
+            config.node_name, caller, lambda: self.tokens.secret(Identity.REMOTE_EXEC)
         )
-        self._registration_token = self.tokens.registration
+        self._registration_token = self.tokens.secret(Identity.FILE_DEFINITION)
         self.tokens.on_change.append(self._apply_registration_token)
         self._file_services: dict[str, tuple[ServiceDefinition, list[PlannedService]]]
         self._file_services = {}
@@ -174,7 +175,10 @@ class Agent(Registrations):
         configuration files. Definitions that set their own token are not affected.
         Nothing is registered again, so the checks keep running.
         """
-        old, new = self._registration_token, self.tokens.registration
+        old, new = (
+            self._registration_token,
+            self.tokens.secret(Identity.FILE_DEFINITION),
+        )
         if old == new:
             return
         self._registration_token = new
@@ -283,7 +287,7 @@ class Agent(Registrations):
         fired = replace(event, id=str(uuid.uuid4()))
         args = EventFireRequest(
             datacenter=datacenter or self.config.datacenter,
-            token=token or self.local.options.default_token,
+            token=self.tokens.secret(Identity.REQUEST, token),
             name=fired.name,
             payload=encode_user_event(fired)[1],
         )

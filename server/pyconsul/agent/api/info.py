@@ -22,6 +22,7 @@ from pyconsul.agent.api.registrations import Done, subscribe
 from pyconsul.agent.cluster.client import acl_cache_settings
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.mesh.authorization import Authorization
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
@@ -108,7 +109,9 @@ class FullAgent(Agent):
 
     def _share_tokens(self) -> None:
         self._process.delegate.set_local_tokens(self.tokens.local())
-        self._process.delegate.set_replication_token(self.tokens.replication)
+        self._process.delegate.set_replication_token(
+            self.tokens.secret(Identity.REPLICATION)
+        )
 
     # -- status
 
@@ -251,7 +254,8 @@ class FullAgent(Agent):
 
     def service_read_token(self, service: NodeService) -> str:
         """Return the ACL token for reading the config entries of a service."""
-        return self.local.service_token(service.id) or self.tokens.default
+        own = self.local.service_token(service.id)
+        return self.tokens.secret(Identity.SERVICE_CONFIG, own)
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback for changes to local services or their central

@@ -111,7 +111,6 @@ class Registrations:
         self._random = random or Random()
         self._clock = clock
         self.tokens = AgentTokens(config)
-        self.tokens.on_change.append(self._apply_tokens)
         self.local = LocalState(
             LocalOptions(
                 node=config.node_name,
@@ -123,12 +122,12 @@ class Registrations:
                 meta=config.catalog_node_meta(),
                 check_update_interval=config.check_update_interval,
                 discard_check_output=config.discard_check_output,
-                default_token=self.tokens.default,
-                agent_token=self.tokens.agent,
+                token_for=self.tokens.secret,
             ),
             self._random,
         )
         self.sync = AntiEntropy(self.local, caller, self._random, clock)
+        self.tokens.on_change.append(self.sync.request_full_sync)
         self._check_tags = CheckTags(self.local)
         self._freezes = FreezeWatch(self.sync.hold_unsynced)
         self._store = Persistence(config.data_dir)
@@ -167,12 +166,6 @@ class Registrations:
         ``made`` is the agent's auto-encrypt certificate, if it has one.
         """
         self._factory.tls.update(check_tls(self.config, made))
-
-    def _apply_tokens(self) -> None:
-        options = self.local.options
-        options.default_token = self.tokens.default
-        options.agent_token = self.tokens.agent
-        self.sync.request_full_sync()
 
     # -- lifecycle
 

@@ -2,13 +2,15 @@
 
 An agent holds its certificate only in memory and obtains the first one before it joins
 the cluster. The ``AutoEncrypt.Sign`` RPC needs no client certificate, so an agent can
-also renew a certificate that has already expired.
+also renew a certificate that has expired or that the servers reject. The agent verifies
+the server in the same way for every request.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
@@ -23,8 +25,9 @@ from pyconsul.agent.tls_files import AgentTls, ReceivedTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 from pyconsul.lib.operations import RETRYABLE, Operation
+from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.rpc.insecure_client import call_without_certificate
-from pyconsul.net.tls import IssuedCertificate
+from pyconsul.net.tls import IssuedCertificate, OutgoingTls, connect_streams, tls_error
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CARoots, CASignRequest, SignedResponse
@@ -44,12 +47,15 @@ The delay keeps all agents from renewing their certificates at the same time.
 """
 _RENEW_FRACTION = (0.66, 0.9)
 """A certificate is renewed at a random fraction of its lifetime in this range."""
-_CLOCK_CHECK_S = 3600.0
+_CLOCK_CHECK_S = 60.0
 """The maximum seconds between checks of whether the certificate is due for renewal.
 
 One long timer is not enough, because the clock can jump and the host can sleep.
 """
 _RETRY_S_MAX = 300.0
+PROBE_SPREAD_S = 5.0
+"""The maximum random delay, in seconds, before testing for a rejected certificate."""
+_ALERT_WAIT_S = 5.0
 
 
 @hide_secrets
@@ -120,6 +126,11 @@ class AutoEncryptClient:
         self._servers = servers
         self._random = Random()
         self._root = ""
+        self._renew_now = asyncio.Event()
+        self._dropped = asyncio.Event()
+        self._dropped_by = ""
+        self._due_on_loop = 0.0
+        """``due`` on the monotonic clock, in case the system clock is set back."""
         self.due = 0
         """When the renewal starts, in nanoseconds since the epoch."""
         self.expires_at = 0
@@ -143,37 +154,85 @@ class AutoEncryptClient:
         await first.retry(fetch, lambda failures: retry_delay_s(failures, most_s))
         log.info("automatically upgraded to TLS")
 
+    def check_rejection(self, address: str) -> None:
+        """Find out soon whether the server at ``address`` rejects the certificate."""
+        self._dropped_by = address
+        self._dropped.set()
+
     async def run(self, caller: Caller) -> None:
-        """Renew the certificate before it expires and after each CA rotation."""
+        """Renew the certificate when it is due or rejected, and after a CA rotation."""
         roots = RootsWatcher(caller, self._config.datacenter, self._random)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_follow_roots(roots, self._tls))
+                group.create_task(self._detect_rotations(roots))
+                group.create_task(self._detect_rejections())
+                await self._keep_renewing()
+        finally:
+            roots.stop()
+
+    async def _keep_renewing(self) -> None:
         renewal = Operation(
             "agent-certificate", "failed to renew the agent certificate", reveals="node"
         )
-        following = asyncio.create_task(_follow_roots(roots, self._tls))
-        try:
-            while True:
-                if not renewal.failures:
-                    await self._until_due(roots)
-                try:
-                    await self._get(self._servers() or await self._first_servers())
-                except ConsulError as error:
-                    hours_left = (self.expires_at - time.time_ns()) // HOUR
-                    renewal.subject = f"hours_left={hours_left}"
-                    renewal.failed(error)
-                    pause = retry_delay_s(renewal.failures, _RETRY_S_MAX)
-                    await asyncio.sleep(self._random.uniform(0.5, 1) * pause)
-                else:
-                    renewal.succeeded()
-                    log.info("renewed the agent certificate")
-        finally:
-            following.cancel()
-            roots.stop()
+        loop = asyncio.get_running_loop()
+        attempts = 0
+        while True:
+            if not renewal.failures:
+                idle_since = loop.time()
+                await self._until_due()
+                if loop.time() - idle_since > _RETRY_S_MAX:
+                    attempts = 0
+            try:
+                await self._get(self._servers() or await self._first_servers())
+            except ConsulError as error:
+                hours_left = (self.expires_at - time.time_ns()) // HOUR
+                renewal.subject = f"hours_left={hours_left}"
+                renewal.failed(error)
+            else:
+                renewal.succeeded()
+                log.info("renewed the agent certificate")
+            # Also back off after a success: a server might reject every certificate.
+            attempts += 1
+            pause = retry_delay_s(attempts, _RETRY_S_MAX)
+            await asyncio.sleep(self._random.uniform(0.5, 1) * pause)
 
-    async def _until_due(self, roots: RootsWatcher) -> None:
-        while (left_s := (self.due - time.time_ns()) / SECOND) > 0:
-            if await roots.wait_for_rotation(self._root, min(left_s, _CLOCK_CHECK_S)):
-                await asyncio.sleep(self._random.uniform(0, SPREAD_S))
+    async def _until_due(self) -> None:
+        loop = asyncio.get_running_loop()
+        while not self._renew_now.is_set():
+            left_s = (self.due - time.time_ns()) / SECOND
+            left_s = min(left_s, self._due_on_loop - loop.time(), _CLOCK_CHECK_S)
+            if left_s <= 0:
                 return
+            await wait_for_event(self._renew_now, left_s)
+
+    async def _detect_rotations(self, roots: RootsWatcher) -> None:
+        # Only a change counts, because the watch can be behind a new certificate.
+        known = CARoots()
+        while True:
+            known = await roots.wait_for_change(known)
+            if known.active_root_id != self._root:
+                await asyncio.sleep(self._random.uniform(0, SPREAD_S))
+            if known.active_root_id != self._root:
+                self._renew_now.set()
+
+    async def _detect_rejections(self) -> None:
+        while True:
+            await self._dropped.wait()
+            await asyncio.sleep(self._random.uniform(0.2, 1) * PROBE_SPREAD_S)
+            self._dropped.clear()
+            if self._renew_now.is_set():
+                continue
+            address, tested = self._dropped_by, self._tls.given.certificate
+            alert = await _tls_alert(address, self._tls.outgoing())
+            if alert and tested is self._tls.given.certificate:
+                log.warning(
+                    "a server rejected the agent certificate, requesting a new one: "
+                    'addr=%s error="%s"',
+                    address,
+                    alert,
+                )
+                self._renew_now.set()
 
     async def _first_servers(self) -> list[str]:
         """Return the configured server addresses, for use until gossip is available."""
@@ -222,13 +281,35 @@ class AutoEncryptClient:
             issued = response.issued_cert
             life = issued.valid_before - issued.valid_after
             part = self._random.uniform(*_RENEW_FRACTION)
-            self.due = issued.valid_after + int(life * part)
+            # Count from now, because this clock can be days ahead of the server's.
+            self.due = time.time_ns() + int(life * part)
+            self._due_on_loop = asyncio.get_running_loop().time() + life * part / SECOND
+            self._renew_now.clear()
             self.expires_at = issued.valid_before
             self._root = response.connect_ca_roots.active_root_id
             return
         raise ConsulError(
             "No servers successfully responded to the auto-encrypt request"
         )
+
+
+async def _tls_alert(address: str, tls: OutgoingTls) -> str:
+    """Return the TLS alert with which a server ends a new connection, or ``""``.
+
+    In TLS 1.3, the alert follows the handshake. An RPC connection has sent data by
+    then, which causes a TCP reset that can discard the alert. This one sends nothing.
+    """
+    reason = ""
+    try:
+        async with asyncio.timeout(_ALERT_WAIT_S):
+            reader, writer = await connect_streams(*split_host_port(address), tls)
+            try:
+                await reader.read(1)
+            finally:
+                writer.transport.abort()
+    except OSError as error:
+        reason = tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
+    return reason if " alert " in reason else ""
 
 
 async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:

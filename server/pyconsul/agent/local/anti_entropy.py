@@ -20,6 +20,7 @@ from random import Random
 from pyconsul.acl.denial_log import explain_hint
 from pyconsul.acl.envoy_overrides import envoy_overrides
 from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.calls.watch import await_call
@@ -278,7 +279,7 @@ class AntiEntropy:
         args = NodeSpecificRequest(
             node=own.node,
             datacenter=own.datacenter,
-            token=own.agent_token,
+            token=own.token_for(Identity.NODE, ""),
             allow_stale=True,
             max_stale_duration=MAX_STALENESS_NS,
         )
@@ -488,8 +489,8 @@ class Pusher:
             word = "Deregistered" if step.method == "Catalog.Deregister" else "Synced"
             log.info("%s %s", word, step.what)
         elif isinstance(error, PermissionDeniedError):
-            self._log_blocked(step, error)
-            self._local.blocked(step)
+            if self._local.blocked(step):
+                self._log_blocked(step, error)
         elif step.method == "Catalog.Deregister" and "Unknown" in str(error):
             self._local.done(step)
         else:

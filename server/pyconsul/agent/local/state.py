@@ -28,6 +28,7 @@ from pyconsul.agent.local.entries import (
     Spellings,
     Step,
 )
+from pyconsul.agent.local.identities import Identity
 from pyconsul.endpoints.newer_fields import storable
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.timeslice import SlicedWork
@@ -37,13 +38,11 @@ from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
 from pyconsul.types.records import HealthCheck, Locality, Node, NodeService, Weights
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
-from pyconsul_support.redaction import SecretStr, hide_secrets
 
 CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
 
 
-@hide_secrets
 class LocalOptions(msgspec.Struct, kw_only=True):
     """The node's identity and anti-entropy settings.
 
@@ -59,8 +58,8 @@ class LocalOptions(msgspec.Struct, kw_only=True):
     locality: Locality | None = None
     check_update_interval: int = 300 * SECOND
     discard_check_output: bool = False
-    agent_token: SecretStr = ""
-    default_token: SecretStr = ""
+    token_for: Callable[[Identity, str], str] = lambda identity, own: own
+    """Returns an operation's token, given that of its service or check."""
 
 
 @dataclass(slots=True)
@@ -120,14 +119,18 @@ class LocalState:
         return entry.token if entry else ""
 
     def check_token(self, check_id: str) -> str:
-        """Return the token that registered a check, or else the agent token."""
+        """Return the token with which an alias check reads another node."""
         entry = self._checks.get(check_id)
-        return (entry.token if entry is not None else "") or self.options.agent_token
+        return self.options.token_for(
+            Identity.REMOTE_ALIAS, entry.token if entry else ""
+        )
 
     def registration_token(self, check_id: str) -> str:
-        """Return the token with which a check is registered in the catalog."""
+        """Return the token with which an alias check reads local checks."""
         entry = self._checks.get(check_id)
-        return (entry.token if entry is not None else "") or self.options.default_token
+        return self.options.token_for(
+            Identity.LOCAL_ALIAS, entry.token if entry else ""
+        )
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
         """Return a service's registered checks, or the node checks for ``""``."""
@@ -455,7 +458,7 @@ class LocalState:
         if not self.node_in_sync:
             yield Step(
                 "Catalog.Register",
-                self._registration(self.options.agent_token),
+                self._registration(Identity.NODE),
                 "node info",
                 node=True,
             )
@@ -534,23 +537,25 @@ class LocalState:
                 check.in_sync = True
                 check.defer_until = None
 
-    def blocked(self, step: Step) -> None:
+    def blocked(self, step: Step) -> bool:
         """Record that ACLs denied an RPC that syncs services or checks to the catalog.
 
         The affected records are not sent again until the next full comparison with the
         catalog. The exception is a denied deregistration, which is first retried once
-        with the agent token.
+        with the agent token. Returns whether the denial is final.
         """
         if isinstance(step.args, DeregisterRequest):
             # The registration token might have been deleted. Retry once with the agent
             # token, which may remove anything from its own node.
-            is_last = step.args.token == self.options.agent_token
+            fallback = self.options.token_for(Identity.DEREGISTRATION, "")
+            is_last = step.args.token == fallback
             for entry in (step.service, *(check for check, _ in step.checks)):
                 if entry is not None:
                     entry.token = ""
                     entry.in_sync = is_last
-            return
+            return is_last
         self.done(step, denied=True)
+        return True
 
     def _forget(self, step: Step) -> None:
         args = step.args
@@ -575,7 +580,7 @@ class LocalState:
         is_dropped = self.older_servers.find(field_since("Locality")) is not None
         return None if is_dropped else self.options.locality
 
-    def _registration(self, token: str) -> RegisterRequest:
+    def _registration(self, identity: Identity, token: str = "") -> RegisterRequest:
         own = self.options
         return RegisterRequest(
             id=own.node_id,
@@ -586,7 +591,7 @@ class LocalState:
             node_meta=dict(own.meta),
             locality=self._storable_locality(),
             skip_node_update=self.node_in_sync,
-            token=token,
+            token=self.options.token_for(identity, token),
         )
 
     def _push_service(self, key: str, entry: ServiceEntry) -> Step:
@@ -596,7 +601,7 @@ class LocalState:
             if not check.in_sync and not check.deleted and check.token == entry.token
         )
         args = replace(
-            self._registration(entry.token or self.options.default_token),
+            self._registration(Identity.REGISTRATION, entry.token),
             service=self._storable(entry.service),
             check=checks[0][1] if len(checks) == 1 else None,
             checks=[seen for _, seen in checks] if len(checks) > 1 else None,
@@ -613,7 +618,7 @@ class LocalState:
     def _push_check(self, key: str, entry: CheckEntry) -> Step:
         owner = self._services.get(entry.check.service_id)
         args = replace(
-            self._registration(entry.token or self.options.default_token),
+            self._registration(Identity.REGISTRATION, entry.token),
             service=self._storable(owner.service)
             if owner and not owner.deleted
             else None,
@@ -628,7 +633,7 @@ class LocalState:
 
     def _deregistration(self, token: str) -> DeregisterRequest:
         own = self.options
-        token = token or own.agent_token
+        token = own.token_for(Identity.DEREGISTRATION, token)
         return DeregisterRequest(node=own.node, datacenter=own.datacenter, token=token)
 
     def _drop_service(self, key: str, entry: ServiceEntry) -> Step:

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level, Rule
+from pyconsul.agent.local.identities import INTERNAL, Identity
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
 from pyconsul.types.errors import (
@@ -57,7 +58,7 @@ class AgentTokens:
         self.on_change: list[Callable[[], None]] = []
         self.known: dict[str, Authorizer] = {}
         is_primary = config.primary_datacenter in ("", config.datacenter)
-        self.leader = token_hex(32) if config.server and is_primary else ""
+        self._internal = token_hex(32) if config.server and is_primary else ""
         """The token for the writes that a leader's own configuration asks for.
 
         Only this process knows it, so no other server accepts it.
@@ -75,34 +76,13 @@ class AgentTokens:
             self._set = _read(self._file)
         self.apply_config(config.acl_tokens)
 
-    @property
-    def default(self) -> str:
-        """The token for requests and registrations that do not supply one."""
-        return self._secrets.get("default", "")
-
-    @property
-    def agent(self) -> str:
-        """The token for the agent's internal operations on its own node."""
-        return self._secrets.get("agent", "") or self.default
-
-    @property
-    def dns(self) -> str:
-        """The token for DNS lookups."""
-        return self._secrets.get("dns", "") or self.default
-
-    @property
-    def registration(self) -> str:
-        """The token that registers configured services and checks that lack a token."""
-        return self._secrets.get("config_file_service_registration", "")
-
-    @property
-    def replication(self) -> str:
-        """The token for replication from the primary datacenter."""
-        return self._secrets.get("replication", "")
+    def secret(self, identity: Identity, own: str = "") -> str:
+        """Return the token for an operation; ``own`` is that of its subject, if any."""
+        return identity.choose(self._secrets, own)
 
     def local(self) -> dict[str, Authorizer]:
         """Return the authorizers of the secrets that no other agent can resolve."""
-        return self.known | ({self.leader: ALLOW_ALL} if self.leader else {})
+        return self.known | ({self._internal: ALLOW_ALL} if self._internal else {})
 
     def configured(self) -> dict[str, str]:
         """Return the secrets that are set and that servers must resolve, by type."""
@@ -127,7 +107,7 @@ class AgentTokens:
                 "store, using the persisted token",
                 _STORED_AS.get(kind, kind),
             )
-        self._use({**given, **self._set})
+        self._use({**given, **self._set, INTERNAL: self._internal})
 
     def set(self, kind: str, secret: str) -> None:
         """Set the token of type ``kind``, as named in ``/v1/agent/token/<kind>``.

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.calls.acl_cache import RETRY_AFTER_S, UnresolvedAuthorizer
 from pyconsul.types.errors import ConsulError
@@ -43,7 +44,8 @@ class TokenChoice:
 
     async def choose(self, plan: WatchPlan) -> str:
         """Return the token for the next request of a watch."""
-        default, agent = self.tokens.default, self.tokens.agent
+        default = self.tokens.secret(Identity.WATCH)
+        agent = self.tokens.secret(Identity.WATCH_FALLBACK)
         if agent == default:
             return default
         datacenter = plan.given.get("datacenter") or self.datacenter

@@ -163,6 +163,8 @@ class RpcPool:
 
         The calls in flight to that server are not cancelled.
         """
+        self.on_dropped: Callable[[str], None] = lambda address: None
+        """Receives the address of a server that ends a connection as it starts."""
         self._methods = known_methods() if methods is None else methods
         self.decoder = ReplyDecoder()
         self._by_address: dict[str, _ClientLink] = {}
@@ -278,6 +280,8 @@ class RpcPool:
             async with asyncio.timeout(self.limits.dial_timeout_s):
                 await connect(link, host, port, self._tls)
         except OSError as error:
+            if isinstance(error, ConnectionAbortedError | ConnectionResetError):
+                self.on_dropped(link.address)
             link.not_connected(dial_error(link.address, error))
         except ValueError as error:
             link.not_connected(dial_error(link.address, OSError(str(error))))
@@ -425,6 +429,9 @@ class _ClientLink(YamuxLink):
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        is_new = self.loop.time() - self._dialed_at < self._limits.dial_timeout_s
+        if is_new and not self.closed:
+            self._pool.on_dropped(self.address)
         super().connection_lost(exc)
         succeed(self.lost, None)
 
