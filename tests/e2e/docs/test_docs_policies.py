@@ -21,6 +21,7 @@ TESTS = {
         "e2e/docs/test_docs_typed.py",
         "e2e/federation/test_datacenters_secured.py",
     ],
+    "docs/how-to/secure/second-datacenter.md": ["e2e/docs/test_docs_secure_life.py"],
     "docs/how-to/tools/envconsul.md": [TOOLS],
     "docs/how-to/tools/kv-sync.md": ["e2e/replicate/test_kv_sync.py"],
     "docs/how-to/tools/replicate.md": [TOOLS, *[REPLICATION] * 2],

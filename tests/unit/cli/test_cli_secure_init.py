@@ -170,3 +170,39 @@ def test_adding_servers_keeps_edits_and_ends_bootstrap_mode(run, joins):
     for agent in map(read, ("dc1/client", "dc1/server-10.0.0.1")):
         assert {"lb", "10.0.0.2", "10.0.0.3"} <= set(agent.retry_join)
         assert not agent.bootstrap
+
+
+def test_a_cluster_whose_keep_directory_is_elsewhere_is_not_replaced(run):
+    run("secure-init", "10.0.0.1")
+    Path("dc1/keep").rename("safe")
+    before = contents()
+    assert "Put dc1/keep back" in run("secure-init", "10.0.0.2")[2]
+    assert contents() == before
+
+
+def test_the_operators_file_is_not_replaced_with_a_generated_one(run):
+    run("secure-init", "10.0.0.1", "10.0.0.2")
+    Path("dc1/server-10.0.0.2/grpc.hcl").write_text("# ours")
+    before = contents()
+    assert "grpc.hcl already exists" in run("secure-init", "-grpc-tls")[2]
+    assert contents() == before
+
+
+def test_a_datacenter_needs_a_replication_token(run):
+    run("secure-init", "10.0.0.1")
+    before = contents()
+    error = run("secure-init", "-dir=dc1", "-datacenter=dc2", "10.1.0.1")[2]
+    assert "> dc1/keep/replication.token" in error
+    assert contents() == before
+
+
+def test_renewal_keeps_the_names_that_the_operator_added(run):
+    run("secure-init", "10.0.0.1")
+    ca = ("-ca=dc1/keep/tls/ca.pem", "-key=dc1/keep/tls/ca-key.pem")
+    run("tls", "cert", "create", "-server", *ca, "-additional-dnsname=lb.example")
+    Path("dc1-server-consul-0.pem").replace("dc1/server-10.0.0.1/tls/cert.pem")
+    run("secure-init", "-renew")
+    assert names("dc1/server-10.0.0.1") == (
+        ["server.dc1.consul", "localhost", "lb.example"],
+        ["127.0.0.1", "10.0.0.1"],
+    )

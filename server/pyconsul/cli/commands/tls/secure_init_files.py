@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import json
 import os
@@ -9,21 +10,31 @@ import re
 import shlex
 import uuid
 from binascii import b2a_base64
-from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
+
+from cryptography import x509
 
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 from .certificates import CertificateAuthority, issue_certificate
 
+KEEP = "keep"
 SETTINGS = "cluster.json"
 CA = "tls/ca.pem"
 """Relative path of the CA certificate. It is in a subdirectory, because agents try to
 load every file in the configuration directory itself.
 """
-_CERT, _KEY = "tls/cert.pem", "tls/key.pem"
+CERT, _KEY = "tls/cert.pem", "tls/key.pem"
+CREDENTIALS = {
+    "CONSUL_CACERT": CA,
+    "CONSUL_CLIENT_CERT": CERT,
+    "CONSUL_CLIENT_KEY": _KEY,
+    "CONSUL_HTTP_TOKEN_FILE": "management.token",
+}
+"""The files in ``keep`` that ``env.sh`` exports."""
 HTTPS_PORT = 8501
 GRPC_TLS_PORT = 8503
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
@@ -70,6 +81,10 @@ class Cluster:
     """
     grpc_tls: bool = False
     """Whether the servers open ``ports.grpc_tls``."""
+    secondaries: dict[str, dict[str, list[str]]] = field(default_factory=lambda: {})
+    """The ``founders`` and ``servers`` of each secondary datacenter."""
+    primary: Cluster | None = None
+    """The primary datacenter, if this is a secondary. It is not stored."""
 
     def __post_init__(self) -> None:
         """Raise ``ValueError`` for an invalid datacenter, domain or server name."""
@@ -78,12 +93,45 @@ class Cluster:
                 f'-datacenter "{self.datacenter}": only a-z, 0-9, - and _ are allowed'
             )
         for name in (self.domain, *self.servers):
-            if not is_ip(name) and _HOST.fullmatch(name) is None:
-                raise ValueError(f'"{name}" is not a valid IP address or host name')
+            check_host(name)
+
+    def datacenters(self) -> list[Cluster]:
+        """Return this datacenter and its secondaries, which share its address lists."""
+        return [self, *map(self._secondary, self.secondaries)]
+
+    def add_secondary(self, name: str, servers: Sequence[str]) -> Cluster:
+        """Add and return a datacenter; raise ``ValueError`` if a name is invalid."""
+        self.secondaries[name] = {"founders": list(servers), "servers": list(servers)}
+        return self._secondary(name)
+
+    def _secondary(self, name: str) -> Cluster:
+        lists = self.secondaries[name]
+        return replace(self, datacenter=name, secondaries={}, primary=self, **lists)
+
+    def server_folder(self, address: str) -> str:
+        """Return the relative path of a server's directory."""
+        return self._folder(server_directory(address))
+
+    @property
+    def client_folder(self) -> str:
+        """The relative path of the client agents' directory."""
+        return self._folder("client")
+
+    def _folder(self, name: str) -> str:
+        return f"{self.datacenter}-{name}" if self.primary else name
+
+    @property
+    def script(self) -> str:
+        """The name of the script in ``keep`` that points the CLI at this datacenter."""
+        return f"env-{self.datacenter}.sh" if self.primary else "env.sh"
 
     def dump(self) -> bytes:
         """Serialize the cluster as the contents of ``cluster.json``."""
-        return json.dumps(asdict(self), indent=2).encode() + b"\n"
+        stored = asdict(self)
+        del stored["primary"]
+        if not self.secondaries:
+            del stored["secondaries"]  # Older releases reject the key.
+        return json.dumps(stored, indent=2).encode() + b"\n"
 
     @classmethod
     def load(cls, data: bytes) -> Cluster:
@@ -91,13 +139,19 @@ class Cluster:
         try:
             config: dict[str, Any] = json.loads(data)
             return cls(**config)
-        except TypeError as error:
-            raise ValueError(str(error)) from None
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"{KEEP}/{SETTINGS} is invalid: {error}") from None
 
     @property
     def is_local_trial(self) -> bool:
         """Whether all servers have loopback addresses, as in a single-machine trial."""
         return all(map(is_loopback, self.servers))
+
+
+def check_host(name: str) -> None:
+    """Raise ``ValueError`` unless ``name`` is an IP address or a host name."""
+    if not is_ip(name) and _HOST.fullmatch(name) is None:
+        raise ValueError(f'"{name}" is not a valid IP address or host name')
 
 
 def is_loopback(text: str) -> bool:
@@ -116,27 +170,39 @@ def certificate(
     kind: str,
     days: int,
     host: str = "",
+    old: bytes = b"",
 ) -> Files:
     """Issue a certificate and private key, and return the contents of both files.
 
     ``host`` is a server's DNS name or IP address to add to the certificate's SANs.
+    The names in the ``old`` certificate are kept, because operators add their own.
     """
-    by_address = is_ip(host)
+    names = {host}
+    with contextlib.suppress(ValueError, x509.ExtensionNotFound):
+        extensions = x509.load_pem_x509_certificate(old).extensions
+        found = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names.update(found.get_values_for_type(x509.DNSName))
+        names.update(map(str, found.get_values_for_type(x509.IPAddress)))
+    role = f"{kind}.{cluster.datacenter}.{cluster.domain}"
+    extra = sorted(names - {"", "localhost", "127.0.0.1", role})
     pair = issue_certificate(
         authority,
         kind,
         cluster.datacenter,
         cluster.domain,
         days,
-        addresses=[host] if by_address and host != "127.0.0.1" else [],
-        dns_names=[host] if host and not by_address else [],
+        addresses=[name for name in extra if is_ip(name)],
+        dns_names=[name for name in extra if not is_ip(name)],
     )
-    return {_CERT: pair.certificate, _KEY: pair.key}
+    return {CERT: pair.certificate, _KEY: pair.key}
 
 
-def server_config(cluster: Cluster, address: str) -> bytes:
+def server_config(cluster: Cluster, address: str, replication: str = "") -> bytes:
     """Return the HCL configuration file for the server at ``address``."""
     bootstraps = address in cluster.founders
+    tokens = list(_agent_tokens(cluster))
+    if replication:
+        tokens.append(f"    replication = {_text(replication)}")
     lines = [
         f"# Server {address} in datacenter {cluster.datacenter}. This file contains "
         "secrets.",
@@ -149,7 +215,7 @@ def server_config(cluster: Cluster, address: str) -> bytes:
         f"ports {{ https = {HTTPS_PORT} }}",
         f"addresses {{ https = {_text(_listening(address))} }}",
         "",
-        *_acl(cluster, _agent_tokens(cluster), bootstraps=bootstraps),
+        *_acl(cluster, tokens, bootstraps=bootstraps and not cluster.primary),
     ]
     return _joined(lines)
 
@@ -203,6 +269,10 @@ def _common(cluster: Cluster, address: str) -> Iterator[str]:
         yield f"client_addr = {_text(address)}"
         yield f"node_name = {_text(server_directory(address).replace('.', '-'))}"
     yield f"retry_join = {json.dumps(cluster.servers)}"
+    if cluster.primary:
+        yield f"primary_datacenter = {_text(cluster.primary.datacenter)}"
+        if address:
+            yield f"retry_join_wan = {json.dumps(cluster.primary.servers)}"
     yield ""
     yield "# Gossip is encrypted, and agents verify each other with TLS certificates."
     yield f"encrypt = {_text(cluster.encrypt)}"
@@ -212,7 +282,7 @@ def _common(cluster: Cluster, address: str) -> Iterator[str]:
 
 def _certificates(cluster: Cluster, *, server: bool) -> Iterator[str]:
     if server or not cluster.signs_clients:
-        yield f"cert_file = {_text(_CERT)}"
+        yield f"cert_file = {_text(CERT)}"
         yield f"key_file = {_text(_KEY)}"
         yield "verify_incoming = true"
     if cluster.signs_clients:
@@ -231,6 +301,8 @@ def _acl(cluster: Cluster, tokens: Iterable[str], *, bootstraps: bool) -> Iterat
     yield "  enabled = true"
     yield '  default_policy = "deny"'
     yield "  enable_token_persistence = true"
+    if cluster.primary:
+        yield "  enable_token_replication = true"
     yield "  tokens {"
     yield from tokens
     yield f"    dns = {_text(cluster.dns)}"
@@ -258,18 +330,19 @@ def environment(cluster: Cluster, directory: str) -> bytes:
     The script exports the first server's address, the TLS files and the path of the
     management token.
     """
-    host = cluster.servers[0]
-    host = f"[{host}]" if ":" in host else host
-    values = {
-        "CONSUL_HTTP_ADDR": f"https://{host}:{HTTPS_PORT}",
-        "CONSUL_CACERT": os.path.join(directory, CA),
-        "CONSUL_CLIENT_CERT": os.path.join(directory, _CERT),
-        "CONSUL_CLIENT_KEY": os.path.join(directory, _KEY),
-        "CONSUL_HTTP_TOKEN_FILE": os.path.join(directory, "management.token"),
+    values = {"CONSUL_HTTP_ADDR": https_url(cluster.servers[0])}
+    values |= {
+        name: os.path.join(directory, file) for name, file in CREDENTIALS.items()
     }
     return _joined(
         f"export {name}={shlex.quote(value)}" for name, value in values.items()
     )
+
+
+def https_url(address: str) -> str:
+    """Return the URL of a server's HTTPS API."""
+    host = f"[{address}]" if ":" in address else address
+    return f"https://{host}:{HTTPS_PORT}"
 
 
 def _listening(address: str) -> str:
