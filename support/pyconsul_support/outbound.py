@@ -27,6 +27,14 @@ if TYPE_CHECKING:
 
 REDIRECTS_MAX = 10
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+# A bundled OpenSSL does not know where the distribution keeps its CAs.
+_CA_BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu and Arch Linux
+    "/etc/pki/tls/certs/ca-bundle.crt",  # RHEL up to 9 and Amazon Linux
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",  # RHEL and Fedora
+    "/etc/ssl/ca-bundle.pem",  # SUSE
+)
+_CA_DIRECTORY = "/etc/ssl/certs"
 
 
 def tls_context(
@@ -57,8 +65,38 @@ def tls_context(
     return context
 
 
+def host_ca_file() -> str | None:
+    """Return the path of the host's CA bundle, if it has one."""
+    path = ssl.get_default_verify_paths().cafile
+    if path or "SSL_CERT_FILE" in os.environ or not _is_openssl_bundled():
+        return path
+    return next(filter(os.path.isfile, _CA_BUNDLES), None)
+
+
+def _is_openssl_bundled() -> bool:
+    """Return whether OpenSSL was built for a directory that this Unix host lacks."""
+    directory = os.path.dirname(ssl.get_default_verify_paths().openssl_capath)
+    return directory.startswith("/") and not os.path.isdir(directory)
+
+
+def _ca_directories() -> list[str]:
+    default = ssl.get_default_verify_paths().openssl_capath
+    if _is_openssl_bundled():
+        default = _CA_DIRECTORY
+    return [*filter(None, os.environ.get("SSL_CERT_DIR", default).split(os.pathsep))]
+
+
 def _load_host_cas(context: ssl.SSLContext) -> None:
-    context.load_default_certs()
+    if _is_openssl_bundled():
+        for directory in _ca_directories():
+            context.load_verify_locations(capath=directory)
+        if path := host_ca_file():
+            try:
+                context.load_verify_locations(path)
+            except OSError:
+                pass  # OpenSSL also ignores a default file that is empty or unreadable.
+    else:
+        context.load_default_certs()
     is_chosen = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
     if not (is_chosen or context.cert_store_stats()["x509"] or _hashed_ca_files()):
         # A minimal container has no trust store. httpx installs this one.
@@ -69,10 +107,8 @@ def _hashed_ca_files() -> list[str]:
     """Return the files in the host's CA directories, which OpenSSL loads on demand."""
     import glob
 
-    default = ssl.get_default_verify_paths().openssl_capath
-    directories = os.environ.get("SSL_CERT_DIR", default).split(os.pathsep)
     name = "[0-9a-f]" * 8 + ".[0-9]*"
-    patterns = (os.path.join(glob.escape(path), name) for path in directories if path)
+    patterns = (os.path.join(glob.escape(path), name) for path in _ca_directories())
     return [path for pattern in patterns for path in glob.glob(pattern)]
 
 
@@ -251,7 +287,7 @@ def aws_session() -> Any:
     botocore accepts only a file, so it keeps its own CAs on a host that has none.
     """
     session: Any = importlib.import_module("botocore.session").Session()
-    path = ssl.get_default_verify_paths().cafile
+    path = host_ca_file()
     if path and not os.environ.get("REQUESTS_CA_BUNDLE"):
         providers: Any = importlib.import_module("botocore.configprovider")
         store = session.get_component("config_store")

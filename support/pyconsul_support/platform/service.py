@@ -1,7 +1,8 @@
-"""Run a program as a Windows service, and query the state of other services."""
+"""Start a program, possibly as a Windows service, and query other services."""
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -28,7 +29,27 @@ def run_program(main: Callable[[], int]) -> int:
             _is_service = True
             return service.run(main)
         use_utf8_streams()
+    restore_locale_variable()
     return main()
+
+
+def restore_locale_variable() -> None:
+    """Undo Python's change to ``LC_CTYPE``, so that children do not inherit it.
+
+    In the C locale, Python sets it before any application code runs (PEP 538).
+    """
+    is_utf8 = os.environ.get("LC_CTYPE") in ("C.UTF-8", "C.utf8", "UTF-8")
+    if not is_utf8 or os.environ.get("LC_ALL"):
+        return
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            given = os.fsdecode(file.read()).split("\0")
+    except OSError:
+        return  # Without /proc, the original environment is unknown.
+    del os.environ["LC_CTYPE"]
+    for item in given:
+        if item.startswith("LC_CTYPE="):
+            os.environ["LC_CTYPE"] = item.partition("=")[2]
 
 
 def is_windows_service() -> bool:

@@ -6,30 +6,16 @@ from fnmatch import fnmatch
 from typing import TYPE_CHECKING, NamedTuple
 
 from pyconsul_support.platform.processes import environment_bytes
+from pyconsul_support.platform.service import restore_locale_variable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-_NAME = b"LC_CTYPE"
-_COERCED = (b"C.UTF-8", b"C.utf8", b"UTF-8")
-
 
 def inherited_environment() -> dict[bytes, bytes]:
-    """Return this process's environment without an ``LC_CTYPE`` added by Python.
-
-    In the C locale, Python sets it before any application code runs (PEP 538).
-    """
-    variables = environment_bytes()
-    if variables.get(_NAME) not in _COERCED or variables.get(b"LC_ALL"):
-        return variables
-    try:
-        with open("/proc/self/environ", "rb") as file:
-            given = file.read()
-    except OSError:
-        return variables  # Without /proc, the original environment is unknown.
-    if not any(item.startswith(_NAME + b"=") for item in given.split(b"\0")):
-        del variables[_NAME]
-    return variables
+    """Return this process's environment without an ``LC_CTYPE`` added by Python."""
+    restore_locale_variable()
+    return environment_bytes()
 
 
 class EnvironmentFilter(NamedTuple):

@@ -46,7 +46,7 @@ def find_credentials(settings: Aws) -> Any:
     except ImportError:
         raise RejectedError(
             "vault.aws needs botocore; run \"pip install '.[aws]'\" in a clone of the "
-            "pyconsul repository"
+            "pyconsul repository, or install the pyconsul-full archive"
         ) from None
     except aws_signing.CredentialsError as error:
         reason = str(error)

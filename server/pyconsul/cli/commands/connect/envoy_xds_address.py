@@ -165,9 +165,9 @@ def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEnd
         file, path = options.ca_file, options.ca_path
     if options.tls and not (file or path):
         # The HTTPS request to the agent succeeded, so the system CAs trust it.
-        import ssl
+        from pyconsul_support.outbound import host_ca_file
 
-        file = ssl.get_default_verify_paths().cafile or ""
+        file = host_ca_file() or ""
     ca = read_ca(file, path) if options.verify else ""
     if options.verify and not ca:
         raise CommandError(
