@@ -15,6 +15,8 @@
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make test-image builds the container image and runs clusters from it (as root)
+#   make dist       self-contained archives, a .deb and an .rpm, in dist/
+#   make test-dist  tests that build in a root without Python
 #   make lint       ruff, and pyright for Linux and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
@@ -43,7 +45,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-windows test-image differential lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-replicas bench-client bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -121,6 +123,22 @@ differential: $(VENV)/.dev
 # This target is not part of CI. It needs root, buildah, debootstrap and iproute2.
 test-image: $(VENV)/.dev
 	$(BIN)/python -m pytest -v --timeout=0 tests/image/check_image.py $(ARGS)
+
+# It needs micromamba, gcc, binutils, xz, dpkg-deb and rpmbuild. See ARGS=--help.
+dist: $(VENV)/.runtime
+	$(BIN)/python -m standalone $(ARGS)
+
+dist-pins: $(VENV)/.runtime
+	$(BIN)/python -m standalone.inputs
+
+# These targets also need bubblewrap, curl and dig.
+test-dist: $(VENV)/.dev
+	$(BIN)/python -m standalone --variant=basic --formats=tree
+	$(BIN)/python -m pytest -q $(ARGS) tests/distribution/check_*.py
+
+test-dist-full: $(VENV)/.dev
+	$(BIN)/python -m standalone
+	$(BIN)/python -m pytest -q --scale=full $(ARGS) tests/distribution/check_*.py
 
 # The tests of code that calls a dependency, with its lowest allowed version.
 lowest: $(LOWEST)/.dev

@@ -20,7 +20,8 @@ class Programs:
     def command(self, words):
         program = self.directory.absolute() / words[0]
         if words[0] == "python" and not program.exists():
-            program = sys.executable  # A standalone build has no interpreter.
+            # A self-contained build keeps its interpreter out of PATH.
+            program = program.parents[1] / "runtimes/current/bin/python3"
         return [str(program), *map(str, words[1:])]
 
 

@@ -1,0 +1,1 @@
+"""Builds the self-contained distribution. See docs/design/distribution.md."""

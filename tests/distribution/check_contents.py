@@ -1,0 +1,108 @@
+"""The build is complete, pinned and small."""
+
+import csv
+import re
+import subprocess
+
+import pytest
+from packaging.requirements import Requirement
+from scale import soak_only
+from standalone import inputs
+from standalone.common import ROOT, VERSION, BuildError
+
+from .roots import DIST, MOUNT
+
+IMPORT_EVERYTHING = """
+import ctypes, importlib, pathlib, site, sys
+
+for library in pathlib.Path(sys.prefix).rglob("*.so"):
+    ctypes.CDLL(library)
+packages = pathlib.Path(site.getsitepackages()[0])
+for path in packages.glob("pyconsul*/**/[a-z]*.py"):
+    if "windows" not in path.name:
+        parts = path.relative_to(packages).with_suffix("").parts
+        try:
+            importlib.import_module(".".join(parts))
+        except ModuleNotFoundError as error:
+            print(error.name)
+"""
+
+
+def missing_modules(root):
+    root.path("imports.py").write_text(IMPORT_EVERYTHING)
+    output = root.run(f"'{MOUNT}/runtimes/current/bin/python3' -I /imports.py")
+    return set(output.split()) - {"pytest"}
+
+
+def pinned_versions(name):
+    return dict(re.split("[= ]+", pin)[:2] for pin in inputs.pinned(name))
+
+
+def test_the_basic_build_lacks_only_the_extras(root):
+    assert missing_modules(root) <= {"boto3", "botocore", "envoy", "google", "obstore"}
+
+
+@pytest.mark.parametrize("variant", inputs.EXTRAS)
+def test_the_pins_satisfy_pyproject(variant):
+    versions = pinned_versions(variant)
+    for wanted in map(Requirement, inputs.requirements(variant)):
+        if not wanted.marker or wanted.marker.evaluate():
+            assert wanted.name in versions, "run make dist-pins"
+            assert versions[wanted.name] in wanted.specifier, "run make dist-pins"
+
+
+def test_every_component_is_listed_with_its_licence(tree):
+    directory = tree / "share/licenses"
+    lines = (directory / "components.tsv").read_text().splitlines()
+    rows = list(csv.DictReader(lines, delimiter="\t"))
+    expected = pinned_versions("basic") | pinned_versions("conda")
+    del expected[inputs.GPL_TEXT_PACKAGE]
+    assert {row["name"].lower(): row["version"] for row in rows} == expected
+    assert all(any((directory / row["name"]).iterdir()) for row in rows)
+    assert not list(tree.rglob("*readline*.so*"))
+
+
+def test_no_file_names_the_build_directory(tree):
+    patterns = ("-e", ROOT / "build/standalone", "-e", DIST / "basic")
+    found = subprocess.run(["grep", "-rlF", *patterns, tree], capture_output=True)
+    assert (found.returncode, found.stdout) == (1, b"")
+
+
+def test_the_files_that_the_units_and_the_guides_name_exist(tree):
+    pages = (tree / "share/doc/pyconsul").rglob("*.md")
+    text = "".join(p.read_text() for p in (*pages, *tree.glob("share/systemd/*")))
+    names = set(re.findall(r"/opt/pyconsul/([\w./-]*\w)", text)) - {"bin/pip"}
+    names |= set(re.findall(r"share/\S+", (tree / "README.txt").read_text()))
+    assert [name for name in names if not (tree / name).exists()] == []
+
+
+@soak_only()
+def test_an_input_with_another_hash_is_rejected(tmp_path, monkeypatch):
+    for name in ("conda", "basic"):
+        (tmp_path / f"{name}.txt").write_text(inputs.pinned(name)[0][:-8] + "0" * 8)
+    monkeypatch.setattr(inputs, "PINS", tmp_path)
+    with pytest.raises(BuildError, match="differ from their pins"):
+        inputs.install_conda_packages(tmp_path / "conda")
+    with pytest.raises(BuildError, match="DO NOT MATCH THE HASHES"):
+        inputs.install_wheels("basic", tmp_path / "wheels")
+
+
+@soak_only()
+def test_the_checksums_match_and_the_basic_archive_is_under_30_mb():
+    report = subprocess.check_output(["sha256sum", "-c", "SHA256SUMS"], cwd=DIST)
+    assert report.count(b": OK") == 4
+    assert (DIST / f"pyconsul-{VERSION}-linux-amd64.tar.xz").stat().st_size < 30e6
+
+
+@soak_only()
+def test_the_full_archive_has_the_extras(root):
+    archive = DIST / f"pyconsul-full-{VERSION}-linux-amd64.tar.xz"
+    subprocess.run(["tar", "-C", root.path("opt"), "-xf", archive], check=True)
+    root.tree = root.path("opt/pyconsul")
+    assert missing_modules(root) == set()
+    root.run(f"""
+        '{MOUNT}/runtimes/current/bin/python3' -Ic 'import bcrypt, boto3, obstore'
+        start_agent
+        pyconsul connect envoy -gateway=mesh -register -bootstrap
+        fails grep 'mesh extra' agent.log
+    """)
