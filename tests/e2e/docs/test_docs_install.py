@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from cluster import Namespaces
 from running_agent import RunningAgent
+from scale import soak_only
 from typed_docs import ROOT, blocks, script, typed
 
 # The installers download the dependencies, which can be slow.
@@ -83,12 +84,33 @@ def test_a_git_url_runs_the_main_job(tmp_path):
     shell(
         "".join(script(found)),
         tmp_path,
-        REPO=f"file://{ROOT}",
+        REPO=f"file://localhost{ROOT}",
         UV_PYTHON=sys.executable,
         UV_TOOL_DIR=str(tmp_path / "tools"),
         UV_TOOL_BIN_DIR=str(tmp_path / "bin"),
     )
     run_the_main_job(tmp_path / "bin", tmp_path)
+
+
+@soak_only()
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
+def test_the_git_urls_work_with_the_pip_of_debian_12(tmp_path):
+    lines = (ROOT / "docs/getting-started/install.md").read_text().splitlines()
+    urls = [
+        line.split("install ")[1] for line in lines if '"' in line and "git+" in line
+    ]
+    assert len(urls) == 3
+    shell(
+        f"uv venv -q -p {sys.executable} v; uv pip install -q -p v pip==23.0.1",
+        tmp_path,
+    )
+    for url in urls:
+        shell(
+            f"v/bin/pip install --no-compile {url}",
+            tmp_path,
+            REPO=f"file://localhost{ROOT}",
+        )
+    run_the_main_job(tmp_path / "v" / "bin", tmp_path)
 
 
 EVERY_MODULE = """
