@@ -7,7 +7,7 @@ import shlex
 import shutil
 
 import pytest
-from scale import scaled
+from scale import scaled, soak_only
 from typed_docs import blocks, script
 
 from .roots import MOUNT
@@ -30,6 +30,14 @@ def test_the_readme_examples_run_including_the_secure_cluster(root):
         assert expected in output
     assert len(re.findall(r"127\.0\.0\.[123]:8301 +alive +server", output)) == 3
     assert "Permission denied" in output
+
+
+@soak_only()
+def test_the_guide_to_a_first_cluster_runs(root):
+    root.add_programs("awk curl haproxy uname")
+    output = root.run("".join(script(blocks("docs/getting-started/first-cluster.md"))))
+    assert "web-1: Linux" in output
+    assert output.endswith("\nbonjour\n")
 
 
 def test_a_command_works_through_a_link_and_a_copy_explains_itself(root):
