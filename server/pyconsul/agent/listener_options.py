@@ -78,6 +78,7 @@ def dns_options(config: AgentConfig) -> DnsOptions:
         use_cache=dns.use_cache,
         cache_max_age_s=dns.cache_max_age / SECOND,
         cache_fetch_rate=config.cache.entry_fetch_rate,
+        cache_fetch_burst=config.cache.entry_fetch_max_burst,
         recursors=tuple(split_host_port(text, 53) for text in config.recursors),
         recursor_timeout_s=dns.recursor_timeout / SECOND,
         recursor_random=dns.recursor_strategy == "random",

@@ -222,7 +222,7 @@ class QueryCache(Cache[CachedQuery]):
         self._clock = clock
         self._rate, self._burst = math.inf, 2
 
-    def limit(self, rate: float, burst: int = 2) -> None:
+    def limit(self, rate: float, burst: int) -> None:
         """Limit how often each cached reply is fetched again from the servers.
 
         ``rate`` is the number of fetches per second (``cache.entry_fetch_rate``), and
@@ -489,7 +489,7 @@ class QueryCache(Cache[CachedQuery]):
                 index=max(index, 1),
                 on_error=on_error,
                 operation=Operation("cache-refresh", "", f"method={method}"),
-                min_interval_s=1.0 / self._rate,
+                bucket=entry.bucket,
             ):
                 entry.store(reply, self._clock(), Version())
                 drop_if_idle()

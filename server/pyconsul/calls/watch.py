@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import wait_for_event
+from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
 from pyconsul_client.backoff import Backoff
@@ -51,7 +52,7 @@ class Watch:
     - A failed query is reported to ``operation`` and to ``on_error``, and is retried
       with ``backoff``. Without either of them, the iterator raises the error.
     - ``while_`` is checked before each query; the iteration ends when it is false.
-    - ``min_interval_s`` is the minimum time between the starts of two queries.
+    - ``bucket`` limits the rate of the queries, other than retries.
     - Setting ``wake`` ends the current delay early.
     """
 
@@ -66,7 +67,7 @@ class Watch:
         operation: Operation | None = None,
         backoff: Backoff | None = None,
         while_: Callable[[], bool] | None = None,
-        min_interval_s: float = 0.0,
+        bucket: TokenBucket | None = None,
         wake: asyncio.Event | None = None,
     ) -> None:
         self._caller = caller
@@ -78,9 +79,9 @@ class Watch:
         self._operation = operation
         self._backoff = backoff or default_backoff()
         self._while = while_
-        self._min_interval_s = min_interval_s
+        self._bucket = bucket
         self._wake = wake
-        self._delay_s: float | None = None
+        self._delay_s = None if bucket is None else bucket.reserve()
         self._has_failed = False
 
     def __aiter__(self) -> Self:
@@ -106,8 +107,6 @@ class Watch:
         args = self._args if isinstance(self._args, QueryOptions) else self._args()
         wait = args.max_query_time if self.index else 0
         args = replace(args, min_query_index=self.index, max_query_time=wait)
-        clock = asyncio.get_running_loop().time
-        started_at = clock()
         try:
             reply = await await_call(self._caller, self._method, args)
         except asyncio.CancelledError:
@@ -120,7 +119,7 @@ class Watch:
         index = max(reply.index, 1)
         self.index = index if index >= self.index else 0
         self._has_failed = False
-        self._delay_s = max(started_at + self._min_interval_s - clock(), 0.0)
+        self._delay_s = 0.0 if self._bucket is None else self._bucket.reserve()
         return reply
 
     def fail(self, error: Exception) -> None:

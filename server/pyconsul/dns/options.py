@@ -47,6 +47,7 @@ class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
     cache_max_age_s: float = 0.0
     """Seconds after which a stale cached result is fetched again; 0 means no limit."""
     cache_fetch_rate: float = math.inf
+    cache_fetch_burst: int = 2
     recursors: tuple[tuple[str, int], ...] = ()
     recursor_timeout_s: float = 2.0
     recursor_random: bool = False

@@ -171,7 +171,7 @@ class DnsServer:
         )
         self.cache.clear()
         self.query_cache.clear()
-        self.query_cache.limit(options.cache_fetch_rate)
+        self.query_cache.limit(options.cache_fetch_rate, options.cache_fetch_burst)
         self._resolver = Resolver(
             self._caller,
             options,

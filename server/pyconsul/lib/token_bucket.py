@@ -24,3 +24,10 @@ class TokenBucket:
             return False
         self._tokens -= 1.0
         return True
+
+    def reserve(self) -> float:
+        """Consume a token, and return the seconds to wait until it is available."""
+        if self.try_acquire():
+            return 0.0
+        self._tokens -= 1.0
+        return -self._tokens / self._rate

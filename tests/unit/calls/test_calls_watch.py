@@ -7,6 +7,7 @@ import jumping_time
 import pytest
 
 from pyconsul.calls.watch import Watch
+from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import KeyRequest, Reply
 
@@ -112,11 +113,11 @@ def test_arguments_can_change_between_queries():
 
 
 def test_queries_can_be_spaced_out_or_polled():
-    limited, paused, polled = Script(7, 8), Script(7, 8), Script(7, 8)
-    consume(limited, min_interval_s=2)
+    limited, paused, polled = Script(7, 8, 9), Script(7, 8), Script(7, 8)
+    consume(limited, bucket=TokenBucket(0.5, 2, lambda: 0.0))
     consume(paused, lambda watch: watch.pause(3))
     consume(polled, lambda watch: watch.poll(4))
-    assert (limited.delays, limited.indexes) == ([2], [0, 7])
+    assert (limited.delays, limited.indexes) == ([0, 2], [0, 7, 8])
     assert (paused.delays, paused.indexes) == ([3], [0, 7])
     assert (polled.delays, polled.indexes) == ([4], [0, 0])
 
