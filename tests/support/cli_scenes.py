@@ -150,6 +150,11 @@ SCENES: dict[str, tuple[Step, ...]] = {
             out=("Service  Consumer Peers", "web      a"),
         ),
         Step(
+            "peering exported-services -name=b",
+            err=("No peering with name b found.",),
+            status=1,
+        ),
+        Step(
             "services exported-services -filter='Peer == a'",
             err=("Error while creating filter: <any>",),
             status=1,

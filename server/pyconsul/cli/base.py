@@ -90,6 +90,15 @@ class Command(commandline.Command):
         except KeyboardInterrupt:
             ctx.exit(1)
 
+    def unknown(self, name: str) -> tuple[str, str]:
+        """Return the error for an unknown flag, with the reason if Consul has it."""
+        from .suggestions import UNSUPPORTED_FLAGS
+
+        text, advice = super().unknown(name)
+        if feature := UNSUPPORTED_FLAGS.get(name):
+            advice = f". pyconsul does not support {feature}."
+        return text, advice
+
     def _misplaced_flag_hint(self, ctx: click.Context) -> str:
         """Return a hint if a flag follows a positional argument, or else ``""``."""
         known = {f"-{flag.label}" for flag in self.flags()}

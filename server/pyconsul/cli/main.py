@@ -195,6 +195,7 @@ _MODULES = {
     ".commands.peering.peerings": {
         "peering delete": "Deletes a cluster peering",
         "peering establish": "Redeems a peering token",
+        "peering exported-services": "Lists the services exported to a peer",
         "peering generate-token": "Creates a peering token",
         "peering list": "Lists the cluster peerings",
         "peering read": "Prints a cluster peering",

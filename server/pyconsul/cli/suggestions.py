@@ -1,4 +1,4 @@
-"""What ``pyconsul`` tells a user who types a command that does not exist."""
+"""What ``pyconsul`` tells a user who types a command or flag that does not exist."""
 
 SUGGESTIONS = {
     "kv del": "kv delete",
@@ -23,3 +23,10 @@ UNSUPPORTED = {
     "resource": "the experimental resource API",
 }
 """Consul commands that pyconsul lacks, mapped to the feature and its alternative."""
+
+UNSUPPORTED_FLAGS = {
+    "consumer-partitions": "admin partitions",
+    "namespace": "namespaces",
+    "partition": "admin partitions",
+}
+"""Consul's flags for Enterprise features, mapped to the feature."""

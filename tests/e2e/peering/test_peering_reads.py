@@ -248,6 +248,13 @@ def test_a_client_agent_streams_a_peer_with_the_token_s_permissions(east):
         assert (ports, headers["X-Consul-Query-Backend"]) == ([81], "streaming")
 
 
+def test_the_cli_lists_the_services_that_a_peer_receives(east, west):
+    east.eventually("/v1/peering/west", lambda p: p["StreamStatus"]["ExportedServices"])
+    words = "peering", "exported-services", "-name=west"
+    assert east.run(*words).stdout == "web\n"
+    assert json.loads(east.run(*words, "-format=json").stdout) == [{"ID": "web"}]
+
+
 def cut(east, west):
     east.stop(signal.SIGKILL)
     west.eventually("/v1/peering/east", lambda peering: peering["State"] == "FAILING")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -66,8 +67,52 @@ def test_connections_are_sent_through_the_proxy(tmp_path: Path) -> None:
     assert asked.replace("-t nat ", "") == RULES
 
 
+def installed_rules(folder, *flags):
+    firewall = folder / "iptables"
+    firewall.write_text(f'#!/bin/sh\necho "$@" >> {folder}/asked\n')
+    firewall.chmod(0o755)
+    (folder / "asked").write_text("")
+    done = redirect(folder, "-proxy-uid=1234", *flags)
+    return done.stderr or (folder / "asked").read_text().replace("-t nat ", "")
+
+
+def test_dns_queries_are_redirected_with_the_rules_that_consul_installs(tmp_path):
+    ip, port = "-consul-dns-ip=127.0.0.9", "-consul-dns-port=8600"
+    for flags, queries, target in (
+        ([ip], "--dport 53", "127.0.0.9"),
+        ([port], "-d 127.0.0.1 --dport 53", "127.0.0.1:8600"),
+        ([ip, port], "-d 127.0.0.9 --dport 53", "127.0.0.9:8600"),
+    ):
+        assert f"""
+-N CONSUL_DNS_REDIRECT
+-A CONSUL_DNS_REDIRECT -p udp {queries} -j DNAT --to-destination {target}
+-A CONSUL_DNS_REDIRECT -p tcp {queries} -j DNAT --to-destination {target}
+-A OUTPUT -p udp {queries} -j CONSUL_DNS_REDIRECT
+-A OUTPUT -p tcp {queries} -j CONSUL_DNS_REDIRECT
+-A OUTPUT -p tcp -j CONSUL_PROXY_OUTPUT
+""" in installed_rules(tmp_path, "-proxy-inbound-port=2", *flags)
+
+
+def test_redirected_ports_come_from_the_agent_or_from_the_catalog(tmp_path):
+    with run_agent() as agent:
+        agent.request("PUT", "/v1/agent/service/register", WEB)
+        flags = f"-http-addr={agent.address}", "-proxy-id=web-sidecar-proxy"
+        assert "--to-port 15001" in installed_rules(tmp_path, *flags)
+        assert "has no service" in installed_rules(tmp_path, *flags, "-node-name=pod")
+        service = {"Kind": "connect-proxy", "Service": "web-sidecar-proxy", "Port": 77}
+        service["Proxy"] = {"DestinationServiceName": "web"}
+        node = {"Node": "pod", "Address": "127.0.0.2", "Service": service}
+        agent.request("PUT", "/v1/catalog/register", node)
+        defaults = {"Kind": "proxy-defaults", "Name": "global"}
+        defaults["TransparentProxy"] = {"OutboundListenerPort": 78}
+        agent.request("PUT", "/v1/config", defaults)
+        rules = installed_rules(tmp_path, *flags, "-node-name=pod")
+        assert re.findall(r"--to-port (\d+)", rules) == ["78", "77"]
+
+
 def test_nothing_is_changed_for_a_flag_that_is_wrong(tmp_path: Path) -> None:
     for flag, problem in (
+        ("-consul-dns-ip=dns", "Expected 4 octets in 'dns'"),
         ("-exclude-uid=-j", '"-j" is not a numeric user ID'),
         ("-proxy-inbound-port=70000", '"70000" is not a valid port'),
         ("-proxy-outbound-port=70000", '"70000" is not a valid port'),

@@ -51,6 +51,9 @@ CLUSTER = {
     "operator raft transfer-leader": (
         "test_cluster_snapshot.py::test_the_leadership_is_transferred"
     ),
+    "peering exported-services": (
+        "test_peering_reads.py::test_the_cli_lists_the_services_that_a_peer_receives"
+    ),
     "rollout abort": "test_rollout_envconsul.py::test_pause_resume_and_abort",
     "rollout promote": _PROMOTION,
     "rollout revert": _PROMOTION,

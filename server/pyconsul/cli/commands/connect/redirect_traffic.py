@@ -19,6 +19,7 @@ from .proxy_lookup import object_field, proxy, text
 
 _IN, _IN_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 _OUT, _OUT_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
+_DNS = "CONSUL_DNS_REDIRECT"
 _OUTBOUND_PORT = 15001
 _OPPOSITE = {"-N": "-X", "-A": "-D", "-I": "-D"}
 """Maps each iptables option that adds a chain or rule to the option that undoes it."""
@@ -40,6 +41,7 @@ class Redirection:
         self.outbound_ports: list[str] = []
         self.networks: list[str] = []
         self.users: list[str] = []
+        self.dns_ip, self.dns_port = "", 0
 
     def rules(self) -> list[list[str]]:
         """Return the ``iptables -t nat`` arguments of each rule, in order."""
@@ -47,6 +49,7 @@ class Redirection:
         commands = [["-N", name] for name in (_IN, _IN_REDIRECT, _OUT, _OUT_REDIRECT)]
         commands += [
             ["-A", _OUT_REDIRECT, *to_proxy, str(self.outbound)],
+            *self._dns_rules(),
             ["-A", "OUTPUT", "-p", "tcp", "-j", _OUT],
             ["-A", _OUT, "-m", "owner", "--uid-owner", self.user, "-j", "RETURN"],
             ["-A", _OUT, "-d", "127.0.0.1/32", "-j", "RETURN"],
@@ -69,6 +72,20 @@ class Redirection:
             commands.append(["-I", _IN, "-p", "tcp", "--dport", port, "-j", "RETURN"])
         return commands
 
+    def _dns_rules(self) -> list[list[str]]:
+        if not (self.dns_ip or self.dns_port):
+            return []
+        target, queries = self.dns_ip or "127.0.0.1", ["--dport", "53"]
+        if self.dns_port:
+            # Observed: with a port, queries to other name servers are left alone.
+            target, queries = f"{target}:{self.dns_port}", ["-d", target, *queries]
+        jumps = {_DNS: ["DNAT", "--to-destination", target], "OUTPUT": [_DNS]}
+        return [["-N", _DNS]] + [
+            ["-A", chain, "-p", protocol, *queries, "-j", *jump]
+            for chain, jump in jumps.items()
+            for protocol in ("udp", "tcp")
+        ]
+
 
 @command(
     "Usage: pyconsul connect redirect-traffic [options]\n\n"
@@ -76,6 +93,17 @@ class Redirection:
     "  namespace through a transparent proxy. It requires permission to run\n"
     "  iptables.\n\n"
     "      $ pyconsul connect redirect-traffic -proxy-uid=1234 -proxy-id=web-proxy",
+    Flag(
+        "consul-dns-ip",
+        "IPv4 address of the agent's DNS server. Without -consul-dns-port, all DNS "
+        "queries are redirected to its port 53.",
+    ),
+    Flag(
+        "consul-dns-port",
+        "Port of the agent's DNS server. Only the queries to port 53 of "
+        "-consul-dns-ip, or of 127.0.0.1 without that flag, are redirected to it.",
+        UINT,
+    ),
     Flag(
         "exclude-inbound-port",
         "Inbound port to exclude from redirection.",
@@ -102,6 +130,11 @@ class Redirection:
         TEXT,
     ),
     Flag(
+        "node-name",
+        "Catalog node on which to look up -proxy-id, for a host without a client "
+        "agent.",
+    ),
+    Flag(
         "proxy-id",
         "Service ID of the proxy. The ports are read from its registration.",
     ),
@@ -124,6 +157,8 @@ def _redirect(flags: Flags) -> int:
     redirection.outbound_ports += flags.many("exclude-outbound-port")
     redirection.networks += flags.many("exclude-outbound-cidr")
     redirection.users += flags.many("exclude-uid")
+    redirection.dns_ip = flags.text("consul-dns-ip")
+    redirection.dns_port = flags.number("consul-dns-port")
     _check(redirection)
     _apply(redirection.rules(), flags.text("netns"))
     line("Successfully applied traffic redirection rules")
@@ -145,10 +180,28 @@ def _from_flags(flags: Flags) -> Redirection:
             "==> -proxy-inbound-port or -proxy-outbound-port cannot be provided"
             " together with -proxy-id. "
         )
+    node = flags.text("node-name")
+    if node and not proxy_id:
+        raise CommandError("==> -node-name requires -proxy-id")
     if not proxy_id:
         return Redirection(user, inbound, outbound or _OUTBOUND_PORT)
+    client = AgentClient(flags)
+    if node:
+        return _from_registration(user, _catalog_proxy(client, node, proxy_id))
     failing = f"{_FAILING}: failed to fetch proxy service from Consul Agent"
-    return _from_registration(user, proxy(AgentClient(flags), proxy_id, failing))
+    return _from_registration(user, proxy(client, proxy_id, failing))
+
+
+def _catalog_proxy(client: AgentClient, node: str, proxy_id: str) -> Record:
+    failing = f"{_FAILING}: failed to fetch proxy service from the catalog"
+    path, query = f"/v1/catalog/node-services/{node}", {"merge-central-config": ""}
+    listed = client.get(path, query, failing=failing).record() or {}
+    for service in cast("list[Record]", listed.get("Services") or []):
+        if text(service, "ID") == proxy_id:
+            return service
+    raise CommandError(
+        f'{failing}: node "{node}" has no service "{proxy_id}" that the token can read'
+    )
 
 
 def _from_registration(user: str, service: Record) -> Redirection:
@@ -191,18 +244,22 @@ def _check(redirection: Redirection) -> None:
     """Validate the ports, UIDs and networks before any rule is installed."""
     import ipaddress
 
-    own = str(redirection.inbound), str(redirection.outbound)
+    own = map(
+        str, (redirection.inbound, redirection.outbound, redirection.dns_port or 53)
+    )
     for port in (*own, *redirection.inbound_ports, *redirection.outbound_ports):
         if not port.isdecimal() or not 0 < int(port) < 65536:
             raise CommandError(f'{_FAILING}: "{port}" is not a valid port')
     for user in (redirection.user, *redirection.users):
         if not user.isdecimal():
             raise CommandError(f'{_FAILING}: "{user}" is not a numeric user ID')
-    for network in redirection.networks:
-        try:
+    try:
+        for network in redirection.networks:
             ipaddress.IPv4Network(network, strict=False)
-        except ValueError as error:
-            raise CommandError(f"{_FAILING}: {error}") from None
+        if redirection.dns_ip:
+            ipaddress.IPv4Address(redirection.dns_ip)
+    except ValueError as error:
+        raise CommandError(f"{_FAILING}: {error}") from None
 
 
 def _apply(rules: list[list[str]], namespace: str) -> None:

@@ -70,6 +70,7 @@ def _with_export(
     "Usage: pyconsul services exported-services [options]\n\n"
     "  Lists the exported services with their peers. Wildcards are expanded.",
     Flag("filter", "Filter expression on Service and Consumers.Peers."),
+    server=True,
     listing=True,
 )
 def _services_exported_services(flags: Flags) -> int:

@@ -162,17 +162,38 @@ def _list(flags: Flags) -> int:
 )
 def _read(flags: Flags) -> int:
     name, as_json = _name(flags), _wants_json(flags)
-    response = AgentClient(flags).get(
-        f"/v1/peering/{name}", failing="Error reading peering", absent_ok=True
-    )
-    if response.status == 404:
-        raise CommandError(f"No peering with name {name} found.")
-    record = response.record() or {}
+    record = _fetch(flags, name)
     if as_json:
         return print_json(record)
     for text in _describe(_decode(record)):
         line(printable(text).rstrip())
     return 0
+
+
+@command(
+    "Usage: pyconsul peering exported-services [options] -name=NAME\n\n"
+    "  Lists the services that are being sent to a peer. The list is empty until the\n"
+    "  peer has connected.",
+    _NAME,
+    listing=True,
+)
+def _exported_services(flags: Flags) -> int:
+    name, as_json = _name(flags), _wants_json(flags)
+    services = _decode(_fetch(flags, name)).stream_status.exported_services or []
+    if as_json:
+        return print_json([{"ID": service} for service in services])
+    for service in services:
+        line(printable(service))
+    return 0
+
+
+def _fetch(flags: Flags, name: str) -> Record:
+    response = AgentClient(flags).get(
+        f"/v1/peering/{name}", failing="Error reading peering", absent_ok=True
+    )
+    if response.status == 404:
+        raise CommandError(f"No peering with name {name} found.")
+    return response.record() or {}
 
 
 def _section(title: str, items: list[str] | None) -> list[str]:
