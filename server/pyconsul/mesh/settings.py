@@ -53,6 +53,7 @@ _OTHER_NAMES = (
     "IntermediatePKIPath",
     "KeyFile",
     "Namespace",
+    "RootPKINamespace",
     "RootPKIPath",
     "TLSServerName",
     "TestState",

@@ -90,7 +90,7 @@ class Vault:
         for name, shown in _REQUIRED.items():
             if not isinstance(given.get(name), str) or not given[name]:
                 raise SettingsError(f"must provide {shown}")
-        names = (*_REQUIRED, *_FILES, "namespace", "tlsservername")
+        names = (*_REQUIRED, *_FILES, "namespace", "rootpkinamespace", "tlsservername")
         texts = {name: str(given.get(name) or "") for name in names}
         skip_verify = str(given.get("tlsskipverify") or False).lower() in ("true", "1")
         self.identity = texts, skip_verify
@@ -100,6 +100,9 @@ class Vault:
         self._headers = {"X-Vault-Token": texts["token"]}
         if texts["namespace"]:
             self._headers["X-Vault-Namespace"] = texts["namespace"]
+        self._pki_headers = dict(self._headers)
+        if texts["rootpkinamespace"]:
+            self._pki_headers["X-Vault-Namespace"] = texts["rootpkinamespace"]
         try:
             self._options = resolve(
                 {},
@@ -247,7 +250,7 @@ class Vault:
                 method,
                 f"/v1/{quote(path)}",
                 json.dumps(body).encode() if body else b"",
-                self._headers,
+                self._headers if path.startswith("auth/") else self._pki_headers,
                 options=self._options,
                 timeout=_TIMEOUT_S,
             )

@@ -113,7 +113,7 @@ def add_routes(routes: Routes) -> None:
     Returns the intentions that apply to each named service, highest precedence first.
     ?by: Required. `source` or `destination`.
     ?name: Required. A service name. Can be repeated.
-    Shared: blocking, consistency, dc
+    Shared: blocking, consistency, dc, cached
     Example: /v1/connect/intentions/match?by=destination&name=billing
     """
     routes.add("connect/intentions/check", GET=check, acl=SERVICE_READ)
@@ -277,7 +277,9 @@ def match(request: Request) -> HandlerResult:
             )
         )
 
-    return read(request, "Intention.Match", args, value_builder(by_name))
+    return read(
+        request, "Intention.Match", args, value_builder(by_name), cacheable=True
+    )
 
 
 def check(request: Request) -> HandlerResult:
