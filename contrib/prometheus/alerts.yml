@@ -19,14 +19,14 @@ groups:
           summary: "The server {{ $labels.instance }} has no leader."
           description: Start the stopped servers, and check the network to port 8300.
       - alert: ConsulNoFailureTolerance
-        expr: consul_autopilot_failure_tolerance == 0
+        expr: (consul_autopilot_failure_tolerance and consul_server_isLeader == 1) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: One more server failure causes an outage.
           description: Restore or add servers. Run pyconsul doctor for details.
       - alert: ConsulServerUnhealthy
-        expr: consul_autopilot_healthy == 0
+        expr: (consul_autopilot_healthy and consul_server_isLeader == 1) == 0
         for: 2m
         labels: {severity: warning}
         annotations:

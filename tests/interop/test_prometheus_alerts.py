@@ -57,7 +57,8 @@ class Prometheus:
         }
 
     def wait_until_healthy(self):
-        eventually(lambda: self.has_data("consul_autopilot_failure_tolerance == 1"))
+        tolerant = "consul_autopilot_failure_tolerance * consul_server_isLeader == 1"
+        eventually(lambda: self.has_data(tolerant))
         eventually(
             self.firing, lambda on: not any(OUTAGE_ALERTS.match(a) for a, _ in on)
         )
@@ -183,8 +184,11 @@ def test_the_emitted_metrics_are_the_documented_ones(prometheus):
     }
     declared = {sanitize_name(name) for name in METRICS}
     assert emitted <= declared, "declare them in agent/metrics/catalog.py"
-    # These need DNS queries, or features that this cluster does not enable.
-    absent = re.compile(r"dns_.*_query|agent_tls_auto_cert|acl_advice|peering_|leaf_")
+    # These need DNS queries, failures, or features that this cluster does not enable.
+    absent = re.compile(
+        r"dns_.*_query|agent_tls_auto_cert|acl_advice|peering_|leaf_"
+        r"|memberlist_(degraded|msg_suspect|msg_dead)|serf_(member_flap|snapshot_comp)"
+    )
     assert [name for name in declared - emitted if not absent.match(name)] == []
 
 

@@ -10,6 +10,7 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.types.acl import ACLToken
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Cell
+from pyconsul_support.meters import UNRECORDED
 
 ANONYMOUS_SECRETS = frozenset(("", "anonymous"))
 
@@ -17,6 +18,19 @@ ANONYMOUS_SECRETS = frozenset(("", "anonymous"))
 def is_anonymous(token: str) -> bool:
     """Return whether a request with this secret ID uses the anonymous token."""
     return token in ANONYMOUS_SECRETS
+
+
+class ResolverMeters:
+    """Measures a resolver's token cache. Hits are too frequent and short to time."""
+
+    def __init__(self) -> None:
+        self.hits = self.misses = 0
+        self.miss_times = UNRECORDED
+
+    def missed(self, began: float) -> None:
+        """Record a lookup that started at the ``time.perf_counter`` value ``began``."""
+        self.misses += 1
+        self.miss_times.add((time.perf_counter() - began) * 1000)
 
 
 class Resolver(Protocol):

@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.resolver import ResolverMeters
 from pyconsul.acl.rules import RULES_CACHE_BYTES
 from pyconsul.acl.token_rules import SharedAuthorizers, TokenRules, excess_tokens
 from pyconsul.calls.cache import Signal
@@ -191,6 +192,7 @@ class CachingAclResolver:
         servers are queried, and defaults to ``datacenter``.
         """
         self.settings = settings
+        self.meters = ResolverMeters()
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
         self._unix_time = unix_time
@@ -238,6 +240,7 @@ class CachingAclResolver:
         if entry is not None:
             lookup = entry.lookup
             if self._clock() - lookup.at < self._ttl_s:
+                self.meters.hits += 1
                 return self._authorizer(lookup)
             has_expired = lookup.expires_at <= self._unix_time()
             if has_expired or self.settings.down_policy == "async-cache":
@@ -312,13 +315,16 @@ class CachingAclResolver:
             max_age_s = self.settings.token_ttl_s / (2 if is_early else 1)
             task = asyncio.ensure_future(self._lookup(token, max_age_s))
             self._lookups[token] = task
-            task.add_done_callback(partial(self._on_lookup_done, token))
+            task.add_done_callback(
+                partial(self._on_lookup_done, token, time.perf_counter())
+            )
         return task
 
-    def _on_lookup_done(self, token: str, done: Task[Authorizer]) -> None:
+    def _on_lookup_done(self, token: str, began: float, done: Task[Authorizer]) -> None:
         del self._lookups[token]
         if done.cancelled():
             return
+        self.meters.missed(began)
         done.exception()  # A background lookup has no other reader.
         if (entry := self._cache.get(token)) is not None:
             entry.cell.schedule(RETRY_AFTER_S)

@@ -1,4 +1,7 @@
-"""Poll the other servers' clocks, so that any server is ready to lead."""
+"""Poll the other servers' clocks, so that any server is ready to lead.
+
+The leader's reply also carries autopilot's health summary for the followers' metrics.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +60,8 @@ def _on_reply(
 ) -> None:
     if not done.cancelled() and done.exception() is None:
         stats: RaftStats = done.result().value
+        if stats.autopilot is not None:
+            server.cluster.autopilot.on_leader_summary(stats.autopilot)
         if stats.system_time:  # Consul and earlier releases do not send it.
             server.clock.add_sample(
                 server_id, stats.system_time, stats.clock_steady, sent_at

@@ -300,6 +300,7 @@ class Server:
             _LeaderTarget(self), random, hold_s, times, options.datacenter
         )
         self.limiter = RequestLimiter(options.request_limits)
+        self.queries = 0
         self.read_coalescer = ReadCoalescer(self._start_read, random, hold_s, times)
         self.follower_reads = ReadIndexBatcher(
             self.call_leader,
@@ -437,6 +438,7 @@ class Server:
                 method, self.now(), writes=method in WRITES, leads=log.is_leader
             )
         if method in READS or method in QUERIES:
+            self.queries += 1
             if args.allow_stale:
                 if method in LEADER_ONLY_READS and self._follows_a_leader():
                     args = msgspec.structs.replace(args, allow_stale=False)

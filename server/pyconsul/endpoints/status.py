@@ -8,6 +8,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.read_index import LEADER_LAST_CONTACT
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader import autopilot
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.state.rules.versions import LATEST
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import LogRulesStatus
@@ -23,7 +24,7 @@ def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     return Reply(server.log.peers())
 
 
-def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
+def raft_stats(server: ClusterContext, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.RaftStats``: return this server's Raft statistics.
 
     Autopilot uses the statistics to check server health, and servers compare clocks.
@@ -39,7 +40,10 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     if stats.last_contact == LEADER_LAST_CONTACT and not settled:
         stats = replace(stats, last_contact="never")
     wall, steady = server.clock.system.wall_ns(), server.clock.steady_ns()
-    return Reply(replace(stats, system_time=wall, clock_steady=steady))
+    health = server.cluster.autopilot.summary() if log.is_leader else None
+    return Reply(
+        replace(stats, system_time=wall, clock_steady=steady, autopilot=health)
+    )
 
 
 def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:

@@ -57,6 +57,7 @@ from pyconsul.gossip.table import NodeTable
 from pyconsul.gossip.timers import Timers
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.meters import NO_METERS, Meters
 
 _PING = MessageType.PING.value
 _INDIRECT_PING = MessageType.INDIRECT_PING.value
@@ -76,6 +77,7 @@ class _Exchange(msgspec.Struct):
     address: Address
     node_name: str
     join: bool
+    started_at: float
 
 
 class Memberlist:
@@ -99,6 +101,7 @@ class Memberlist:
         rng: random.Random,
         now: float,
         versions: bytes = VERSIONS_DEFAULT,
+        meters: Meters = NO_METERS,
     ) -> None:
         self._settings = settings
         self._keyring = keyring
@@ -106,6 +109,8 @@ class Memberlist:
         self._rng = rng
         self._now = now  # The latest time passed in, for work that spans time slices.
         self._exchanges: dict[int, _Exchange] = {}  # by stream id
+        self._meters = meters
+        self.gossip_rounds = 0
         self.packets_dropped = 0
         """The number of received packets and messages that were dropped as invalid.
 
@@ -123,7 +128,7 @@ class Memberlist:
         awareness = self._awareness = Awareness(settings.awareness_max_multiplier)
         outbox = self._outbox = Outbox(settings, keyring, delegate, table)
         self._rules = StateRules(
-            self.local, settings, delegate, table, outbox, timers, awareness
+            self.local, settings, delegate, table, outbox, timers, awareness, meters
         )
         self._prober = Prober(self._rules, rng)
         self._merger = Merger(self.local, delegate, table, self._rules)
@@ -159,6 +164,7 @@ class Memberlist:
     def _gossip(self, now: float) -> None:
         settings = self._settings
         self._timers.at(now + settings.gossip_interval, self._gossip)
+        self.gossip_rounds += 1
         candidates = self._table.gossip
         if not candidates:
             return
@@ -188,7 +194,7 @@ class Memberlist:
         stream_id = self._outbox.stream(
             address, name, message, deadline, wants_reply=True
         )
-        self._exchanges[stream_id] = _Exchange(address, name, join)
+        self._exchanges[stream_id] = _Exchange(address, name, join, now)
         return stream_id
 
     # Packets.
@@ -290,6 +296,8 @@ class Memberlist:
             yield from self._finish_exchange(reply)
         except GossipError as problem:
             error = str(problem)
+        elapsed_ms = (self._now - exchange.started_at) * 1000
+        self._meters.samples("memberlist.pushPullNode").add(elapsed_ms)
         if exchange.join:
             if error:
                 host, port = exchange.address

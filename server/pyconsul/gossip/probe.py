@@ -94,6 +94,7 @@ class Prober:
         self._timers = rules.timers
         self._awareness = rules.awareness
         self._rules = rules
+        self._meters = rules.meters
         self._rng = rng
         self._seq = 0
         self._pending = _Pending()
@@ -113,6 +114,8 @@ class Prober:
         self._timers.at(now + interval_s, self._next)
         node = self._table.next_target(now, self._settings.gossip_to_the_dead_time)
         if node is not None:
+            if self._awareness.score:
+                self._meters.counter("memberlist.degraded.probe").add()
             self._begin(node, now, now + interval_s)
 
     def _begin(self, node: Node, now: float, deadline: float) -> None:
@@ -169,7 +172,11 @@ class Prober:
             probe.deadline, lambda then: self._finish(probe, then)
         )
 
+    def _record_duration(self, probe: Probe, now: float) -> None:
+        self._meters.samples("memberlist.probeNode").add((now - probe.sent_at) * 1000)
+
     def _finish(self, probe: Probe, now: float) -> None:
+        self._record_duration(probe, now)
         del self._pending.probes[probe.seq]
         self.tcp_only.pop(probe.node.name, None)
         if probe.tcp_acked:
@@ -198,6 +205,7 @@ class Prober:
         """
         probe = self._pending.probes.pop(ack.seq, None)
         if probe is not None:
+            self._record_duration(probe, now)
             if probe.timer is not None:
                 probe.timer.cancel()
             self._awareness.apply(-1)

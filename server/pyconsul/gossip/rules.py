@@ -26,6 +26,7 @@ from pyconsul.gossip.outbox import Outbox
 from pyconsul.gossip.suspicion import Suspicion
 from pyconsul.gossip.table import NodeTable
 from pyconsul.gossip.timers import Timer, Timers
+from pyconsul_support.meters import Meters
 
 INCARNATION_MAX = 0xFFFFFFFF
 
@@ -47,6 +48,7 @@ class StateRules:
         outbox: Outbox,
         timers: Timers,
         awareness: Awareness,
+        meters: Meters,
     ) -> None:
         self.local = local
         self.settings = settings
@@ -55,6 +57,7 @@ class StateRules:
         self.outbox = outbox
         self.timers = timers
         self.awareness = awareness
+        self.meters = meters
         self._countdowns: dict[str, _Countdown] = {}
         self.leaving = False
         """Whether this node is leaving, and so no longer refutes its reported death."""
@@ -130,6 +133,7 @@ class StateRules:
 
     def _accept(self, node: Node, alive: Alive, now: float) -> None:
         self._cancel_suspicion(node.name)
+        self.meters.counter("memberlist.msg.alive").add()
         was_gone = node.state > NodeState.SUSPECT
         changed = node.meta != alive.meta
         node.incarnation = alive.incarnation
@@ -183,6 +187,7 @@ class StateRules:
             self._refute(suspect.incarnation)
             return
         self._broadcast(node.name, encode_suspect(suspect))
+        self.meters.counter("memberlist.msg.suspect").add()
         node.incarnation = suspect.incarnation
         self.table.set_state(node, NodeState.SUSPECT, now)
         suspicion = Suspicion(
@@ -225,6 +230,7 @@ class StateRules:
         self._mark_dead(node, dead, now)
 
     def _mark_dead(self, node: Node, dead: Dead, now: float) -> None:
+        self.meters.counter("memberlist.msg.dead").add()
         left = dead.accuser == dead.node
         node.incarnation = dead.incarnation
         state = NodeState.LEFT if left else NodeState.DEAD

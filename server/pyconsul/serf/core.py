@@ -36,6 +36,7 @@ from pyconsul.serf.snapshot import SnapshotState
 from pyconsul.serf.tags import encode_tags
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConfigError, TooLargeError
+from pyconsul_support.meters import NO_METERS, Meters
 
 T = TypeVar("T")
 Output = gossip.Output | MemberEvent | UserEvent | SerfOutput
@@ -68,6 +69,7 @@ class Serf:
         snapshot: SnapshotState | None = None,
         merge: MergeCheck | None = None,
         versions: bytes = gossip.VERSIONS_DEFAULT,
+        meters: Meters = NO_METERS,
     ) -> None:
         """Create a Serf node that has not joined a pool yet.
 
@@ -85,6 +87,7 @@ class Serf:
         self.memberlist_settings = memberlist_settings
         self.keyring = Keyring() if keyring is None else keyring
         self.rng = rng
+        self.meters = meters
         self.now = now
         self._outputs: list[Output] = []
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
@@ -120,6 +123,7 @@ class Serf:
             rng=rng,
             now=now,
             versions=versions,
+            meters=meters,
         )
         self._every(settings.reap_interval_s, self._reap)
         self._every(settings.reconnect_interval_s, self.rejoining.reconnect)

@@ -5,6 +5,7 @@ All input from other nodes reaches Serf through here. Malformed input is dropped
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -40,6 +41,8 @@ MergeCheck = Callable[[Sequence[Member]], None]
 """A check that raises ``MergeRefusedError`` if a member must not join the pool."""
 
 _MEMBERS_PER_STEP = 256
+_FLAP_S = 60.0
+"""A member that returns within this time after its failure counts as a flap."""
 _RELAY = bytes((Kind.RELAY,))
 _STATUSES = {
     gossip.NodeState.DEAD: Status.FAILED,
@@ -83,6 +86,8 @@ class PoolDelegate:
         self.coordinates = coordinate.CoordinateClient(serf.rng)
         self.round_trips = RoundTrips()
         self._serf = serf
+        self._received = serf.meters.samples("serf.msgs.received")
+        self._sent = serf.meters.samples("serf.msgs.sent")
         self._table = table
         self._rejoining = rejoining
         self._merge = merge
@@ -112,6 +117,7 @@ class PoolDelegate:
 
     def on_message(self, payload: bytes) -> None:
         """Process a Serf message and rebroadcast it if it is new and valid."""
+        self._received.add(len(payload))
         try:
             if payload[:1] == _RELAY:
                 address, name, inner = codec.decode_relay(payload)
@@ -151,6 +157,8 @@ class PoolDelegate:
             batch = queue.next_batch(overhead, limit, transmits_max)
             limit -= sum(map(len, batch)) + overhead * len(batch)
             taken += batch
+        for payload in taken:
+            self._sent.add(len(payload))
         return taken
 
     def local_state(self, join: bool) -> bytes:
@@ -238,6 +246,10 @@ class PoolDelegate:
 
     def on_join(self, node: gossip.Node) -> None:
         """Mark a new or recovered node as an alive member."""
+        if node.name in self._table.failed:
+            failed_at = self._table.states[node.name].member.left_at
+            if self._serf.now - failed_at < _FLAP_S:
+                self._serf.meters.counter("serf.member.flap").add()
         self._table.joined(node)
 
     def on_leave(self, node: gossip.Node) -> None:
@@ -289,7 +301,13 @@ class PoolDelegate:
         other = coordinate.decode_ack(payload)
         if other is None or node.name not in self._table.states:
             return
+        old = self.coordinates.coordinate
         if self.coordinates.update(node.name, other, rtt_s):
+            new = self.coordinates.coordinate
+            moved_ms = (
+                math.dist(old.vec, new.vec) + abs(old.height - new.height)
+            ) * 1000
+            self._serf.meters.samples("serf.coordinate.adjustment-ms").add(moved_ms)
             self._peer_acks[node.name] = payload
             self._ack = b""
 

@@ -82,6 +82,13 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """The first Raft index that ``state/rules/consul`` applies to, or 0 if unknown."""
 
 
+class HealthSummary(Record, frozen=True, kw_only=True):
+    """The part of autopilot's report that every server exposes as metrics."""
+
+    healthy: bool = False
+    failure_tolerance: int = 0
+
+
 class RaftStats(Record, frozen=True, kw_only=True):
     """Reply of ``Status.RaftStats``: a server's Raft log position and leader contact.
 
@@ -96,6 +103,8 @@ class RaftStats(Record, frozen=True, kw_only=True):
     """The server's own wall clock, which only pyconsul sends."""
     clock_steady: Annotated[int, Trait.NEWER] = 0
     """How long that clock has run without a step."""
+    autopilot: Annotated[HealthSummary | None, Trait.NEWER] = None
+    """The servers' health, which only a pyconsul leader sends."""
 
 
 class RaftRemovePeerRequest(WriteOptions, frozen=True, kw_only=True):

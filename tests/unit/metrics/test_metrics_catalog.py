@@ -9,7 +9,7 @@ from pyconsul.agent.metrics.raft_gauges import LogAge
 from pyconsul.net.raft.meters import RaftMeters
 
 SERVER = Path(__file__).parents[3] / "server"
-CALL = re.compile(r'\b(gauge|counter|samples|add_limit_counter)\(\s*f?"([^"]+)"')
+CALL = re.compile(r'\b(gauge|counter|samples|add_total)\(\s*f?"([^"]+)"')
 KINDS = {"gauge": {"Gauge"}, "samples": {"Timer", "Sample"}}
 
 

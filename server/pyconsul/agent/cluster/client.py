@@ -173,7 +173,8 @@ class ClientDelegate:
             metrics.gauge("client.view_bytes", self._registry.size_bytes)
 
         collectors.collectors.append(collect)
-        collectors.add_limit_counter("client.rpc.exceeded", RATE)
+        collectors.add_total("client.rpc.exceeded", lambda: RATE.times)
+        collectors.add_resolver(self._resolver.meters)
         metered = collectors.metered(self.caller, "client.rpc", all_failures=True)
         if self.views is None:
             return metered, metered

@@ -494,7 +494,7 @@ class ServerDelegate:
             RaftGauges(collectors.metrics, driver, self._config.data_dir)
         )
         collectors.on_interval.append(ChartSampler(server.samples))
-        collectors.add_limit_counter("rpc.rate_limit.exceeded", RATE)
+        self._register_meters(collectors)
         service = self.rpc_server.service
         service.caller = collectors.metered(service.caller, "rpc.request")
 
@@ -521,14 +521,33 @@ class ServerDelegate:
             report_limit(metrics, "rpc_conns_per_client", used, most)
             lost = lost_servers(server, server.cluster.autopilot.servers())
             gauge("autopilot.lost_servers", len(lost))
-            if driver.is_leader:
-                health = server.cluster.autopilot.health()
+            if (health := server.cluster.autopilot.summary()) is not None:
                 gauge("autopilot.healthy", int(health.healthy))
                 gauge("autopilot.failure_tolerance", health.failure_tolerance)
 
         collectors.collectors.append(collect)
         metered = collectors.metered(server, "rpc.local")
         return metered, metered
+
+    def _register_meters(self, collectors: Collectors) -> None:
+        """Connect the components that count and time their own work."""
+        server, service = self.server, self.rpc_server.service
+        self.transport.meters = metrics = collectors.metrics
+        server.cluster.members.pass_times = metrics.samples("leader.reconcile")
+        server.cluster.members.member_times = metrics.samples("leader.reconcileMember")
+        if isinstance(
+            server.resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
+        ):
+            collectors.add_resolver(server.resolver.meters)
+        add_total = collectors.add_total
+        add_total("client.rpc", metrics.counter("rpc.local").lifetime_count)
+        add_total("raft.apply", lambda: self.driver.meters.proposed)
+        add_total("rpc.accept_conn", lambda: self.rpc_server.accepted)
+        add_total("rpc.cross-dc", lambda: self.wan.calls)
+        add_total("rpc.query", lambda: server.queries + service.cache_hits)
+        add_total("rpc.rate_limit.exceeded", lambda: RATE.times)
+        add_total("rpc.request", lambda: service.cache_hits)
+        add_total("rpc.request_error", lambda: service.rejected)
 
     def ca_certificates(self) -> Iterator[Certificate]:
         """Yield the mesh CA's root and signing certificate, if this is the leader."""

@@ -12,6 +12,20 @@ from pyconsul.lib.futures import when_done
 from pyconsul.types.messages import Caller, Reply
 
 TIMED = {
+    "ACL.Apply": "acl.apply",
+    "ACL.AuthMethodDelete": "acl.authmethod.delete",
+    "ACL.AuthMethodSet": "acl.authmethod.upsert",
+    "ACL.BindingRuleDelete": "acl.bindingrule.delete",
+    "ACL.BindingRuleSet": "acl.bindingrule.upsert",
+    "ACL.Login": "acl.login",
+    "ACL.Logout": "acl.logout",
+    "ACL.PolicyDelete": "acl.policy.delete",
+    "ACL.PolicySet": "acl.policy.upsert",
+    "ACL.RoleDelete": "acl.role.delete",
+    "ACL.RoleSet": "acl.role.upsert",
+    "ACL.TokenClone": "acl.token.clone",
+    "ACL.TokenDelete": "acl.token.delete",
+    "ACL.TokenSet": "acl.token.upsert",
     "Catalog.Deregister": "catalog.deregister",
     "Catalog.Register": "catalog.register",
     "ConfigEntry.Apply": "config_entry.apply",

@@ -1,9 +1,9 @@
 """The declaration of every metric that an agent emits.
 
 To add a metric, add a row here, record it with ``Metrics.gauge``, ``counter`` or
-``samples``, and run ``make docs``. A package below ``agent`` exposes a number or a
-callback, and a collector in ``agent`` records it. A test fails if the code emits a
-metric that is not declared.
+``samples``, and run ``make docs``. A package below ``agent`` records through
+``pyconsul_support.meters``, or exposes a number that a collector in ``agent`` reads. A
+test fails if the code emits a metric that is not declared.
 """
 
 from __future__ import annotations
@@ -79,8 +79,35 @@ _REQUESTS = {
     "txn.apply": _timer("Duration of a transaction that writes."),
     "txn.read": _timer("Duration of a read-only transaction."),
 }
+_ACLS = {
+    "acl.ResolveToken": _timer(
+        "Time to resolve a token to its permissions. Cache hits are counted with a "
+        "duration of 0, and the quantiles mostly describe the misses. A cached HTTP "
+        "or DNS response needs no resolution."
+    ),
+    "acl.token.cache_hit": _counter("Tokens that were found in the agent's cache."),
+    "acl.token.cache_miss": _counter(
+        "Tokens that were read from the state store or a server."
+    ),
+    "acl.apply": _timer("Duration of a call of the legacy RPC method `ACL.Apply`."),
+    "acl.login": _timer("Duration of a login."),
+    "acl.logout": _timer("Duration of a logout."),
+    "acl.token.clone": _timer("Time to clone a token."),
+    "acl.token.upsert": _timer("Time to create or update a token."),
+    "acl.token.delete": _timer("Time to delete a token."),
+    "acl.policy.upsert": _timer("Time to create or update a policy."),
+    "acl.policy.delete": _timer("Time to delete a policy."),
+    "acl.role.upsert": _timer("Time to create or update a role."),
+    "acl.role.delete": _timer("Time to delete a role."),
+    "acl.authmethod.upsert": _timer("Time to create or update an auth method."),
+    "acl.authmethod.delete": _timer("Time to delete an auth method."),
+    "acl.bindingrule.upsert": _timer("Time to create or update a binding rule."),
+    "acl.bindingrule.delete": _timer("Time to delete a binding rule."),
+}
 _CLIENTS = {
-    "client.rpc": _counter("RPC calls sent to the servers."),
+    "client.rpc": _counter(
+        "RPC calls sent to the servers. On a server, it equals `rpc.local`."
+    ),
     "client.rpc.failed": _counter("RPC calls that failed, for any reason."),
     "client.rpc.exceeded": _counter("RPC calls rejected by `limits.rpc_rate`."),
     "client.known_servers": _gauge("Servers to which the agent can send RPC calls."),
@@ -96,6 +123,17 @@ _RPC = {
         "Failed calls on the RPC port. Only the methods that have a duration metric, "
         "such as KV writes (`kvs.apply`), are counted."
     ),
+    "rpc.request_error": _counter(
+        "Requests on the RPC port with an unknown method or an invalid body. As in "
+        "Consul, other errors, such as ACL denials, are not counted."
+    ),
+    "rpc.accept_conn": _counter("Connections accepted on the RPC port."),
+    "rpc.query": _counter(
+        "Reads that this server served or forwarded, "
+        "without cached HTTP and DNS responses. A "
+        "blocking query counts once."
+    ),
+    "rpc.cross-dc": _counter("Calls sent to other datacenters."),
     "rpc.local": _counter("Calls from the server's own HTTP and DNS interfaces."),
     "rpc.local.failed": _counter(
         "Failed calls from the server's own HTTP and DNS interfaces. Only the "
@@ -138,7 +176,28 @@ _RAFT = {
         "1 while the log cannot be written because disk space or file descriptors "
         "have run out, otherwise 0."
     ),
-    "raft.apply": _counter("Log entries applied."),
+    "raft.apply": _counter(
+        "Commands that this server appended to the log as the leader."
+    ),
+    "raft.fsm.apply": _timer(
+        "Time to apply a log entry, averaged over each batch of entries."
+    ),
+    "raft.rpc.appendEntries": _timer(
+        "Time for a follower to respond to new entries or a heartbeat, including the "
+        "disk write."
+    ),
+    "raft.replication.appendEntries.rpc": _timer(
+        "Time from sending entries to a follower until it responds.", "peer_id"
+    ),
+    "raft.replication.appendEntries.logs": _counter(
+        "Entries sent to a follower, counted when it responds.", "peer_id"
+    ),
+    "raft.replication.heartbeat": _timer("Round-trip time of a heartbeat.", "peer_id"),
+    "leader.reconcile": _timer(
+        "Time to compare all gossip members with the catalog, without waiting for the "
+        "resulting writes."
+    ),
+    "leader.reconcileMember": _timer("The same time for one member."),
     "raft.applied_index": _gauge("Index of the last applied log entry."),
     "raft.commit_index": _gauge("Index of the last committed log entry."),
     "raft.last_index": _gauge("Index of the last stored log entry."),
@@ -167,10 +226,13 @@ _RAFT = {
         "Time for a follower to receive and install the leader's snapshot."
     ),
     "autopilot.healthy": _gauge(
-        "1 if all servers are healthy, otherwise 0. Only the leader reports it."
+        "1 if all servers are healthy, otherwise 0. A follower reports the value that "
+        "it reads from a pyconsul leader every 5 seconds, and none after 15 seconds "
+        "without one."
     ),
     "autopilot.failure_tolerance": _gauge(
-        "Servers that can fail without a loss of quorum. Only the leader reports it."
+        "Servers that can fail without a loss of quorum. Followers report it in the "
+        "same way as `autopilot.healthy`."
     ),
     "autopilot.lost_servers": _gauge(
         "Servers that failed, were removed, and have not been [replaced or dismissed]"
@@ -222,6 +284,47 @@ _GOSSIP = {
     "serf.queue.Event": _sample("User events queued for broadcast.", "network"),
     "serf.queue.Intent": _sample("Joins and leaves queued for broadcast.", "network"),
     "serf.queue.Query": _sample("Queries queued for broadcast.", "network"),
+    "serf.member.flap": _counter(
+        "Members that returned within a minute of their failure.", "network"
+    ),
+    "serf.msgs.sent": _sample("Size of a broadcast Serf message in bytes.", "network"),
+    "serf.msgs.received": _sample(
+        "Size of a received Serf message in bytes.", "network"
+    ),
+    "serf.coordinate.adjustment-ms": _sample(
+        "Distance in milliseconds by which a probe moved this agent's coordinate.",
+        "network",
+    ),
+    "serf.snapshot.appendLine": _timer(
+        "Time to buffer a line for the Serf snapshot file.", "network"
+    ),
+    "serf.snapshot.compact": _timer(
+        "Time to compact the Serf snapshot file.", "network"
+    ),
+    "memberlist.gossip": _timer("Duration of a gossip round.", "network"),
+    "memberlist.probeNode": _timer(
+        "Duration of a probe, including failed probes.", "network"
+    ),
+    "memberlist.pushPullNode": _timer(
+        "Duration of a full state exchange that this agent started.", "network"
+    ),
+    "memberlist.degraded.probe": _counter(
+        "Probes started while `memberlist.health.score` was above 0.", "network"
+    ),
+    "memberlist.msg.alive": _counter(
+        "Accepted announcements that another member is alive.", "network"
+    ),
+    "memberlist.msg.suspect": _counter(
+        "Times that a member became suspect.", "network"
+    ),
+    "memberlist.msg.dead": _counter(
+        "Times that a member was declared dead or left.", "network"
+    ),
+    "memberlist.tcp.accept": _counter("Inbound TCP connections.", "network"),
+    "memberlist.tcp.connect": _counter("Outbound TCP connections.", "network"),
+    "memberlist.tcp.sent": _counter("Bytes sent over TCP.", "network"),
+    "memberlist.udp.sent": _counter("Bytes sent over UDP.", "network"),
+    "memberlist.udp.received": _counter("Bytes received over UDP.", "network"),
     "memberlist.health.score": _gauge(
         "A score that rises when this agent fails to process gossip messages in "
         "time. 0 is healthy.",
@@ -328,6 +431,7 @@ _HOST = {
 
 SECTIONS = {
     "Requests": _REQUESTS,
+    "ACLs": _ACLS,
     "Client agents": _CLIENTS,
     "Server RPC": _RPC,
     "Raft and autopilot": _RAFT,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 
+from pyconsul.acl.resolver import ResolverMeters
 from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.gauges import (
     MemberCounts,
@@ -25,7 +26,7 @@ from pyconsul.http.wire.slow_clients import UNREAD
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.types.messages import Caller
-from pyconsul_support.limits import Limit
+from pyconsul_support.meters import LabelledMeters
 
 ROUTES_MAX = 512
 """The maximum number of HTTP method and route pairs with their own metric series."""
@@ -53,21 +54,30 @@ class Collectors:
             caller, self.metrics, name, time.perf_counter, all_failures=all_failures
         )
 
-    def add_limit_counter(self, name: str, source: Limit) -> None:
-        """Register the counter metric ``name``, which counts how often a limit is
-        reached.
+    def add_total(self, name: str, total: Callable[[], int]) -> None:
+        """Register the counter ``name``, which follows a component's running total.
 
-        ``source`` is the ``Limit`` object to observe.
+        Incrementing an integer costs a hot path less than recording a metric.
         """
-        counter, seen = self.metrics.counter(name), source.times
+        self._follow(self.metrics.counter(name), total, 1.0)
+
+    def _follow(self, series: Series, total: Callable[[], int], value: float) -> None:
+        seen = total()
 
         def collect(metrics: Metrics) -> None:
             nonlocal seen
-            if source.times > seen:
-                counter.add_many(source.times - seen, 1.0)
-            seen = source.times
+            if (now := total()) > seen:
+                series.add_many(now - seen, value)
+            seen = now
 
         self.collectors.append(collect)
+
+    def add_resolver(self, meters: ResolverMeters) -> None:
+        """Register the metrics of ACL token resolution."""
+        meters.miss_times = times = self.metrics.samples("acl.ResolveToken")
+        self._follow(times, lambda: meters.hits, 0.0)
+        self.add_total("acl.token.cache_hit", lambda: meters.hits)
+        self.add_total("acl.token.cache_miss", lambda: meters.misses)
 
     def add_pools(
         self,
@@ -77,6 +87,7 @@ class Collectors:
         """Register gauges for the named gossip pools and datacenter member counts."""
         collectors = self.collectors
         for name, pool in pools.items():
+            pool.meters = LabelledMeters(self.metrics, (("network", name),))
             collectors.append(pool_gauges(name, pool, STREAMS_MAX))
 
         def tags() -> list[Mapping[str, str]]:

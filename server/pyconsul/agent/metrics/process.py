@@ -18,6 +18,7 @@ class Usage(NamedTuple):
     open_files: int
     resident_bytes: int
     started_at: float
+    virtual_bytes: int
 
 
 def process_usage() -> Usage | None:
@@ -28,8 +29,10 @@ def process_usage() -> Usage | None:
     try:
         process = psutil.Process()
         cpu_s = sum(process.cpu_times()[:2])
-        memory = process.memory_info().rss
-        return Usage(cpu_s, open_files(process), memory, process.create_time())
+        memory = process.memory_info()
+        return Usage(
+            cpu_s, open_files(process), memory.rss, process.create_time(), memory.vms
+        )
     except (OSError, psutil.Error):
         return None
 
@@ -38,7 +41,7 @@ def process_metrics() -> list[Metric]:
     """Return this process's Prometheus metrics, if its usage can be read."""
     if (usage := process_usage()) is None:
         return []
-    cpu_s, files, memory, started_at = usage
+    cpu_s, files, memory, started_at, virtual = usage
     most = open_files_limit() or math.inf
     return [
         Metric("process_cpu_seconds_total", "counter", "CPU time in seconds", cpu_s),
@@ -46,4 +49,5 @@ def process_metrics() -> list[Metric]:
         Metric("process_open_fds", "gauge", "Open file descriptors", files),
         Metric("process_resident_memory_bytes", "gauge", "Resident memory", memory),
         Metric("process_start_time_seconds", "gauge", "Unix start time", started_at),
+        Metric("process_virtual_memory_bytes", "gauge", "Virtual memory", virtual),
     ]

@@ -53,17 +53,16 @@ class RaftGauges:
     def __init__(self, metrics: Metrics, driver: RaftDriver, data_dir: str) -> None:
         self._driver = driver
         self._data_dir = data_dir
-        self._applied = -1
         self._elections = 0
         self._log_age = LogAge()
         self._busy = self._busy_times()
-        self._apply = metrics.counter("raft.apply")
         self._candidate = metrics.counter("raft.state.candidate")
         gained = metrics.counter("raft.state.leader")
         lost = metrics.counter("raft.state.follower")
         driver.on_leader_change.append(lambda leads: (gained if leads else lost).add())
         driver.waiting.on_commit = metrics.samples("raft.commitTime").add
         meters = driver.meters
+        meters.on_applied = metrics.samples("raft.fsm.apply").add_many
         meters.on_contact = metrics.samples("raft.leader.lastContact").add
         meters.on_log_written = metrics.samples("raft.leader.dispatchLog").add
         meters.on_snapshot_installed = metrics.samples("raft.rpc.installSnapshot").add
@@ -87,9 +86,6 @@ class RaftGauges:
         metrics.gauge("raft.term", core.term)
         metrics.gauge("raft.fsm.pending", int(stats["fsm_pending"]))
         metrics.gauge("raft.peers", int(stats["num_peers"]) + 1)
-        if 0 <= self._applied < log.applied:
-            self._apply.add(log.applied - self._applied)
-        self._applied = log.applied
         if core.elections > self._elections:
             self._candidate.add_many(core.elections - self._elections, 1.0)
         self._elections = core.elections

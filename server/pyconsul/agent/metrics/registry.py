@@ -16,6 +16,7 @@ import msgspec
 
 from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul_support.limits import Limit
+from pyconsul_support.meters import Labels, Meters
 
 INTERVAL_S = 10
 SERIES_CHARS_MAX = Limit(1024, "metrics_series_chars")
@@ -33,7 +34,6 @@ KEPT = 64
 They are used to compute quantiles and are sent to statsd.
 """
 
-Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
 
 
@@ -98,6 +98,10 @@ class Series:
         self.high = max(self.high, *values)
         self.kept = (self.kept + values)[-KEPT:]
 
+    def lifetime_count(self) -> int:
+        """Return the number of values that were added since startup."""
+        return self.all_count + self.count + len(self._pending)
+
     def add_many(self, count: int, value: float) -> None:
         """Add ``count`` equal measurements."""
         self.add(value)
@@ -158,7 +162,7 @@ class Filter:
         return self._default
 
 
-class Metrics:
+class Metrics(Meters):
     """The registry of an agent's counters, gauges and samples.
 
     All names start with ``prefix``. If ``host`` is set, gauge names have the form

@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.resolver import ResolverMeters
 from pyconsul.acl.rules import RULES_CACHE_BYTES
 from pyconsul.acl.token_rules import SharedAuthorizers, TokenRules, excess_tokens
 from pyconsul.calls.acl_cache import ACL_CACHE_BYTES
@@ -101,6 +102,7 @@ class TokenResolver:
         is true in the datacenter whose state records the ACL bootstrap.
         """
         self._is_primary = is_primary
+        self.meters = ResolverMeters()
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
         self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
@@ -209,8 +211,14 @@ class TokenResolver:
         secret = token or ANONYMOUS
         entry = self._cache.entries.get(secret)
         if entry is None:
-            entry = self._find(secret)
+            began = time.perf_counter()
+            try:
+                entry = self._find(secret)
+            finally:
+                self.meters.missed(began)
             self._cache.add(entry, (entry.cell,))
+        else:
+            self.meters.hits += 1
         if entry.cell.expires_at <= self._now():
             raise AclNotFoundError
         return entry

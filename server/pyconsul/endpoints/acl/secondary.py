@@ -43,6 +43,7 @@ class SecondaryAclResolver:
         self._state = state
         self._local = own
         self._primary = primary
+        self.meters = primary.meters = own.meters
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:

@@ -37,6 +37,7 @@ from pyconsul.types.operator import (
     AutopilotConfig,
     AutopilotHealth,
     AutopilotSetConfigRequest,
+    HealthSummary,
     RaftStats,
     ServerHealth,
     UpgradeStatus,
@@ -58,6 +59,8 @@ It is shorter than ``HEALTH_S``, so that polling rounds do not overlap.
 """
 WARNING_DELAY_S = 10.0
 """Seconds before a warning is logged, which lets a new server register its metadata."""
+SUMMARY_MAX_AGE_S = 15.0
+"""How long a follower reports the leader's health summary; it spans three polls."""
 _SMALL_CLUSTER = 3
 """The number of Raft peers below which the leader does not update its own address."""
 
@@ -117,6 +120,8 @@ class Autopilot:
         Followers are compared with it, so that writes during a poll are not lag.
         """
         self._health = AutopilotHealth()
+        self._leader_summary: HealthSummary | None = None
+        self._summary_expires_at = 0.0
         self._warnings: dict[str, float | None] = {}
         """The time at which each warning appeared, or ``None`` once it is logged."""
 
@@ -164,6 +169,22 @@ class Autopilot:
         The report is empty until the servers have been polled once.
         """
         return self._health
+
+    def summary(self) -> HealthSummary | None:
+        """Return the leader's view of the servers' health, or ``None`` if unknown."""
+        if self._health.servers:
+            return HealthSummary(
+                healthy=self._health.healthy,
+                failure_tolerance=self._health.failure_tolerance,
+            )
+        is_recent = self._server.now() < self._summary_expires_at
+        is_follower = not self._server.log.is_leader
+        return self._leader_summary if is_recent and is_follower else None
+
+    def on_leader_summary(self, summary: HealthSummary) -> None:
+        """Store the health summary that this follower received from the leader."""
+        self._leader_summary = summary
+        self._summary_expires_at = self._server.now() + SUMMARY_MAX_AGE_S
 
     def servers(self) -> dict[str, ServerMember]:
         """Return this datacenter's servers in the LAN gossip pool, by ID."""

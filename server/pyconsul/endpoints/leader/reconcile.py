@@ -8,6 +8,7 @@ in the next pass. Members wait in a queue that is processed in time slices.
 from __future__ import annotations
 
 import logging
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -26,6 +27,7 @@ from pyconsul.types.catalog_keys import node_key
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
+from pyconsul_support.meters import UNRECORDED
 
 _log = logging.getLogger("server")
 RECONCILE_S = 60.0
@@ -52,6 +54,8 @@ class MemberReconciler:
         A later change to the same member replaces its pending reconciliation.
         """
         self._is_draining = False
+        self.pass_times = self.member_times = UNRECORDED
+        self._pass_began: float | None = None
         self._alive_ids: set[str] | None = None  # Built on demand, once per change.
 
     def start(self) -> None:
@@ -67,6 +71,7 @@ class MemberReconciler:
     def stop(self) -> None:
         """Cancel the periodic reconciliation and discard the queued members."""
         self._queue.clear()
+        self._pass_began = None
         self._timer.cancel()
 
     def _tick(self) -> None:
@@ -76,6 +81,7 @@ class MemberReconciler:
 
     def reconcile(self) -> None:
         """Reconcile every current gossip member."""
+        self._pass_began = time.perf_counter()
         self._reconcile_all(self.pool.members(), "")
 
     def handle(self, event: MemberEvent) -> None:
@@ -104,11 +110,16 @@ class MemberReconciler:
         try:
             while self._queue:
                 _, step = self._queue.popitem(last=False)
+                began = time.perf_counter()
                 try:
                     step()
                 except ConsulError as error:
                     _log.warning('failed to reconcile member: error="%s"', error)
+                self.member_times.add((time.perf_counter() - began) * 1000)
                 yield
+            if self._pass_began is not None:
+                self.pass_times.add((time.perf_counter() - self._pass_began) * 1000)
+                self._pass_began = None
         finally:
             self._is_draining = False
 

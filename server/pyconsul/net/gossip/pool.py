@@ -55,6 +55,7 @@ from pyconsul.serf.queries import QueryParams
 from pyconsul.serf.snapshot import SnapshotState
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError, multi_error
+from pyconsul_support.meters import NO_METERS
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
@@ -92,6 +93,8 @@ class GossipPool:
         self._has_left = False
         self._snapshot: SerfSnapshotWriter | None = None
         self.rejections = Rejections()
+        self.meters = NO_METERS
+        """Records the pool's metrics. It must be set before ``start``."""
 
     # -- lifecycle --------------------------------------------------------
 
@@ -116,6 +119,7 @@ class GossipPool:
             self._receive_stream,
             self._stream_done,
             self.rejections,
+            self.meters,
         )
         port = self._transport.bind()
         try:
@@ -132,6 +136,7 @@ class GossipPool:
                 now=monotonic(),
                 snapshot=snapshot,
                 merge=options.merge,
+                meters=self.meters,
             )
             await self._transport.open(self._receive_packet, streams.accept)
         except BaseException:
@@ -357,7 +362,9 @@ class GossipPool:
         if options.snapshot_file is None:
             return None
         self._snapshot = SerfSnapshotWriter(
-            options.snapshot_file, rejoin_after_leave=options.rejoin_after_leave
+            options.snapshot_file,
+            self.meters,
+            rejoin_after_leave=options.rejoin_after_leave,
         )
         return await self._snapshot.open()
 
@@ -443,8 +450,12 @@ class GossipPool:
 
     def _tick(self) -> None:
         self._timer = None
-        self._serf.tick(monotonic())
+        memberlist = self._serf.memberlist
+        began, rounds = monotonic(), memberlist.gossip_rounds
+        self._serf.tick(began)
         self._process_outputs()
+        if memberlist.gossip_rounds > rounds:
+            self.meters.samples("memberlist.gossip").add((monotonic() - began) * 1000)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -467,12 +478,14 @@ class GossipPool:
     def _send(self, packet: SendPacket) -> None:
         try:
             self._transport.send(packet.data, packet.address, packet.node)
+            self.meters.counter("memberlist.udp.sent").add(len(packet.data))
         except (OSError, ValueError) as error:
             _log.debug("memberlist: send to %s: %s", packet.address, error)
 
     def _receive_packet(self, data: bytes, source: tuple[str, int]) -> None:
         if self._stopped or not self.options.allows(source[0]):
             return
+        self.meters.counter("memberlist.udp.received").add(len(data))
         self._serf.receive_packet(data, source, monotonic())
         self._process_outputs()
 

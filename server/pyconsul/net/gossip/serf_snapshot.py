@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from pathlib import Path
 
 from pyconsul.lib.operations import Operation
@@ -11,6 +12,7 @@ from pyconsul.lib.tasks import Timer
 from pyconsul.net.gossip.files import SnapshotFile, load_snapshot
 from pyconsul.serf.snapshot import FLUSH_INTERVAL_S, SnapshotLog, SnapshotState
 from pyconsul.types.errors import StartError, format_os_error
+from pyconsul_support.meters import Meters
 
 _log = logging.getLogger(__name__)
 
@@ -18,8 +20,10 @@ _log = logging.getLogger(__name__)
 class SerfSnapshotWriter:
     """Buffers Serf snapshot lines, appends them to the file and compacts it."""
 
-    def __init__(self, path: Path, *, rejoin_after_leave: bool) -> None:
+    def __init__(self, path: Path, meters: Meters, *, rejoin_after_leave: bool) -> None:
         self._path = path
+        self._appends = meters.samples("serf.snapshot.appendLine")
+        self._compactions = meters.samples("serf.snapshot.compact")
         self._log = SnapshotLog(rejoin_after_leave=rejoin_after_leave)
         self._file: SnapshotFile | None = None
         self._pending = bytearray()
@@ -50,7 +54,9 @@ class SerfSnapshotWriter:
 
     def append(self, line: str) -> None:
         """Buffer a line; it is written to the file after 500 ms."""
+        began = time.perf_counter()
         self._pending += self._log.add(line)
+        self._appends.add((time.perf_counter() - began) * 1000)
         if not self._timer.is_pending and self._writing is None:
             self._timer.start(FLUSH_INTERVAL_S, self._begin)
 
@@ -69,7 +75,11 @@ class SerfSnapshotWriter:
 
     async def _flush(self) -> None:
         if self._file is not None:
-            await asyncio.to_thread(self._write, self._file, *self._take())
+            began = time.perf_counter()
+            data, replaces = self._take()
+            await asyncio.to_thread(self._write, self._file, data, replaces)
+            if replaces:
+                self._compactions.add((time.perf_counter() - began) * 1000)
         self._writing = None
         if self._pending:
             self._timer.start(FLUSH_INTERVAL_S, self._begin)

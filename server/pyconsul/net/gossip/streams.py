@@ -17,6 +17,7 @@ from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.net.gossip.rejections import Rejections
 from pyconsul.net.gossip.sockets import GossipTransport, close_stream
 from pyconsul_support.limits import Limit
+from pyconsul_support.meters import Meters
 
 _log = logging.getLogger("pyconsul.net.gossip.pool")
 INBOUND_BYTES_MAX = Limit(24 << 20, "gossip_inbound_bytes")
@@ -53,6 +54,7 @@ class StreamExchanges:
         receive: Callable[[bytes], SlicedWork[bytes | None]],
         done: Callable[[int, bytes | None, str], SlicedWork[None]],
         rejections: Rejections,
+        meters: Meters,
     ) -> None:
         self._options = options
         self._keyring = keyring
@@ -61,6 +63,8 @@ class StreamExchanges:
         self._receive = receive
         self._done = done
         self._rejections = rejections
+        self._meters = meters
+        self._sent = meters.counter("memberlist.tcp.sent")
         self._large = asyncio.Lock()
         self.budget = InputBudget(max_anonymous_bytes=INBOUND_BYTES_MAX)
         self.incoming = 0
@@ -79,6 +83,8 @@ class StreamExchanges:
         try:
             async with asyncio.timeout_at(stream.deadline):
                 reader, writer = await self._carrier.connect(host, port, stream.node)
+                self._meters.counter("memberlist.tcp.connect").add()
+                self._sent.add(len(stream.data))
                 writer.write(stream.data)
                 await writer.drain()
                 reply = b""
@@ -114,6 +120,7 @@ class StreamExchanges:
             return
         self._tasks.add(task)
         self.incoming += 1
+        self._meters.counter("memberlist.tcp.accept").add()
         timeout = asyncio.timeout(self._options.memberlist_settings().tcp_timeout)
 
         def refuse(_: object) -> None:
@@ -171,6 +178,7 @@ class StreamExchanges:
             if not transport.is_closing():
                 transport.resume_reading()
         if reply:
+            self._sent.add(len(reply))
             writer.write(reply)
             await writer.drain()
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from time import perf_counter
 from typing import TYPE_CHECKING, Protocol, cast
 
 from pyconsul.net.tls import connect
@@ -19,6 +20,7 @@ from pyconsul.raft.messages import Message, SnapshotRequest
 from pyconsul_client.backoff import Backoff
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.limits import Limit
+from pyconsul_support.meters import UNRECORDED, LabelledMeters
 
 if TYPE_CHECKING:
     from pyconsul.net.raft.transport import RaftTransport
@@ -96,7 +98,9 @@ class OutboundConnection:
         self._loop = asyncio.get_running_loop()
         self._timeout = APPEND_TIMEOUT_S if kind == "append" else owner.timeout_s
         self._peer = ""
-        self._pending: deque[tuple[float, wire.RequestContext]] = deque()
+        self._pending: deque[tuple[float, wire.RequestContext, float]] = deque()
+        """Each request's loop time, context, and precise time for the metrics."""
+        self._round_trips = self._entries = UNRECORDED
         self._out: list[bytes] = []
         self._marked = False
         self._connection: _Connection | None = None
@@ -114,7 +118,8 @@ class OutboundConnection:
         reconnect.
         """
         now = self.used_at = self._loop.time()
-        self._peer = message.target
+        if message.target != self._peer:
+            self._set_peer(message.target)
         connection = self._connection
         if connection is None and self._dial is None:
             if now < self._not_before and self.kind != "vote":
@@ -127,7 +132,7 @@ class OutboundConnection:
         ):
             self._report_lost(retry=False)
             return
-        self._pending.append((now, wire.request_context(message)))
+        self._pending.append((now, wire.request_context(message), perf_counter()))
         self._out.append(self.owner.encoder.request(message))
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout, self._check)
@@ -136,6 +141,15 @@ class OutboundConnection:
         elif connection is not None and not self._marked:
             self._marked = True
             self.owner.schedule_flush(self)
+
+    def _set_peer(self, peer: str) -> None:
+        self._peer = peer
+        meters = LabelledMeters(self.owner.meters, (("peer_id", peer),))
+        if self.kind == "append":
+            self._round_trips = meters.samples("raft.replication.appendEntries.rpc")
+            self._entries = meters.counter("raft.replication.appendEntries.logs")
+        elif self.kind == "heartbeat":
+            self._round_trips = meters.samples("raft.replication.heartbeat")
 
     def flush(self) -> None:
         """Write the queued requests to the connection."""
@@ -153,7 +167,7 @@ class OutboundConnection:
         """
         if not self._pending:
             raise wire.WireError("received a response without a pending request")
-        _, context = self._pending.popleft()
+        _, context, sent_at = self._pending.popleft()
         self._backoff.reset()
         if error:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
@@ -173,6 +187,8 @@ class OutboundConnection:
             return
         if context.kind == wire.PRE_VOTE:
             self.owner.pre_voters.add(self.address)
+        self._round_trips.add((perf_counter() - sent_at) * 1000)
+        self._entries.add(context.last - context.prev)
         self.owner.deliver(response, self.address)
 
     def on_closed(self, connection: _Connection, *, answered: bool) -> None:
@@ -332,11 +348,12 @@ class ResponseSlot:
     Reserving the place ensures that responses are sent in the order of their requests.
     """
 
-    __slots__ = ("connection", "data", "kind", "tag")
+    __slots__ = ("connection", "data", "kind", "received_at", "tag")
 
     def __init__(self, served: InboundConnection, tag: int, kind: int) -> None:
         self.connection = served
         self.tag = tag
+        self.received_at = perf_counter()
         self.kind = kind
         self.data: bytes | None = None
 
@@ -351,6 +368,7 @@ class InboundConnection:
 
     def __init__(self, owner: RaftTransport, writer: asyncio.StreamWriter) -> None:
         self.slots: deque[ResponseSlot] = deque()
+        self.append_times = owner.meters.samples("raft.rpc.appendEntries")
         self._owner = owner
         self._writer = writer
         self._marked = False

@@ -17,6 +17,10 @@ class RaftMeters:
         """Called with the time that a follower took to respond to a heartbeat."""
         self.on_log_written: Callable[[float], None] = _discard
         self.on_snapshot_installed: Callable[[float], None] = _discard
+        self.on_applied: Callable[[int, float], None] = lambda count, mean: None
+        """Called with a number of applied entries and the mean time per entry."""
+        self.proposed = 0
+        """The number of commands that this server has appended as the leader."""
         self.apply_s = 0.0
         """The total seconds spent applying entries to the FSM."""
         self.last_restore_s: float | None = None

@@ -216,6 +216,7 @@ class RaftPump:
             batch.fail(NoLeaderError())
             return
         self.waiting.batch_proposed(first, batch)
+        self.meters.proposed += len(batch.commands)
 
     def _pump(self) -> None:
         """Propose, persist, send and apply pending Raft entries for a few milliseconds.
@@ -391,7 +392,9 @@ class RaftPump:
             is_check_due = not at & 15 or len(entry.data) > _LARGE_ENTRY_BYTES
             if is_check_due and time.perf_counter() >= deadline:
                 break
-        self.meters.apply_s += time.perf_counter() - began
+        count, elapsed_s = at - self._apply_at, time.perf_counter() - began
+        self.meters.apply_s += elapsed_s
+        self.meters.on_applied(count, elapsed_s * 1000 / count)
         self._snapshots.applied_bytes += size
         self._apply_at = at
         last = entries[at - 1].index

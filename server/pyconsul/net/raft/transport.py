@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
+from time import perf_counter
 
 import msgspec
 
@@ -38,6 +39,7 @@ from pyconsul.raft.messages import (
 )
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.formats.host_port import split_host_port
+from pyconsul_support.meters import NO_METERS
 
 _log = logging.getLogger(__name__)
 
@@ -79,6 +81,7 @@ class RaftTransport:
         self._tag = 0
         self._dirty: list[OutboundConnection | InboundConnection] = []
         self._closed = False
+        self.meters = NO_METERS
 
     def attach(self, receiver: Receiver) -> None:
         """Set the consumer of incoming messages."""
@@ -101,6 +104,9 @@ class RaftTransport:
         if isinstance(message, _RESPONSES):
             slot = self._slots.pop(message.tag, None)
             if slot is not None:
+                if slot.kind == wire.APPEND:
+                    elapsed_ms = (perf_counter() - slot.received_at) * 1000
+                    slot.connection.append_times.add(elapsed_ms)
                 slot.set_response(self.encoder.response(slot.kind, message))
             return
         if isinstance(message, AppendRequest):

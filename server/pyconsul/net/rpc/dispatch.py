@@ -95,6 +95,10 @@ class Service:
         self.encoder = ReplyEncoder()
         self.running = 0
         """The number of calls in progress."""
+        self.rejected = 0
+        """The number of requests that could not be decoded."""
+        self.cache_hits = 0
+        """The number of calls that the reply cache answered without ``caller``."""
         self.services = {name.partition(".")[0] for name in methods}
 
     def unknown(self, name: str) -> str:
@@ -292,8 +296,10 @@ class RpcDispatcher:
             return False
         key = body if type(body) is bytes and len(body) <= MAX_REQUEST else b""
         cached = service.cache.find(name, key)
-        if isinstance(cached, bytes):
-            return self._write(_header(name, seq) + cached)
+        if cached is not None:
+            service.cache_hits += 1
+            if isinstance(cached, bytes):
+                return self._write(_header(name, seq) + cached)
         try:
             if not key and len(body) > SMALL_REQUEST_BYTES:
                 self._check_size(body)
@@ -429,6 +435,7 @@ class RpcDispatcher:
         ``name`` and ``seq`` are the request's method name and sequence number. The
         stream is then closed, as Go's net/rpc server does.
         """
+        self._service.rejected += 1
         header = {"Error": text, "Seq": seq, "ServiceMethod": name}
         self._channel.write(self._stream, encode_pair(header, {}))
         self._channel.finish(self._stream)

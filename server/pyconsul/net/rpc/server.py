@@ -178,6 +178,8 @@ class RpcServer:
         self._client_handshakes = HandshakeQueue(self._tasks.start, handshake_threads())
         self._loop: asyncio.AbstractEventLoop | None = None
         self._reads: RequestQueue | None = None
+        self.accepted = 0
+        """The number of connections that were accepted since startup."""
         self._by_ip: Counter[str] = Counter()
         self._transports: dict[asyncio.BaseTransport, str] = {}
         self._links: set[ServerLink] = set()
@@ -284,6 +286,7 @@ class RpcServer:
             CLIENT_CONNECTIONS.reached()
             return False
         self._by_ip[ip] += 1
+        self.accepted += 1
         self._transports[transport] = ip
         return True
 

@@ -83,6 +83,7 @@ class WanCaller:
         self, pool: CallPool, random: Random, times: RpcTimeouts | None = None
     ) -> None:
         self.times = times or RpcTimeouts()
+        self.calls = 0
         self._pool = pool
         self._random = random
         self._servers: dict[str, ServerList] = {}
@@ -101,6 +102,7 @@ class WanCaller:
         """
         if args.datacenter not in self._servers:
             raise NoPathToDatacenterError
+        self.calls += 1
         if method in READ_METHODS:
             return self._shared.call(method, args)
         return self._routed.start(method, args)
