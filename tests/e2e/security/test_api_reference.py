@@ -17,6 +17,7 @@ from string import Template
 from urllib.parse import quote
 
 import pytest
+from consul_names import inventory
 from permission_agent import JWT_CONFIG, ROOT, TIMEOUT_S, Variables, seeded_agent
 from typed_docs import blocks
 
@@ -27,6 +28,7 @@ from pyconsul.testing import run_cluster
 from pyconsul_support.filter.fields import Kind
 
 ENDPOINTS = {str(endpoint): endpoint for endpoint in endpoints()}
+CONSUL = inventory("requests", "endpoints")
 IN_CLUSTER = (
     "PUT /v1/acl/bootstrap",
     "GET /v1/coordinate/round-trip",
@@ -265,6 +267,12 @@ def test_an_example_runs_and_its_parameters_are_documented(
     assert status == endpoint.status, output
     assert not output.rstrip().endswith("\nfalse")
     assert parameters_read - PARSED_EVERYWHERE - endpoint.parameter_names() == set()
+    consul = {one[1:] for one in CONSUL.get(name, ()) if one.startswith("?")}
+    promised = (consul & endpoint.parameter_names()) - PARSED_EVERYWHERE
+    if unread := promised - parameters_read:
+        # Some parameters, such as ?separator, apply only together with another one.
+        example.response("&".join(sorted(promised)))
+        assert unread <= parameters_read
 
 
 def test_the_examples_that_need_a_cluster():

@@ -1,0 +1,40 @@
+"""Each of Consul's metrics is declared, or the manual lists it as missing.
+
+``test_prometheus_alerts.py`` checks that a cluster emits the declared metrics.
+"""
+
+import fnmatch
+import re
+
+import pytest
+from consul_names import inventory, manual_table
+
+from pyconsul.agent.metrics.catalog import METRICS
+from pyconsul.agent.metrics.process import process_metrics
+
+CONSUL = inventory("metrics", "sources")
+
+
+def for_prometheus(names):
+    return {re.sub("[.-]", "_", name) for name in names}
+
+
+def emitted():
+    return for_prometheus(METRICS) | {metric.name for metric in process_metrics()}
+
+
+def listed(rows=None):
+    table = manual_table("Missing metrics")[:rows]
+    return for_prometheus(name for names, _ in table for name in names)
+
+
+def test_the_manual_lists_exactly_the_missing_metrics():
+    known = emitted().union(*CONSUL.values())
+    matches = {pattern: fnmatch.filter(known, pattern) for pattern in listed()}
+    assert set().union(*matches.values()) == known - emitted()
+    assert [pattern for pattern, names in matches.items() if not names] == []
+
+
+@pytest.mark.parametrize("dashboard", ["datadog", "zabbix", "grafana"])
+def test_a_dashboard_lacks_only_the_metrics_of_the_first_two_rows(dashboard):
+    assert set(CONSUL[dashboard]) - emitted() <= listed(2)
