@@ -8,6 +8,7 @@ import os
 import pty
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -21,6 +22,7 @@ import psutil
 import pytest
 from envconsul_process import put
 from manual_policies import policy
+from running_agent import free_port
 from scale import scaled
 from secured_agent import inherited
 from template_process import until
@@ -245,7 +247,19 @@ def app(environ, start_response):
 """
 
 
-def test_the_manuals_gunicorn_example_loses_no_request(scene):
+@pytest.mark.skipif(not shutil.which("systemd-socket-activate"), reason="no systemd")
+def test_the_manuals_first_gunicorn_example_loses_no_request(scene):
+    line = re.findall(r".*gunicorn.*", MANUAL.read_text().replace("\\\n", ""))[0]
+    (scene.folder / "shop.py").write_text(SHOP)
+    put(scene.agent, app__prod__v="1")
+    port = free_port()
+    words = shlex.split(line.replace(":8000", f":{port}"))
+    process = psutil.Process(scene.run(*words).pid)
+    until("the socket", process.net_connections)
+    change_under_load(scene, f"http://127.0.0.1:{port}", app__prod__v="2")
+
+
+def test_the_manuals_gunicorn_unit_loses_no_request(scene):
     (line,) = re.findall(r"(?m)^ExecStart=(.*gunicorn.*)", MANUAL.read_text())
     (scene.folder / "shop.py").write_text(SHOP)
     put(scene.agent, shop__v="1")
@@ -253,7 +267,10 @@ def test_the_manuals_gunicorn_example_loses_no_request(scene):
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         activate = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0 </dev/null'
         scene.run("sh", "-c", activate, "sh", *shlex.split(line), stdin=listener)
+    change_under_load(scene, url, shop__v="2")
 
+
+def change_under_load(scene, url, **keys):
     def get():
         with urlopen(url, timeout=60) as response:
             return response.read()
@@ -266,7 +283,7 @@ def test_the_manuals_gunicorn_example_loses_no_request(scene):
     assert get() == b"1"
     with ThreadPoolExecutor(2) as pool:
         clients = [pool.submit(request_until_changed) for _ in range(2)]
-        put(scene.agent, shop__v="2")
+        put(scene.agent, **keys)
         for client in clients:
             client.result()
 
@@ -282,8 +299,9 @@ def test_lock_waits_for_the_application(scene):
     assert scene.events == ["started", "drained"]
 
 
-def test_lock_replaces_a_dead_watchdog(scene):
-    process = scene.lock("./start.sh")
+@pytest.mark.parametrize("tool", ["lock", "pyconsul-template"])
+def test_a_dead_watchdog_is_replaced(scene, tool):
+    process = scene.lock("./start.sh") if tool == "lock" else scene.tool(tool)
     scene.until("started")
 
     def watchdogs():

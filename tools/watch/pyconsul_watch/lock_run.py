@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 import anyio
 
 from pyconsul_client import Client, ClientError, LockRules
-from pyconsul_client.errors import reason_of
-from pyconsul_client.locks import now
 from pyconsul_client.process import Outcome, start_failure
-from pyconsul_support.platform import child_io, processes, signals, watchdog
+from pyconsul_support.platform import processes, signals, watchdog
 from pyconsul_support.platform.foreground import lend_terminal
 from pyconsul_support.platform.service import is_windows_service
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.exits import FAILED, ToolError
+from pyconsul_toolkit.child_watchdog import TICK_S as TICK_S
+from pyconsul_toolkit.child_watchdog import keep_watchdog
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
@@ -36,9 +36,6 @@ if TYPE_CHECKING:
 
 GRACE_S = 5.0
 """Seconds the child has between SIGTERM and SIGKILL."""
-TICK_S = 1.0
-WATCHDOG_STARTS = 3
-"""Watchdogs that can exit early in a row before the child is stopped."""
 CHILD_FAILED = 2
 GUARD = watchdog.__file__
 
@@ -221,17 +218,8 @@ class LockHolder:
 
     async def _guard(self, pid: int) -> None:
         """Keep a watchdog running. Without one, the child could outlive the lock."""
-        failures = 0
-        while failures < WATCHDOG_STARTS and self._lock.held:
-            started_at = now()
-            try:
-                await run_watchdog(pid, self._lock)
-            except OSError as error:
-                fail(f"Cannot start the watchdog: {reason_of(error)}")
-            else:
-                if self._lock.held:
-                    fail("The watchdog has exited; starting another")
-            failures = failures + 1 if now() - started_at < GRACE_S else 0
+        lock = self._lock
+        await keep_watchdog(pid, GRACE_S, fail, lambda: lock.left if lock.held else 0)
         if self._lock.held:
             self._lost = "its watchdog does not stay running"
             self._over.set()
@@ -271,27 +259,3 @@ class _LockedProcess(ChildProcess):
     def close(self) -> None:
         self.kill()
         super().close()
-
-
-async def run_watchdog(pid: int, lock: Lock) -> None:
-    """Run a watchdog until it exits or the call is cancelled; raises OSError.
-
-    The watchdog kills the child ``pid`` if this process dies or stalls.
-    """
-    with processes.start_watchdog(pid, GRACE_S) as guard:
-        assert guard.stdin is not None
-        child_io.prepare(guard.stdin)
-        try:
-            while guard.poll() is None:
-                with contextlib.suppress(OSError):  # The watchdog has just exited.
-                    if lock.held:
-                        guard.stdin.write(f"{now() + lock.left:.3f}\n".encode())
-                with anyio.move_on_after(TICK_S):
-                    await child_io.wait_for_exit(
-                        guard.pid, lambda: guard.poll() is not None
-                    )
-        finally:
-            # On Windows, killing a launcher might leave the interpreter running.
-            with contextlib.suppress(OSError):
-                guard.stdin.write(b"done\n")
-            guard.kill()

@@ -21,6 +21,7 @@ from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan
 from pyconsul_toolkit.agent_link import wait_for
+from pyconsul_toolkit.child_watchdog import keep_watchdog
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
@@ -103,16 +104,10 @@ class Child(Supervisor):
         An orphaned HAProxy would share its ports with the next one, and keep serving
         its old configuration.
         """
-        try:
-            with processes.start_watchdog(pid, self.core.rules.kill_timeout) as guard:
-                try:
-                    assert guard.stdin is not None
-                    guard.stdin.write(b"inf\n")  # A suspended tool keeps its child.
-                    await asyncio.Event().wait()
-                finally:
-                    guard.kill()
-        except OSError as error:
-            log.warning("cannot start the child's watchdog: %s", error)
+        await keep_watchdog(pid, self.core.rules.kill_timeout, log.warning)
+        log.warning(
+            "the child has no watchdog, and keeps running if the tool is killed"
+        )
 
     async def _time_out(self) -> None:
         await asyncio.sleep(timeout_s := self.plan.command.timeout_s)
