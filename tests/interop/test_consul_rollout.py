@@ -6,6 +6,7 @@ import pytest
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from rollout_hosts import needs_haproxy, play_demo
 from rollout_incidents import INCIDENTS, Stage
+from scale import scaled
 
 pytestmark = pytest.mark.interop
 both_versions = pytest.mark.parametrize(
@@ -18,7 +19,7 @@ both_versions = pytest.mark.parametrize(
 
 
 @both_versions
-@pytest.mark.parametrize("incident", INCIDENTS)
+@pytest.mark.parametrize("incident", INCIDENTS[: scaled(2, len(INCIDENTS))])
 def test_an_incident_is_repaired(tmp_path, kind, incident):
     consul = kind(tmp_path, "-dev")
     try:

@@ -1,4 +1,4 @@
-"""Twenty real hosts under a supervisor, with traffic, on pyconsul and on Consul."""
+"""Real hosts under a supervisor, with traffic, on pyconsul and on Consul."""
 
 from contextlib import ExitStack
 

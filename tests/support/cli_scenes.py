@@ -177,10 +177,21 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "rollout resume rollouts/web",
             (
                 "Resumed the rollout rollouts/web",
-                "Version 2 failed on web-2: it broke. Resume again to retry it.",
+                "Version 2 failed on web-2: it broke. To try it again: "
+                "pyconsul rollout resume -retry -version=2 rollouts/web",
             ),
         ),
-        Step("rollout resume rollouts/web", ("Resumed the rollout rollouts/web",)),
+        Step(
+            "rollout resume rollouts/web",
+            (
+                "The rollout rollouts/web is already resumed",
+                "Version 2 failed on web-2: it broke. To try it again: "
+                "pyconsul rollout resume -retry -version=2 rollouts/web",
+            ),
+        ),
+        Step(
+            "rollout resume -retry rollouts/web", ("Resumed the rollout rollouts/web",)
+        ),
         Step(
             "rollout status rollouts/web",
             (

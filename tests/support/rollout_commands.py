@@ -10,6 +10,7 @@ from manual_policies import for_any_name, policy
 from secured_agent import SecuredAgent
 
 ALERTS = ("docs/how-to/use/alerts.md",)
+SYNC = ("docs/how-to/tools/kv-sync.md",)
 OPERATOR = ("docs/how-to/tools/rollouts.md", '"rollouts/"')
 
 
@@ -19,6 +20,8 @@ def start_pyconsul(agent, folder, *words, **options):
     environ = {"CONSUL_HTTP_ADDR": address, "XDG_STATE_HOME": str(folder)}
     if isinstance(agent, SecuredAgent):
         rules = policy(*(ALERTS if words[:2] == ("watch", "alerts") else OPERATOR))
+        if words[:3] == ("kv", "sync", "-watch"):
+            rules = policy(*SYNC)
         rules = for_any_name(for_any_name(rules), "write")
         environ["CONSUL_HTTP_TOKEN"] = agent.new_token(rules)
     return subprocess.Popen(

@@ -72,6 +72,7 @@ class Fleet:
         self.broken, self.crashing = set(), set()
         """The values with which a child is now unhealthy, or exits as it starts."""
         self.has_leader = True
+        self.other_sessions = []
         self.random = Random(seed)
         self.rules = replace(rules, check_s=check_s and check_s + 1)
         self.has_history, self.has_caches = has_history, has_caches
@@ -242,7 +243,9 @@ class Fleet:
             shared = getattr(self.overview, action)()
         except ValueError:
             return False
-        if action == "resumed" and not self.shared.state.paused:
+        if action == "retried" or (
+            action == "resumed" and not self.shared.state.paused
+        ):
             self.judge.allow_retry()
         return self.write(shared.records(PREFIX))
 

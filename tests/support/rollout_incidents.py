@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import json
+import signal
 import subprocess
 from base64 import b64decode
 
@@ -13,6 +14,7 @@ from rollout_hosts import PREFIX, records
 from template_process import Process, until
 
 CHILD = 'echo "$MODE" >>ran; test $MODE != crash && exec sleep 280'
+PREFIX_BLOCK = {"prefix": {"path": "app"}}
 FLEET_PROBE = ["sh", "-c", "exit $(cat ../probe)"]
 
 
@@ -29,13 +31,15 @@ class Stage:
         for process in self.hosts.values():
             process.end()
 
-    def start(self, *names, program=ENVCONSUL, timeout="60s", **block):
+    def start(
+        self, *names, program=ENVCONSUL, reads=PREFIX_BLOCK, timeout="60s", **block
+    ):
         environ = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{self.agent.ports['http']}"}
         healthy = {"command": "test ! -e sick", "stable": "1s", "timeout": timeout}
         for name in names:
             (folder := self.folder / name).mkdir(exist_ok=True)
             settings = {
-                "prefix": {"path": "app"},
+                **reads,
                 "cache": "cache",
                 "wait": "10ms",
                 "exec": {"command": CHILD},
@@ -135,6 +139,7 @@ def a_host_stays_unhealthy(stage):
     (stage.folder / "a/sick").touch()
     stage.sync("two")
     stage.until_all_run("two")
+    assert "waiting, 2 of 2 hosts" in stage.rollout("status", 4)
 
     # The canary has failed.
     stage.sync("crash")
@@ -176,4 +181,30 @@ def a_sync_owns_the_keys(stage):
     assert stage.ran("a") == stage.ran("b") == ["one", "wrong", "right"]
 
 
-INCIDENTS = probes_stand_in_the_way, a_host_stays_unhealthy, a_sync_owns_the_keys
+def a_sync_is_stalled(stage):
+    stage.start("a", bake="1h")
+    stage.sync("wrong")
+    stage.until_ledger('"HasPassed":true')
+    for said in ("Aborted the rollout", "aborted"):
+        assert said.lower() in stage.rollout("abort").lower()
+
+    def is_announced():
+        return "kv sync" in json.dumps(stage.agent.get("/v1/session/list"))
+
+    words = "kv", "sync", "-watch", "-undo-file=", "files", "app"
+    with start_pyconsul(stage.agent, stage.folder, *words) as sync:
+        try:
+            until("the session of the sync", is_announced)
+            sync.send_signal(signal.SIGSTOP)
+            assert "the revert might not last" in stage.rollout("revert", 1)
+        finally:
+            sync.kill()
+    stage.until_all_run("one")
+
+
+INCIDENTS = (
+    probes_stand_in_the_way,
+    a_host_stays_unhealthy,
+    a_sync_owns_the_keys,
+    a_sync_is_stalled,
+)

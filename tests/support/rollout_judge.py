@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 
-from rollout_tools import APP, EXTRA, ROTATED, content_of
+from rollout_tools import APP, COUNTED, EXTRA, ROTATED, content_of
 
 MAX_DELAY = 30.0
 
@@ -68,7 +68,8 @@ class Judge:
     6. A host that is shown as current runs everything that it has read.
 
     1 and 2 do not count a host that runs a change early because its accepted content
-    has crashed twice and was not running. Its health in that time proves nothing.
+    has crashed twice and was not running. Nor do they count the content with which a
+    host starts early; ``started_early`` checks that. Their health proves nothing.
     """
 
     def __init__(self, fleet):
@@ -80,6 +81,7 @@ class Judge:
         self._healthy_s = defaultdict(float, dict.fromkeys(self._current, math.inf))
         """For how long any host has been healthy with each source's content."""
         self._attempts = []
+        self._failed_at = {}
         self._accepted_texts = {}
         self._suspects = set()
         rules = fleet.rules
@@ -97,6 +99,7 @@ class Judge:
 
     def allow_retry(self):
         self._attempts.clear()
+        self._failed_at.clear()
 
     def secret_written(self, name):
         self._attempts = [each for each in self._attempts if name not in each.content]
@@ -121,6 +124,13 @@ class Judge:
                     and self._replaced_at[each] < self._ledger_at
                 ):
                     raise Violation(3, name, each)
+        state = fleet.shared.state
+        if (
+            state.halt
+            and state.version == fleet.keys_index
+            and not (fleet.secrets or fleet.has_templates)
+        ):
+            self._failed_at.setdefault(frozenset(self._current), fleet.now)
         self._ledger_at = fleet.now
 
     def began(self, host, before):
@@ -137,6 +147,17 @@ class Judge:
         held = {each for each in host.running.items() if each[0] != ROTATED}
         if is_bad(host.running) and not (before and held <= before.items()):
             self._check_spread(host)
+
+    def started_early(self, host):
+        """Check that the host had no released version, and runs no failed one."""
+        fleet = self.fleet
+        # Templates and secrets without a version have no history.
+        is_recallable = COUNTED not in fleet.secrets and not fleet.has_templates
+        if is_recallable and (fleet.has_history or any(host.disk.values())):
+            raise Violation(1, host.name, "had a released version")
+        failed_at = self._failed_at.get(frozenset(host.first), math.inf)
+        if max(failed_at, host.cut_until) < fleet.now - 1 and not host.is_exempt:
+            raise Violation(2, host.name, "starts with failed content", host.first)
 
     def _check_spread(self, host):
         if host.runs_early:

@@ -6,7 +6,7 @@ import asyncio
 import math
 
 from rollout_judge import Violation, is_bad
-from rollout_tools import content_of
+from rollout_tools import ROTATED, content_of
 
 
 class Host:
@@ -27,12 +27,15 @@ class Host:
         self.is_sick = False
         """Whether the host is unhealthy whatever it runs."""
         self.is_exempt = self.ignores_changes = self.uses_files = False
+        self._has_early_files = False
         self.cut_until = self.read_at = self._ready_at = -1.0
         self.restarts, self.exits = -1, 0
         self.crashes = 0
         """How often the child of this process has crashed with its accepted data."""
         self.was_down = False
         """Whether it left that data after two crashes, while no child was running."""
+        self.first = None
+        """What the first child ran, if this process had no released version."""
         self.since, self.read = {}, {}
         self._phase = fleet.random.random()
         self._health = [(-math.inf, True)]
@@ -59,8 +62,16 @@ class Host:
     def runs_early(self):
         """Whether the host runs a change outside a trial, and has the right to."""
         turn = self.core and self.core.turn
+        if self.has_only_first and not (
+            turn and turn.kind == "change" and turn.is_applied and not turn.is_over
+        ):
+            return True
         is_leaving = turn and turn.kind == "rollback" and not turn.is_applied
         return bool(self.was_down and turn and (turn.is_early or is_leaving))
+
+    @property
+    def has_only_first(self):
+        return bool(self.first and self.running and self.first <= self.running.items())
 
     def runs_any(self, values):
         return any(not values.isdisjoint(each) for each in self.running.values())
@@ -113,7 +124,7 @@ class Host:
             self._ended(self.fleet.random.uniform(1, 10))
 
     def _ended(self, back_in):
-        self.process = self.running = None
+        self.process = self.running = self.first = None
         self.crashes, self.was_down = 0, False
         self.fleet.applying.discard(self)
         if back_in is not None:
@@ -146,6 +157,11 @@ class Host:
     def child_started(self, running, values):
         fleet, before = self.fleet, self.running
         self.running, self.files, self.values = running, running, values
+        accepted = self.core and self.core.accepted
+        if accepted and accepted.is_early and self.process.child is None:
+            self.first = {each for each in running.items() if each[0] != ROTATED}
+            self._judge(fleet.judge.started_early, self)
+        self._has_early_files = self.has_only_first
         kept = self.since if before else {}
         self.since = {each: kept.get(each, fleet.now) for each in running.items()}
         self._health = [*self._health[-9:], (fleet.now, not is_bad(running))]
@@ -155,12 +171,16 @@ class Host:
 
     def offered_files(self, may_use):
         self.uses_files = may_use and bool(self.files)
-        if self.uses_files and is_bad(self.files) and not self.is_exempt:
+        is_excused = self.is_exempt or self._has_early_files
+        if self.uses_files and is_bad(self.files) and not is_excused:
             self.fleet.errors.append(
                 Violation(1, self.name, "uses its files", self.files)
             )
 
-    def accepted(self):
+    def accepted(self, candidate):
+        if candidate.is_early:
+            return
+        self.first = None
         self.crashes, self.was_down = 0, False
         self._judge(self.fleet.judge.accepted, self)
 

@@ -101,6 +101,8 @@ class Api:
         return _response(True)
 
     def _session(self, verb, session):
+        if verb == "list":
+            return _response(self.fleet.other_sessions)
         if verb == "create":
             self.renew(session := f"{next(self._ids):036}")
             return _response({"ID": session})

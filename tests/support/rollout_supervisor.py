@@ -15,10 +15,11 @@ from http.client import HTTPException
 from envconsul_process import Tool, write
 from rollout_hosts import PREFIX
 from running_agent import free_port
+from scale import scaled
 from template_process import until
 from ui_browser import demo_module
 
-HOSTS, FIRST_STEP = 20, 2
+HOSTS, FIRST_STEP = scaled(6, 20), 2
 # On a loaded machine, HAProxy can need longer than any drain time. The application
 # therefore serves until HAProxy has dropped it, which needs the tool's drain.
 APP = """

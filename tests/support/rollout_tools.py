@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import json
 import logging
 import zlib
@@ -70,7 +71,8 @@ def make_secret(source, value, version):
 def content_of(source, result):
     """Return the values in the result of a read, as a sorted tuple."""
     if isinstance(result, Secret):
-        return (result.fields().get("data", result.fields())[_FIELDS[source]],)
+        fields = msgspec.json.decode(result.data)
+        return (fields.get("data", fields)[_FIELDS[source]],)
     return tuple(sorted(pair.text for pair in result))
 
 
@@ -133,6 +135,9 @@ class Process:
         self._task = loop.create_task(self._main())
 
     def call(self, function):
+        if driver.fleet_problem is _fleet_problem:
+            self._machine.run(function)
+            return
         with simulated(self.fleet):
             self._machine.run(function)
 
@@ -200,7 +205,7 @@ class EnvconsulProcess(Process):
     """envconsul's service. This object is also its Vault client and its watch."""
 
     fatal_error = ""
-    on_results = None
+    on_results = _fetched = None
 
     async def run(self):
         fleet = self.fleet
@@ -243,11 +248,17 @@ class EnvconsulProcess(Process):
         return found
 
     async def fetch_all(self):
+        # A waiting host polls each second. Most polls without news can be skipped.
+        for _ in range(10):
+            if self._fetched != (self.fleet.results(), self.fleet.backends):
+                break
+            await asyncio.sleep(1)
         while self.host.is_cut_off:
             if "cache" in self.host.disk and not self.fleet.secrets:
                 self._secrets = {}
                 raise ToolError(FAILED, "Consul is unreachable")
             await asyncio.sleep(1)
+        self._fetched = self.fleet.results(), self.fleet.backends
         return self._read()
 
     async def watch(self, on_results):
@@ -413,7 +424,7 @@ class ObservedAdapter(adapter.Adapter):
 
     def accept(self, candidate):
         super().accept(candidate)
-        self._process.host.accepted()
+        self._process.host.accepted(candidate)
 
 
 def _process():
@@ -472,10 +483,13 @@ def simulated(fleet):
     before = [
         (owner, name, getattr(owner, name)) for owner, name, _ in _OUTSIDE + rates
     ]
+    thresholds = gc.get_threshold()
+    gc.set_threshold(100_000)  # Timers and futures would cause constant collections.
     try:
         for each in _OUTSIDE + rates:
             setattr(*each)
         yield
     finally:
+        gc.set_threshold(*thresholds)
         for each in before:
             setattr(*each)

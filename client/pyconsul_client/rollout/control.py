@@ -15,11 +15,12 @@ from pyconsul_client.errors import ApiError, ClientError
 from .keys import ClientKeys, Keys, read_source
 from .ledger import Failure, Shared, shared_keys
 from .next_step import command_line
-from .overview import Overview
+from .overview import Overview, UnchangedError
 from .release_plan import ReleasePlan, plan_release, read_present
 from .releases import Release
 from .revert import Revert, differences, revert_command
 from .stamps import KeySource, Mark
+from .sync_watches import lagging_watch
 
 T = TypeVar("T")
 
@@ -28,6 +29,8 @@ ATTEMPTS = 200
 POLL_S = 0.25
 SETTLE_S = 3.0
 """How long hosts need to report a write, and ``kv sync -watch`` to overwrite it."""
+SYNC_WAIT_S = 5.0
+"""How much longer a revert waits for a sync that has yet to compare its keys."""
 SYNC_READS = 10
 """A sync of a large prefix takes up to this many times as long as reading it."""
 
@@ -41,6 +44,10 @@ class Backend(Keys, Protocol):
 
     async def store(self, prefix: str, shared: Shared) -> bool:
         """Write the shared keys; return ``False`` if another write came first."""
+        ...
+
+    async def sessions(self) -> list[tuple[str, str]]:
+        """Return the name and the node of each session that the token can read."""
         ...
 
     async def compute(self, job: Callable[[], T]) -> T:
@@ -57,7 +64,7 @@ class ClientBackend(ClientKeys):
 
     def __init__(self, client: Client) -> None:
         super().__init__(client)
-        self._txn = client.txn
+        self._txn, self._session = client.txn, client.session
 
     async def store(self, prefix: str, shared: Shared) -> bool:
         """Write the shared keys; return ``False`` if another write came first."""
@@ -66,6 +73,10 @@ class ClientBackend(ClientKeys):
             if "denied" in error.what.lower():
                 raise ApiError(403, error.what)
         return not errors
+
+    async def sessions(self) -> list[tuple[str, str]]:
+        """Return the name and the node of each session that the token can read."""
+        return [(each.name, each.node) for each in (await self._session.list()).value]
 
     async def compute(self, job: Callable[[], T]) -> T:
         """Run the function directly, because a command has no other work."""
@@ -93,7 +104,10 @@ class Control:
         self._prefix = overview.prefix
 
     async def change(self, transition: Callable[[Overview], Shared]) -> Shared:
-        """Make a transition of ``Overview``, unless another version is now on trial."""
+        """Make a transition of ``Overview``, unless another version is now on trial.
+
+        Raises UnchangedError if an earlier command has already made it.
+        """
         seen = self._overview
 
         def changed(shared: Shared) -> Shared:
@@ -103,6 +117,8 @@ class Control:
                 )
             try:
                 return transition(replace(seen, shared=shared))
+            except UnchangedError:
+                raise
             except ValueError as error:
                 raise ControlError(f"The rollout {self._prefix} {error}") from None
 
@@ -150,6 +166,7 @@ class Control:
         is paused meanwhile, so that no host runs a part of the revert.
         """
         await self._write(Shared.paused)
+        paused_at = (await self._read()).index
         try:
             await write()
         except Exception as error:
@@ -161,11 +178,12 @@ class Control:
             ) from error
         started_at = anyio.current_time()
         marks, overwritten = await self._compare(revert, is_exact=True)
-        present = marks
+        present, lagging = marks, ""
         if revert.restores and not overwritten:
             await anyio.sleep(
                 SETTLE_S + SYNC_READS * (anyio.current_time() - started_at)
             )
+            lagging = await self._await_syncs(revert, paused_at)
             present, overwritten = await self._compare(revert, is_exact=False)
         if overwritten:
             await self._write(
@@ -187,6 +205,22 @@ class Control:
             return shared.with_ledger(latest=()) if revert.is_previous else shared
 
         await self._write(reverted)
+        if lagging:
+            raise ControlError(
+                f"The keys are restored, but the revert might not last: {lagging} has "
+                "not compared them yet, and writes its own values when it continues. "
+                "Correct its source, or stop it"
+            )
+
+    async def _await_syncs(self, revert: Revert, index: int) -> str:
+        """Wait until each sync has seen the revert; describe one that has not."""
+        keys = [each.key for each in revert.restores if not each.datacenter]
+        deadline = anyio.current_time() + SYNC_WAIT_S
+        while True:
+            lagging = lagging_watch(await self._backend.sessions(), keys, index)
+            if not lagging or anyio.current_time() >= deadline:
+                return lagging
+            await anyio.sleep(SYNC_WAIT_S / 5)
 
     async def _compare(
         self, revert: Revert, *, is_exact: bool
@@ -228,12 +262,14 @@ class Control:
             replace(shared.state, paused=self._overview.state.paused)
         )
 
-    async def _write(self, change: Callable[[Shared], Shared]) -> Shared:
+    async def _read(self) -> Shared:
         # Hosts write often, and reading all of their records would lose every race.
         source = KeySource(shared_keys(self._prefix), True)
+        return Shared.of(self._prefix, (await self._backend.current(source)).value)
+
+    async def _write(self, change: Callable[[Shared], Shared]) -> Shared:
         for _ in range(ATTEMPTS):
-            pairs = (await self._backend.current(source)).value
-            shared = change(Shared.of(self._prefix, pairs))
+            shared = change(await self._read())
             if await self._backend.store(self._prefix, shared):
                 return shared
         raise ControlError("The hosts keep changing the rollout. Run the command again")

@@ -180,6 +180,9 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     """The key of the hosts' files; see ``restart_cache.py``."""
     seen: tuple[int, str, tuple[int, ...]] = (0, "", ())
     """The number, halt and failed versions in ``.lock`` at the ledger's last write."""
+    unpaused: int | None = None
+    """The number of a failed rollout whose pause has ended. A repetition of that
+    ``resume`` must not retry it."""
 
     @property
     def before_release(self) -> dict[str, Mark]:

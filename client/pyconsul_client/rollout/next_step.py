@@ -34,7 +34,7 @@ def next_step(overview: Overview) -> NextStep:
     if overview.halt and any(map(key_source, overview.unreleased)):
         return step("Write a fix, or restore the released keys", "revert")
     if overview.halt:
-        return step("Correct the change, or try it again", "resume")
+        return step("Correct the change, or try it again", overview.retry_command)
     if overview.state.paused:
         return step("To continue", "resume")
     if not overview.hosts and can_undo:
@@ -62,12 +62,18 @@ def next_step(overview: Overview) -> NextStep:
     if overview.is_only_failed and not overview.current and can_undo:
         return step("No host can run the version. To undo it", "revert -previous")
     if overview.is_only_failed:
-        return step("Repair those hosts, and let them try again", "resume")
-    if overview.obstacle:
+        return step(
+            "Repair those hosts, and let them try again", overview.retry_command
+        )
+    if overview.phase == "running" and overview.unavailable and overview.unreleased:
+        return step(
+            "Hosts are unhealthy. If this version is the fix, release it", "release"
+        )
+    if overview.phase == "running" and overview.obstacle:
         return step("If you know that the version is good, release it", "release")
     if overview.phase == "running":
         return step("To follow the rollout", "status -watch", "")
-    is_unhealthy = any(host.health == "failing" for host in overview.hosts)
+    is_unhealthy = bool(overview.unavailable)
     if is_unhealthy and can_undo:
         return step(
             "Repair the unhealthy hosts. If this version is the cause, undo it",

@@ -19,6 +19,10 @@ _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
 
 
+class UnchangedError(ValueError):
+    """The rollout is already in the state that a command asks for."""
+
+
 class ListedHost(Struct, frozen=True):
     """One line of the status: the least advanced record of a name."""
 
@@ -180,6 +184,11 @@ class Overview(Struct, frozen=True):
         return all(host.is_unconfirmed for host in self.hosts)
 
     @property
+    def unavailable(self) -> list[str]:
+        """The hosts that are unhealthy, or that have nothing to run."""
+        return sorted({host.host for host in self.hosts if host.is_unavailable})
+
+    @property
     def blocked_starts(self) -> list[str]:
         """The hosts that run nothing, because they wait to start."""
         return sorted({h.host for h in self.hosts if h.is_starting and h.waits_for})
@@ -209,6 +218,8 @@ class Overview(Struct, frozen=True):
             return "no host has stayed healthy since its start"
         if self.is_only_failed:
             return "some hosts cannot run the released version"
+        if self.unavailable and self.phase == "complete":
+            return "some hosts are unhealthy"
         if trial is None or trial.is_over:
             return ""
         if not trial.members:
@@ -303,7 +314,7 @@ class Overview(Struct, frozen=True):
     @property
     def word(self) -> str:
         """The status for people: failed, paused, waiting, running or complete."""
-        if (phase := self.phase) == "running" and self.obstacle:
+        if (phase := self.phase) in ("running", "complete") and self.obstacle:
             return "waiting"
         return "failed" if phase == "aborted" else phase
 
@@ -357,13 +368,31 @@ class Overview(Struct, frozen=True):
         return self.shared.paused()
 
     def resumed(self) -> Shared:
-        """Return the record after an operator's resume; raises ValueError."""
+        """Return the record after an operator's resume; raises UnchangedError."""
+        shared, number = self.shared, self.state.number
+        if self.state.paused and self.can_retry:
+            return shared.resumed().with_ledger(unpaused=number)
+        if self.can_retry and shared.ledger.unpaused == number:
+            raise UnchangedError("is already resumed")
+        return self.retried()
+
+    def retried(self) -> Shared:
+        """Return the record after ``resume -retry``; raises UnchangedError."""
         if not (self.state.paused or self.can_retry):
-            raise ValueError("is not paused, and has not failed")
-        return self.shared.resumed()
+            raise UnchangedError("is not paused, and has not failed")
+        shared = self.shared.resumed() if self.state.paused else self.shared
+        return shared.resumed() if self.can_retry else shared
+
+    @property
+    def retry_command(self) -> str:
+        """The words after ``pyconsul rollout`` that retry a failed version."""
+        had_pause = self.shared.ledger.unpaused == self.state.number
+        return "resume -retry" if self.state.paused or had_pause else "resume"
 
     def promoted(self) -> Shared:
         """Return the record after an operator's promotion; raises ValueError."""
+        if self.trial is not None and self.trial.is_promoted:
+            raise UnchangedError("is already promoted")
         if not self.can_promote:
             raise ValueError("has no canary that waits for promotion")
         return self.shared.with_trial(is_promoted=True, awaits="")
@@ -376,8 +405,8 @@ class Overview(Struct, frozen=True):
 
     def aborted(self) -> Shared:
         """Return the record after an operator's abort; raises ValueError."""
-        if not self.can_abort and self.state.halt == "aborted":
-            raise ValueError("is already aborted")
+        if not self.can_abort and self.halt == "aborted":
+            raise UnchangedError("is already aborted")
         if not self.can_abort:
             raise ValueError("has no change in progress")
         shared = self.shared.trial_failed("", "", aborted=True)

@@ -151,18 +151,23 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     is_starting: bool = False
     """Whether the host has nothing to run yet, or only its trial."""
     health: str = ""
-    """``failing`` or ``unknown``, if that is the result around a change or a start."""
+    """``failing`` or ``unknown``, unless the host is healthy."""
     has_failed_alone: bool = False
     """Whether the host has rolled back a version that stays released."""
     has_backlog: bool = False
     """Whether the host finishes an earlier version before ``next_sources``."""
     is_early: bool = False
-    """Whether the host runs a change before its step, because ``version`` crashes."""
+    """Whether the host runs a change before its step, for lack of another."""
 
     @property
     def is_unconfirmed(self) -> bool:
         """Whether the host has only just started, so that its child might yet crash."""
-        return self.status == "current" and self.health == "unknown"
+        return self.word != "applying" and self.health == "unknown"
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the host is unhealthy, or has nothing to run."""
+        return self.health == "failing" or (self.is_starting and bool(self.waits_for))
 
     @property
     def is_older(self) -> bool:

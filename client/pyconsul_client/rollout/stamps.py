@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 from base64 import urlsafe_b64encode
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from hashlib import blake2b, scrypt
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
@@ -33,6 +34,8 @@ SECRETS = SECRET, "secrets:"
 """The starts of the names of a secret and of a group of secrets."""
 ABSENT = "absent"
 """The stamp of a source that has no keys, or of a secret that does not exist."""
+EARLY = "early"
+"""The stamp and digest of a source whose state a host runs, but has not accepted."""
 
 
 class Mark(Struct, frozen=True, array_like=True):
@@ -73,6 +76,10 @@ class Candidate(Struct, Generic[T], eq=False):
     """Whether the tool has no output yet, because it waits for data to be created."""
     regrouped: dict[str, set[str]] = {}
     """The stamps that each group had before its members were added or removed."""
+    is_early: bool = False
+    """Whether the host has started with it before its release; see ``as_early``."""
+    is_unconfirmed: bool = False
+    """Whether the host has only just started with it, and no trial has tested it."""
     _inputs: Inputs = {}
     _groups: dict[str, list[str]] = {}
     _is_grouped: bool = False
@@ -90,6 +97,21 @@ class Candidate(Struct, Generic[T], eq=False):
                 elif name in self._groups and old.mark and old.mark != new.mark:
                     self.regrouped.setdefault(name, set()).add(old.mark.stamp)
         return self._inputs
+
+    @property
+    def is_cacheable(self) -> bool:
+        """Whether a restart can rely on this data."""
+        return not (self.is_incomplete or self.is_early or self.is_unconfirmed)
+
+    def as_early(self, unproven: Iterable[str]) -> Candidate[T]:
+        """Return a copy to run, after which ``unproven`` still needs its turn."""
+        names = set(unproven)
+        names.update(*self.members(names).values())
+        reads = {
+            name: Input(Mark(EARLY), EARLY, each.keys) if name in names else each
+            for name, each in self.reads.items()
+        }
+        return Candidate(copy(self.data), reads, self.version, is_early=True)
 
     def add(self, name: str, read: Input) -> None:
         """Add a source that the tool has begun to read."""

@@ -7,10 +7,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from rollout_incidents import INCIDENTS, Stage
+from rollout_incidents import INCIDENTS, PREFIX_BLOCK, Stage
 
 RELEASE_0_3 = "b698270b"
-PACKAGES = "client", "support", "tools/toolkit", "tools/envconsul"
+PACKAGES = "client", "support", "tools/toolkit", "tools/envconsul", "tools/template"
+READS = {
+    "envconsul": PREFIX_BLOCK,
+    "template": {"env_template": {"MODE": {"contents": '{{ key "app/MODE" }}'}}},
+}
 
 
 @pytest.fixture
@@ -20,8 +24,8 @@ def stage(agent, tmp_path):
 
 
 @pytest.fixture
-def older_envconsul(tmp_path):
-    """Return the command line of that release's envconsul, from the Git history."""
+def older_release(tmp_path):
+    """Return the start of a command that runs that release's code, from Git."""
     root = Path(__file__).parents[3]
     argv = "git", "-C", root, "archive", "--prefix=older/", RELEASE_0_3, *PACKAGES
     archive = subprocess.run(argv, capture_output=True, check=False)
@@ -29,7 +33,7 @@ def older_envconsul(tmp_path):
         pytest.skip("the Git history lacks the previous release")
     subprocess.run(("tar", "x"), input=archive.stdout, cwd=tmp_path, check=True)
     path = ":".join(str(tmp_path / "older" / name) for name in PACKAGES)
-    return "env", f"PYTHONPATH={path}", sys.executable, "-m", "pyconsul_envconsul.cli"
+    return "env", f"PYTHONPATH={path}"
 
 
 @pytest.mark.parametrize("incident", INCIDENTS)
@@ -37,12 +41,15 @@ def test_an_incident_is_repaired(stage, incident):
     incident(stage)
 
 
-def test_a_fleet_is_upgraded_during_a_failed_rollout(agent, stage, older_envconsul):
-    stage.start("a", "b", program=older_envconsul, promote="manual")
+@pytest.mark.parametrize("tool", READS)
+def test_a_fleet_is_upgraded_during_a_failed_rollout(agent, stage, older_release, tool):
+    program = sys.executable, "-c", f"from pyconsul_{tool}.cli import main; main()"
+    settings = {"reads": READS[tool], "promote": "manual"}
+    stage.start("a", "b", program=(*older_release, *program), **settings)
     stage.sync("crash")
     stage.rollout("wait", 2)
     stage.hosts["b"].end()
-    stage.start("b", promote="manual")
+    stage.start("b", program=program, **settings)
     assert [name for name, each in stage.records().items() if "Health" in each] == ["b"]
     stage.run(stage.next_command(2))
     stage.until_all_run("one")

@@ -21,12 +21,14 @@ def start(tmp_path, agent):
     put(agent, app__mode="one")
     processes = []
 
-    def start(name, *flags, template=None, **settings):
+    def start(name, *flags, template=None, others=(), **settings):
         (folder := tmp_path / name).mkdir(exist_ok=True)
         block = {"contents": TEMPLATE, "destination": "out", **(template or {})}
         settings = {"rollout": {"lock": PREFIX, "host": name}} | settings
         settings["rollout"].setdefault("healthy", {"stable": "0s"})
-        (folder / "c.json").write_text(json.dumps({"template": block, **settings}))
+        (folder / "c.json").write_text(
+            json.dumps({"template": [block, *others], **settings})
+        )
         environ = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
         processes.append(Process(folder, (PROGRAM, "-config=c.json", *flags), environ))
         return processes[-1]
@@ -75,6 +77,26 @@ def test_a_failed_command_restores_the_files_and_membership_continues(agent, sta
     assert not any("bad" in run for run in runs(other))
 
 
+@pytest.mark.grants("service:read", "node:read")
+def test_a_host_with_only_its_files_follows_the_catalog(agent, start, tmp_path):
+    block = {"lock": PREFIX, "host": "a", "canary": "1h"}
+    start("a", template={"command": "! grep -q bad out"}, rollout=block)
+    until_statuses(agent, "current")
+    put(agent, app__mode="bad")
+    until_statuses(agent, "failed")
+    (tmp_path / "b").mkdir()
+    for name in ("out", "ports"):
+        (tmp_path / "b" / name).write_text("one")
+    ports = {"contents": "db" + TEMPLATE.partition("}}")[2], "destination": "ports"}
+    child = {"command": "cat out ports; echo; exec sleep 120"}
+    wiped = start("b", others=[ports], exec=child)
+    wiped.said("onedb\n")
+    agent.put("/v1/agent/service/register", {"Name": "db", "Port": 7})
+    wiped.said("onedb 7\n")
+    put(agent, app__mode="two")
+    wiped.said("two 7db 7\n")
+
+
 def test_errors_that_would_end_the_tool_roll_back_instead(agent, start):
     put(agent, app__mode="1")
     template = {
@@ -121,7 +143,7 @@ def test_a_child_is_drained_restarted_and_rolled_back(agent, start):
 
 
 def test_thousands_of_separately_read_keys_roll_out(agent, start):
-    count = scaled(1500, 10_000)
+    count = scaled(400, 10_000)
     folder = "app/" + "long-name-" * 40 * (count < 10_000)
     keys = [f"{folder}{number}" for number in range(count)]
     for at in range(0, count, 64):

@@ -78,7 +78,12 @@ def test_hosts_that_start_during_a_canary(agent, start, tool):
 
     port = free_port()
     address = {"http_addr" if tool == ENVCONSUL else "status_addr": f"127.0.0.1:{port}"}
-    new, once = start(tool, "b", top=address), start(tool, "once", "-once")
+    early = start(tool, "early")
+    early.said("is not released yet; starting with it early")
+    early.said("start two")
+    early.end()
+    new = start(tool, "b", top=address, on_halted_start="wait")
+    once = start(tool, "once", "-once")
     new.said("the host waits to start, for the trial on another host")
     assert until_statuses(agent, "canary", "waiting")[1]["b"]["IsStarting"]
     until("the status", lambda: get(port, "/status"))
@@ -116,7 +121,7 @@ def test_a_host_starts_from_history_and_another_from_its_own_trial(agent, start,
     agent.request("DELETE", "/v1/kv-history/prefix/app/")
     put(agent, app__MODE="two")
     put(agent, app__MODE="bad")
-    last = start(tool, "c")
+    last = start(tool, "c", on_halted_start="wait")
     assert last.process.wait(60) == 14
     last.said("the host has no earlier version")
     assert overview(agent).explanation.endswith("on c: the child exited with status 1.")

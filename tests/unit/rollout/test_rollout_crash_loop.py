@@ -75,6 +75,14 @@ def test_a_pause_prevents_an_early_run_and_an_abort_ends_it():
     assert fleet.run(60, lambda: ("fix",) not in fleet.running())
 
 
+def test_hosts_that_crash_while_a_fix_is_pending_are_unavailable():
+    fleet = crash_loop()
+    assert fleet.operate("paused")
+    fleet.put("fix")
+    fleet.run(15)
+    assert not fleet.run(30, lambda: len(fleet.overview.unavailable) < 4)
+
+
 def test_a_crash_loop_is_never_complete():
     fleet, seen = crash_loop(), 0
     fleet.crashing.clear()
@@ -93,16 +101,17 @@ def test_a_crash_loop_is_never_complete():
     assert fleet.run(30, lambda: fleet.overview.current == 4)
 
 
-@pytest.mark.parametrize("event", ["start", "change"])
+@pytest.mark.parametrize("event", ["start", "change", "none"])
 def test_the_status_asks_for_the_repair_of_an_unhealthy_host(event):
     fleet = Fleet(2, Rules(timeout_s=10, stable_s=1))
     fleet.hosts[0].is_sick = True
     if event == "start":
         fleet.hosts[0].stop(is_graceful=True, back_in=1)
-    else:
+    elif event == "change":
         fleet.put("good 1")
     fleet.run(50)
     assert next_step(fleet.overview).purpose.startswith("Repair the unhealthy")
+    assert (fleet.overview.word, fleet.overview.unavailable) == ("waiting", ["host-0"])
     fleet.hosts[0].is_sick = False
     fleet.run(5)
     assert next_step(fleet.overview).purpose.startswith("No action")

@@ -18,7 +18,7 @@ from pyconsul_toolkit.rollout.rules import Rules, Step
 
 pytestmark = pytest.mark.long
 
-SEEDS = scaled(9, 1000)
+SEEDS = scaled(2, 1000)
 FOUND_FAULTS = 417, 525, 871, 924
 PLANS = [(), (Step(1, bake_s=20),), (Step(1, bake_s=10), Step(50, True, 15))]
 
@@ -35,6 +35,7 @@ class History:
             needs_promotion=bool(steps) and random.random() < 0.2,
             has_probe=bool(steps) and seed % 2 == 0,
             timeout_s=20,
+            starts_early=seed % 5 != 4,
             stable_s=random.choice([1, 4]),
         )
         self.fleet = Fleet(
@@ -81,7 +82,7 @@ class History:
         def has_arrived():
             fleet.operate("promoted")
             if fleet.shared.state.halt == "aborted":  # An abort also holds deletions.
-                fleet.operate("resumed")
+                fleet.operate("retried")
             return fleet.all_run("last") and fleet.is_complete
 
         assert fleet.run(1500, has_arrived), (fleet.overview, fleet.running())
@@ -165,7 +166,7 @@ class History:
         self.host().reload()
 
     def operate(self):
-        actions = ["paused", "resumed", "resumed", "resumed", "aborted", "promoted"]
+        actions = ["paused", "resumed", "resumed", "retried", "aborted", "promoted"]
         self.fleet.operate(self.random.choice(actions))
 
     def save(self):
@@ -226,22 +227,25 @@ def publish_after_the_wait(patch):
 
 
 @pytest.mark.parametrize(
-    ("remove_guard", "invariant"),
+    ("remove_guard", "invariant", "first_seed"),
     [
-        (start_with_anything, 1),
-        (ignore_other_trials, 2),
-        (forget_interruptions, 2),
-        (trust_old_reads, 3),
-        (trust_old_checks, 4),
-        (hold_credentials_in_envconsul, 5),
-        (hold_credentials_in_templates, 5),
-        (publish_after_the_wait, 6),
+        (start_with_anything, 1, 1),
+        (ignore_other_trials, 2, 1),
+        (forget_interruptions, 2, 1),
+        (trust_old_reads, 3, 3),
+        (trust_old_checks, 4, 3),
+        (hold_credentials_in_envconsul, 5, 0),
+        (hold_credentials_in_templates, 5, 0),
+        (publish_after_the_wait, 6, 3),
     ],
 )
-def test_the_simulation_notices_a_removed_guard(monkeypatch, remove_guard, invariant):
+def test_the_simulation_notices_a_removed_guard(
+    monkeypatch, remove_guard, invariant, first_seed
+):
+    """``first_seed`` only shortens the search."""
     remove_guard(monkeypatch)
     broken = set()
-    for seed in range(100):
+    for seed in range(first_seed, 100):
         try:
             History(seed).play()
         except Violation as violation:

@@ -5,6 +5,7 @@ from rollout_fleet import Fleet
 from rollout_operator import release, revert
 from rollout_tools import SEALED
 
+from pyconsul_client.rollout.overview import UnchangedError
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
 RULES = Rules(timeout_s=10, stable_s=1, steps=(Step(1, bake_s=20),))
@@ -49,8 +50,20 @@ def test_a_repeated_abort_says_that_the_first_has_worked():
     fleet.run(10)
     assert fleet.operate("aborted")
     fleet.run(10)
-    with pytest.raises(ValueError, match="is already aborted"):
+    with pytest.raises(UnchangedError, match="is already aborted"):
         fleet.overview.aborted()
+
+
+def test_a_repeated_resume_does_not_retry_a_failed_version():
+    fleet = Fleet(2, RULES)
+    fleet.put("bad 1")
+    fleet.run(20)
+    for action in ("paused", "resumed", "resumed", "resumed"):
+        fleet.operate(action)
+        fleet.run(2)
+    assert (len(fleet.tried), fleet.overview.word) == (1, "failed")
+    assert fleet.operate("retried")
+    assert fleet.run(5, lambda: len(fleet.tried) == 2)
 
 
 def test_new_hosts_avoid_a_release_that_the_others_have_rolled_back(fleet):

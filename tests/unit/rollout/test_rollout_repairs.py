@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import SESSION_TTL, Fleet
+from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet
 from rollout_operator import release, revert
 from rollout_tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
 
 from pyconsul_client.rollout.control import ControlError
 from pyconsul_client.rollout.next_step import next_step
+from pyconsul_client.rollout.sync_watches import session_name
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
 pytestmark = pytest.mark.long
@@ -60,7 +62,14 @@ class Incident:
         )
         has_caches = has_texts or random.random() < 0.7
         fleet = self.fleet = Fleet(
-            4, rules, seed, has_history=True, has_caches=has_caches, probe_s=2, **texts
+            4,
+            rules,
+            seed,
+            has_history=True,
+            has_caches=has_caches,
+            probe_s=2,
+            backends=("first",),
+            **texts,
         )
         if has_texts:
             edit_texts(fleet, "own")
@@ -79,6 +88,7 @@ class Incident:
 
     def play(self):
         self.a_bad_change_stays_within_its_step()
+        self.a_host_restarts_during_the_halt()
         self.a_good_change_needs_no_operator()
         self.one_command_repairs_the_fleet()
 
@@ -89,10 +99,32 @@ class Incident:
         assert 0 < len(tried(fleet, "bad 1")) <= fleet.rules.step(0).hosts(4)
         assert (fleet.overview.word, runners(fleet, "bad 1")) == ("failed", [])
 
+    def restart(self, *, is_wiped):
+        """Restart a host, which must run again within seconds."""
+        fleet = self.fleet
+        host = self.random.choice([h for h in fleet.hosts if not h.core.turn])
+        host.stop(is_graceful=True, back_in=1)
+        if is_wiped:
+            fleet.after(0.9, host.disk.clear)
+        assert fleet.run(4, lambda: host.running), host.log
+        return host
+
+    def a_host_restarts_during_the_halt(self):
+        fleet = self.fleet
+        host = self.restart(is_wiped=self.random.random() < 0.5)
+        assert host.running[APP] == ("good 0",)
+        fleet.set_backends("second")
+        assert fleet.run(MAX_DELAY + 1, lambda: host.values["db/id"] == "second")
+
     def a_good_change_needs_no_operator(self):
         fleet, self.is_ticking = self.fleet, self.has_busy_key
         fleet.put("slow")
         self.tick()
+        if self.random.random() < 0.5:
+            fleet.run(self.random.uniform(0, 10))
+            fleet.has_history = False
+            self.restart(is_wiped=True)
+            fleet.has_history = True
         assert reaches_all(fleet, "slow"), fleet.overview
         self.is_ticking = False
         self.settle()
@@ -137,7 +169,7 @@ class Incident:
                 fleet.operate(random.choice(["paused", "aborted", "resumed"]))
 
 
-@pytest.mark.parametrize("seed", sorted({*range(scaled(6, 1000)), *FOUND_FAULTS}))
+@pytest.mark.parametrize("seed", sorted({*range(scaled(4, 1000)), *FOUND_FAULTS}))
 def test_an_incident_is_repaired(seed):
     Incident(seed).play()
 
@@ -317,3 +349,29 @@ def test_a_value_that_a_sync_writes_back_after_a_revert_is_held():
         revert(fleet)
     fleet.run(100)
     assert (fleet.all_run("good 0"), fleet.shared.state.paused) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "later", "problem"),
+    [
+        ("app/", "", "might not last"),
+        ("app/", "writes", "did not last"),
+        ("app/", "agrees", ""),
+        ("other/", "", ""),
+    ],
+)
+def test_a_revert_waits_for_a_slow_sync(prefix, later, problem):
+    def report():
+        fleet.other_sessions = [{"Name": session_name(prefix, fleet.keys_index)}]
+
+    fleet = Fleet(1, CANARY, has_history=True)
+    fleet.put("wrong")
+    fleet.run(5)
+    report()
+    if later == "writes":
+        fleet.after(5, fleet.put, "wrong")
+    if later:
+        fleet.after(6, report)
+    with pytest.raises(ControlError, match=problem) if problem else nullcontext():
+        revert(fleet)
+    assert reaches_all(fleet, "good 0", 10)

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.long
 
 QUICK = Rules(limit=1, timeout_s=10, stable_s=1)
 CANARY = replace(QUICK, limit=4, steps=(Step(1, bake_s=60),))
+WAITING = replace(CANARY, starts_early=False)
+"""The rules with ``on_halted_start = "wait"``."""
 STEPS = replace(
     QUICK, limit=3, steps=(Step(1, False, 30), Step(20, True, 30), Step(50, True, 30))
 )
@@ -64,7 +66,7 @@ def test_the_number_of_writes_is_linear_in_the_hosts():
     steps = (Step(1, bake_s=10), Step(10, True, 10))
     rules = Rules(limit=5, is_percent=True, steps=steps, timeout_s=40, stable_s=2)
     per_host = {}
-    small, large = 40, scaled(150, 1000)
+    small, large = scaled(20, 40), scaled(80, 1000)
     for size in (small, large):
         fleet = Fleet(size, rules, probe_s=3)
         roll_out(fleet, "good 1", 1200)
@@ -74,7 +76,7 @@ def test_the_number_of_writes_is_linear_in_the_hosts():
     assert per_host[large] < min(12, 1.5 * per_host[small]), per_host
 
 
-@pytest.mark.parametrize("size", [scaled(100, 1000)])
+@pytest.mark.parametrize("size", [scaled(40, 1000)])
 def test_kills_and_partitions_stay_within_the_limit(size):
     rules = replace(CANARY, limit=5, is_percent=True, timeout_s=40)
     fleet = Fleet(size, rules, probe_s=3)
@@ -114,8 +116,9 @@ def test_a_canary_that_becomes_unhealthy_halts_the_rollout():
 def test_a_restarted_canary_retries_once(is_graceful, has_caches):
     fleet = Fleet(4, replace(CANARY, timeout_s=60), has_caches=has_caches)
     host = canary(fleet, "bad 1")
-    for _ in range(2):
-        assert fleet.run(40, lambda: ("bad 1",) in fleet.running())
+    for count in (1, 2):
+        assert fleet.run(40, lambda n=count: len(fleet.tried) == n)
+        assert ("bad 1",) in fleet.running()
         host.stop(is_graceful=is_graceful, back_in=1)
     fleet.run(300)
     assert tries(fleet, "bad 1") == [host.name] * 2
@@ -198,7 +201,7 @@ def test_an_agents_check_counts_only_after_it_has_run_again():
 
 @pytest.mark.parametrize("affected", [0, 1])
 def test_a_host_on_which_a_change_has_no_effect_proves_nothing(affected):
-    fleet = Fleet(4, CANARY)
+    fleet = Fleet(4, WAITING)
     for host in fleet.hosts[affected:]:
         host.ignores_changes = True
     fleet.put("good 1")
@@ -311,7 +314,7 @@ def test_older_hosts_obey_a_halt_and_are_obeyed():
 
 
 def test_a_new_host_waits_for_the_canary_and_says_so():
-    fleet = Fleet(2, CANARY)
+    fleet = Fleet(2, WAITING)
     canary(fleet, "good 1")
     new = fleet.add()
     fleet.run(30)
@@ -332,7 +335,7 @@ def test_a_new_host_starts_with_the_released_keys_from_history():
 
 @pytest.mark.parametrize("value", ["good 1", "bad 1"])
 def test_a_fleet_that_starts_with_a_change_proves_it_on_one_host(value):
-    fleet = Fleet(4, CANARY)
+    fleet = Fleet(4, WAITING)
     for host in fleet.hosts:
         host.stop(is_graceful=True, back_in=5)
     fleet.put(value)

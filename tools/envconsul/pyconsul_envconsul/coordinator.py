@@ -27,6 +27,7 @@ class Coordinator:
     """Implements the adapter's ``Tool``. Without held variables, it only registers."""
 
     while_waiting = "the child starts when the rollout continues"
+    has_live_data = False  # There is no earlier output.
     has_secrets = True  # They are read before any variables are offered.
 
     def __init__(

@@ -218,6 +218,8 @@ class HeldVariables:
         """Return the accepted variables from Consul and the secrets, if any."""
         if (accepted := self.accepted) is None or accepted.data.keys is None:
             return None
+        if not accepted.is_cacheable:
+            return None
         has_keys = any(map(key_source, accepted.reads))
         if self._is_offline or has_keys != any(map(key_source, self.newest.reads)):
             return None  # The host has started without Consul, and knows nothing new.

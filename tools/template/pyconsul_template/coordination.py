@@ -117,6 +117,8 @@ class Coordination:
 
     async def attach(self, runner: Runner) -> None:
         """Use the render loop of the start or of a reload."""
+        if self._has_runner:
+            runner.is_live = self._runner.is_live
         is_reload, self._has_runner, self._runner = self._has_runner, True, runner
         self.held.on_result = self._result_changed
         runner.is_held = not self.adapter.is_admitted
@@ -198,6 +200,12 @@ class Coordination:
         return all(map(self.held.request_of, names))
 
     @property
+    def has_live_data(self) -> bool:
+        """Whether any template reads data that is not rolled out."""
+        wanted = self._runner.engine.wanted()
+        return not all(self.held.holds(each.query) for each in wanted)
+
+    @property
     def is_complete(self) -> bool:
         """Whether every template has been rendered."""
         return self._runner.engine.all_rendered()
@@ -235,9 +243,12 @@ class Coordination:
         has_files = all(plan.target and plan.target.path.is_file() for plan in plans)
         if has_files and may_use_output and not self._settings.once:
             log.warning(
-                "using the existing files; their service membership and credentials "
-                "are not updated until the templates can be rendered"
+                "using the existing files; a file that needs keys or static secrets is "
+                "not updated until the host has a version that it may run"
             )
+            if self._runner.is_held and not self.held.holds(TEXTS):
+                self._runner.is_live = lambda query: not self.held.holds(query)
+                self._recompile()
             self._start_children()
             return True
         if has_files and not may_use_output:

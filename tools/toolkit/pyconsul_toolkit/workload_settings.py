@@ -146,9 +146,10 @@ class RolloutBlock(Block):
         "Longest wait for a slot before a new credential is applied without one.",
     )
     on_halted_start = field(
-        one_of("wait", "start"),
-        "wait",
-        "Whether a host that has no released version should wait or start anyway.",
+        one_of("wait", "start", "auto"),
+        "auto",
+        "Whether a host that has no released version should wait or start anyway. "
+        "With auto, it waits only if the newest version has failed.",
     )
     probe = nested(FleetProbeBlock)
     promote = field(

@@ -118,6 +118,12 @@ class PageBackend:
             return False
         return True
 
+    async def sessions(self) -> list[tuple[str, str]]:
+        """Return the name and the node of each session that the token can read."""
+        nothing: Sequence[Session] = ()
+        found = await self._visit.read_or(nothing, "Session.List", follow=False)
+        return [(session.name, session.node) for session in found]
+
     async def compute(self, job: Callable[[], T]) -> T:
         """Run a function in the UI's worker thread."""
         return await in_thread(job)

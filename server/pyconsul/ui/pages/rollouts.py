@@ -38,7 +38,7 @@ from pyconsul_client.rollout.changed_keys import changed_keys
 from pyconsul_client.rollout.control import Control, ControlError, check_version
 from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.next_step import command_line, next_step
-from pyconsul_client.rollout.overview import Overview
+from pyconsul_client.rollout.overview import Overview, UnchangedError
 from pyconsul_client.rollout.releases import Release
 from pyconsul_client.rollout.revert import (
     Revert,
@@ -260,11 +260,12 @@ async def _change(request: PageRequest, overview: Overview, form: Form) -> Outco
         if form.get("number") != str(overview.state.number):
             raise ConsulError("Another rollout has started. Nothing was changed")
         check_version(form.get("version"), overview.trial_label)
-    # A second click on Resume must not retry a failed version.
-    if not (
-        change is Overview.resumed and form.get("paused") and not overview.state.paused
-    ):
-        await Control(PageBackend(request), overview).change(change)
+    if change is Overview.resumed and not (form.get("paused") or overview.state.paused):
+        change = Overview.retried
+    # A click on an outdated Resume button must not retry a failed version.
+    if change is not Overview.resumed or overview.state.paused:
+        with suppress(UnchangedError):
+            await Control(PageBackend(request), overview).change(change)
     return Redirect(request.link("rollouts", overview.prefix))
 
 

@@ -284,12 +284,17 @@ async def _run_mode(flags: Flags, job: SyncJob) -> bool:
         source = _source(flags, job, cleanup)
         if not settings.watch:
             return await job.sync(await _read_when_idle(source))
+        from pyconsul_client.client import Client
         from pyconsul_support.runtime.logger import LEVELS, ToolLogger
 
+        from .presence import Presence
         from .watch import SyncWatch
 
-        watch = SyncWatch(job, source, ToolLogger(LEVELS["info"], "sync"))
-        await watch.run(reads_on_sighup=_is_remote(flags))
+        logger = ToolLogger(LEVELS["info"], "sync")
+        async with Client(options=from_flags(flags)) as client:
+            presence = Presence(client, job, logger.info)
+            watch = SyncWatch(job, source, logger)
+            await watch.run(presence, reads_on_sighup=_is_remote(flags))
     return True
 
 

@@ -62,6 +62,8 @@ class SyncJob:
         """Whether a run is in progress and has started to write."""
         self.written: dict[str, str | None] = {}
         """The base64 value of each key that a single run changes, or ``None``."""
+        self.compared_index = 0
+        """The index of the prefix at the last run that made all its changes."""
         self._terminal = terminal
         self._show = terminal.show
         self._recent = RecentDeletes()
@@ -223,6 +225,8 @@ class SyncJob:
                 if self.applied:
                     self._show(f"Applied {_count(self.applied, 'change')}.")
                 self.applied, self._changes, self._asks = 0, {}, False
+                if not self._blocked:
+                    self.compared_index = listing.index
                 return not planned.locked
             self._show("Another client changed a key; planning again.")
         raise IncompletePassError(f'other clients keep changing "{settings.prefix}"')

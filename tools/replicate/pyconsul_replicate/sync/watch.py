@@ -13,6 +13,7 @@ from pyconsul_support.runtime.logger import ToolLogger
 
 from ..errors import IncompletePassError
 from .job import SyncJob
+from .presence import Presence
 from .snapshot import BusyError, Snapshot, Source
 
 PAUSE_S = 0.25
@@ -34,7 +35,7 @@ class SyncWatch:
         self._last_error = ""
         self._is_interrupted = False
 
-    async def run(self, *, reads_on_sighup: bool = False) -> None:
+    async def run(self, presence: Presence, *, reads_on_sighup: bool = False) -> None:
         """Run until stopped; raise a first run's error if a retry cannot fix it.
 
         A stop signal lets a run finish its writes, and a second signal interrupts it.
@@ -45,7 +46,7 @@ class SyncWatch:
             heartbeats = daemon.systemd.send_heartbeats(
                 lambda: self._last_error or "watching"
             )
-            async with background(heartbeats):
+            async with background(heartbeats, presence.run()):
                 daemon.systemd.ready()
                 await daemon.run(self._follow(), interruptible=True)
                 daemon.systemd.stopping()

@@ -198,6 +198,10 @@ class HeldViews:
         if snapshot is not self.shown:
             self.show(snapshot, refresh=False)
 
+    def holds(self, query: Query) -> bool:
+        """Return whether a query's result is rolled out, unlike service membership."""
+        return query in self._newest
+
     def request_of(self, source: str) -> Request | None:
         """Return the request for a static secret."""
         return next((r for r, name in self._secrets.items() if name == source), None)
@@ -211,7 +215,7 @@ class HeldViews:
     def dump(self) -> bytes | None:
         """Return the cache's content, if there is any; it has no secrets from Vault."""
         content: Mapping[str, object] | None = self._cached
-        if (accepted := self.accepted) is not None and not accepted.is_incomplete:
+        if (accepted := self.accepted) is not None and accepted.is_cacheable:
             self.memory.accepted, self.memory.version = (
                 accepted.reads,
                 accepted.version,

@@ -117,6 +117,8 @@ class Runner:
         """Whether the files were already rendered by a run before the last reload."""
         self.is_held = False
         """Whether renders only fetch the templates' data, until ``release``."""
+        self.is_live: Callable[[Query], bool] | None = None
+        """If set, a held run still writes the files that read only such queries."""
         self.on_error: Callable[[], None] | None = None
         """If set, it is called for a failed pass, which then does not end the run."""
         self.source_of: Callable[[TemplatePlan], TemplateSource] = attrgetter("source")
@@ -316,7 +318,7 @@ class Runner:
         while True:
             self._wake = anyio.Event()
             await self._pass()
-            if self.engine.all_rendered() and not self.is_held:
+            if self.is_live if self.is_held else self.engine.all_rendered():
                 if (action := self.delivery.pop_child_action(self.engine)) is not None:
                     self._on_pass(action)
                 if self._settings.once:
@@ -404,7 +406,9 @@ class Runner:
         )
         state.has_secrets |= made.outcome.has_secrets
         if self.is_held:
-            return
+            is_live = None if plan.atomic_dir else self.is_live
+            if not (is_live and all(is_live(each.query) for each in made.outcome.used)):
+                return
         is_first = not state.rendered_at
         if made.outcome.complete:
             state.rendered_at = time.time()

@@ -37,6 +37,8 @@ PROPOSE_S = 0.1
 """The least time between two proposals of a burst, each of which copies the inputs."""
 OFFLINE_S = 3.0
 """How long a host that cannot read its inputs waits for the rollout's ledger."""
+EARLY_S = 1.0
+"""How long a host with nothing to run tries to join the trial before it starts."""
 KEY_CHECK_S = 10.0
 
 
@@ -135,7 +137,7 @@ class Adapter(Generic[T]):
     async def _roll_out(self, block: RolloutBlock) -> None:
         plan, tool, held = self._plan, self._tool, self._tool.held
         self._tasks.create_task(
-            self.children.follow_fallback(self._has_next, self._warn, self._set_down)
+            self.children.follow_fallback(self._has_next, self._warn, self._crashed)
         )
         wanted = await self._first_inputs()
         host = make_host(
@@ -193,6 +195,7 @@ class Adapter(Generic[T]):
     async def _await_admission(self, rollout: Rollout[T]) -> None:
         tool, host, is_waiting = self._tool, rollout.host, False
         proposed: object = None
+        early_at = math.inf
         while not self.is_admitted:
             if (newest := tool.newest()) is not None and host.accepted is None:
                 state = newest, tool.problem_of(newest)
@@ -202,13 +205,19 @@ class Adapter(Generic[T]):
                     rollout.propose(newest, tool.held.fallback(), is_quiet=is_usable)
             if host.is_waiting and not is_waiting:
                 is_waiting = True
-                self._wait_to_start(was_on_trial=host.was_on_trial)
+                has_output = self._wait_to_start(was_on_trial=host.was_on_trial)
+                if tool.has_live_data or not has_output:
+                    early_at = self._now() + EARLY_S
+            if self._now() >= early_at:
+                rollout.start_early()
             await wait_for(self._changed, WAIT_POLL_S if is_waiting else POLL_S)
 
-    def _wait_to_start(self, *, was_on_trial: bool) -> None:
+    def _wait_to_start(self, *, was_on_trial: bool) -> bool:
+        """Return whether the tool can use its earlier output for now."""
         is_proven = not (was_on_trial or self._tool.held.memory.is_on_trial)
-        if self._tool.wait_to_start(may_use_output=is_proven):
+        if has_output := self._tool.wait_to_start(may_use_output=is_proven):
             self.children.begin_fallback()
+        return has_output
 
     async def _await_output(self) -> None:
         """Use the existing output if the cache lacks something, such as membership."""
@@ -243,9 +252,9 @@ class Adapter(Generic[T]):
         status = self.rollout.host.record().status if self.rollout else "current"
         return status not in ("current", "held", "failed")
 
-    def _set_down(self, is_down: bool) -> None:
+    def _crashed(self, crashes: int) -> None:
         if self.rollout is not None:
-            self.rollout.set_down(is_down)
+            self.rollout.set_crashes(crashes)
 
     def _warn(self, text: str) -> None:
         assert self._plan.rollout is not None

@@ -13,9 +13,6 @@ from ..registration import Registration
 from ..supervisor import Supervisor
 from ..supervisor_rules import RESTART_MAX_S, RESTART_S, STEADY_S
 
-DOWN_CRASHES = 2
-"""Crashes in a row after which a host counts as unable to run its fallback."""
-
 
 class Children:
     """A tool's children. While they are guarded, an exit does not end the tool."""
@@ -120,7 +117,7 @@ class Children:
         self,
         has_next: Callable[[], bool],
         warn: Callable[[str], None],
-        set_down: Callable[[bool], None],
+        set_crashes: Callable[[int], None],
     ) -> None:
         """Restart a fallback that crashes, for as long as a newer version is pending.
 
@@ -136,9 +133,9 @@ class Children:
                 continue
             crashes = crashes + 1 if self._now() - self._fallback_at < STEADY_S else 1
             warn("the child fails with the previous version; waiting for the next one")
-            set_down(crashes >= DOWN_CRASHES)
+            set_crashes(crashes)
             await asyncio.sleep(backoff_delay(crashes, RESTART_S, RESTART_MAX_S))
-            set_down(False)
+            set_crashes(0)
             self._restart_fallback()
 
     def _restart_fallback(self) -> None:

@@ -112,7 +112,7 @@ class Host(Generic[T]):
     @property
     def needs_readiness(self) -> bool:
         """Whether the caller must keep reporting the host's health to ``checked``."""
-        return bool(self._own.readiness.health) and self.turn is None
+        return not (self.accepted is None or self.turn or self.rules.is_brief)
 
     @property
     def needs_fleet_probe(self) -> bool:
@@ -160,6 +160,12 @@ class Host(Generic[T]):
         self._own.choose(self.shared)
         self._pacing.is_fresh = False
         self._pacing.wake()
+
+    def start_early(self) -> None:
+        """End the wait for a first version, unless the newest one has failed."""
+        own = self._own
+        if own.start is not None and own.accepted is None and self._claim is None:
+            own.conclude(own.start.early(self.shared, self.wanted))
 
     def reload(self) -> None:
         """Ask for the ``Start`` of a reload, after the proposal of its data."""
@@ -223,11 +229,13 @@ class Host(Generic[T]):
     def checked(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health with its accepted data; ``None`` if unknown."""
         if self.needs_readiness:
-            self._own.readiness.measured(now, is_healthy)
+            self._own.readiness.measured(now, is_healthy and not self._own.crashes)
 
-    def set_down(self, is_down: bool) -> None:
-        """Report whether the fallback has crashed repeatedly, and is not running."""
-        self._own.is_down = is_down
+    def set_crashes(self, crashes: int) -> None:
+        """Report how often in a row the fallback has crashed, or 0 at its restart."""
+        self._own.crashes = crashes
+        if crashes:
+            self._own.readiness.reset("failing", is_start=True)
 
     def probed(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health since ``applied``; ``None`` if it is unknown."""

@@ -95,7 +95,7 @@ def decide_about(
     decision = decide(shared, marks, accepted, version, is_start=is_start, text=text)
     for failure in () if decision.failure else reversed(shared.ledger.failures):
         if failure.is_aborted and any(
-            _has_aborted(
+            _has_writes_of(
                 shared, failure, name, candidate.inputs[name], before.get(name)
             )
             for name in failure.changed.keys() & decision.unproven.keys()
@@ -104,21 +104,30 @@ def decide_about(
     return decision
 
 
-def _has_aborted(
-    shared: Shared, abort: Failure, name: str, read: Input, accepted: Input | None
-) -> bool:
-    """Return whether a source still has any of the writes that were aborted.
+def has_failed_writes(shared: Shared, candidate: Candidate[T], names: Marks) -> bool:
+    """Return whether any of the named sources still has a write that has failed."""
+    return any(
+        _has_writes_of(shared, failure, name, candidate.inputs[name], None)
+        for failure in shared.ledger.failures
+        for name in failure.changed.keys() & names.keys()
+    )
 
-    Such a value might pass every probe, so a write to another key must not retry it.
+
+def _has_writes_of(
+    shared: Shared, failure: Failure, name: str, read: Input, accepted: Input | None
+) -> bool:
+    """Return whether a source still has any of the writes of a failed change.
+
+    An aborted value might pass every probe, so an unrelated write must not retry it.
     """
-    aborted, released = abort.changed[name], shared.ledger.newest(name)
-    if read.mark is not None and read.mark.stamp == aborted.stamp:
+    failed, released = failure.changed[name], shared.ledger.newest(name)
+    if read.mark is not None and read.mark.stamp == failed.stamp:
         return True
     since = released.index if released else 0
-    if any(since < index <= aborted.index for index in read.keys.values()):
+    if any(since < index <= failed.index for index in read.keys.values()):
         return True
     # A deletion has no index, so any deletion might be the aborted one.
-    is_halt = bool(shared.state.halt) and abort is shared.ledger.failures[-1]
+    is_halt = bool(shared.state.halt) and failure is shared.ledger.failures[-1]
     return (
         is_halt
         and accepted is not None

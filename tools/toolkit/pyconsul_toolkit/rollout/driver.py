@@ -49,6 +49,7 @@ SESSION_TTL_S = 15.0
 PROBE_S = 0.25
 CANARY_PROBE_S = 1.0
 BASELINE_PROBE_S = 2.0
+IDLE_PROBE_S = 10.0
 SCRAPE_S = 60.0
 """The default scrape interval of Prometheus."""
 QUERY_BAKE_S = 2 * SCRAPE_S
@@ -126,6 +127,7 @@ def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -
         stable_s=block.healthy.stable,
         check_s=block.healthy.check_interval + CHECK_TIMEOUT_S if has_check else 0.0,
         starts_unproven=block.on_halted_start == "start",
+        starts_early=block.on_halted_start == "auto",
         is_brief=is_brief,
     )
 
@@ -221,10 +223,16 @@ class Rollout(Generic[T]):
         self.host.cancel_refresh()
         self._wake.set()
 
-    def set_down(self, is_down: bool) -> None:
-        """Report the state of the fallback, as for ``Host.set_down``."""
-        self.host.set_down(is_down)
+    def set_crashes(self, crashes: int) -> None:
+        """Report the state of the fallback, as for ``Host.set_crashes``."""
+        self.host.set_crashes(crashes)
         self._wake.set()
+
+    def start_early(self) -> None:
+        """End the wait for a first version, as for ``Host.start_early``."""
+        self.host.start_early()
+        if self.host.actions:
+            self._wake.set()
 
     def unreachable(self, problem: str) -> None:
         """Let a start proceed without the response to its request."""
@@ -353,7 +361,7 @@ class Rollout(Generic[T]):
         else:
             text = f"applying {version}" + " as a canary" * (record.status == "canary")
         if record.is_early:
-            text += "; the host runs a change early, because its last version crashes"
+            text += "; the host runs a change early, because it has no other that works"
         if record.health == "failing" and record.status != "failed":
             text += "; the host is unhealthy"
         if host.turn is not None and host.turn.is_forced:
@@ -428,14 +436,17 @@ class Rollout(Generic[T]):
             delay = min(2 * delay, BASELINE_PROBE_S)
 
     async def _check(self) -> None:
-        """Find out when a host that has started, or is unhealthy, becomes healthy."""
+        """Keep the health in the host's record up to date between its changes."""
         block, registration = self._block.healthy, self._registration
         health = Health(block, self._link, registration, self._now, is_baseline=True)
         while True:
             is_healthy = await health.measure()
             self.host.checked(self._now(), is_healthy)
+            if is_healthy and not self._record.health:
+                await asyncio.sleep(IDLE_PROBE_S)
+                continue
             self._wake.set()
-            is_starting = is_healthy or self._record.is_unconfirmed
+            is_starting = is_healthy or self._record.health == "unknown"
             await asyncio.sleep(PROBE_S if is_starting else BASELINE_PROBE_S)
 
     async def _probe_fleet(self) -> None:

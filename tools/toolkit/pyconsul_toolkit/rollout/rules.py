@@ -39,7 +39,9 @@ class Rules(Struct, frozen=True, kw_only=True):
     check_s: float = 0.0
     """The expected time until an agent's check counts, which extends the timeout."""
     starts_unproven: bool = False
-    """Whether a starting host runs its newest data if it has nothing else."""
+    """Whether a starting host accepts its newest data if it has nothing else."""
+    starts_early: bool = True
+    """Whether such a host runs a change that has not failed, without accepting it."""
     is_brief: bool = False
     """Whether the tool only starts, as with ``-once``, and so cannot prove anything."""
 

@@ -78,6 +78,11 @@ class Tool(Protocol[T]):
         ...
 
     @property
+    def has_live_data(self) -> bool:
+        """Whether earlier output goes out of date, as service membership does."""
+        ...
+
+    @property
     def is_complete(self) -> bool:
         """Whether this process has produced all of its output at least once."""
         ...

@@ -44,7 +44,7 @@ from pyconsul_client.rollout.control import (
 from pyconsul_client.rollout.keys import ClientKeys
 from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.next_step import command_line
-from pyconsul_client.rollout.overview import Overview
+from pyconsul_client.rollout.overview import Overview, UnchangedError
 from pyconsul_client.rollout.releases import Release
 from pyconsul_client.rollout.revert import (
     Revert,
@@ -82,7 +82,9 @@ def _rollout_pause(flags: Flags) -> int:
 @command(
     "Usage: pyconsul rollout resume [options] PREFIX\n\n"
     "  Continues a paused rollout. If it is not paused, the hosts try a failed or\n"
-    "  aborted version again.",
+    "  aborted version again. If the rollout was both paused and failed, only -retry\n"
+    "  does that, so that repeating the command is harmless.",
+    Flag("retry", "End any pause, and also try a failed version again.", BOOL),
     _VERSION,
     operand=KEY,
     server=True,
@@ -90,7 +92,13 @@ def _rollout_pause(flags: Flags) -> int:
 def _rollout_resume(flags: Flags) -> int:
     overview = _read(flags)
     _check(flags, overview.label)
-    return _change(flags, overview, Overview.resumed, "Resumed")
+    if flags.switch("retry"):
+        return _change(flags, overview, Overview.retried, "Resumed")
+    _change(flags, overview, Overview.resumed, "Resumed")
+    if overview.halt and overview.retry_command != "resume":
+        retry = command_line(overview.retry_command, overview.prefix, overview.label)
+        line(f"{overview.explanation} To try it again: {retry}")
+    return 0
 
 
 @command(
@@ -120,6 +128,10 @@ def _rollout_abort(flags: Flags) -> int:
 def _rollout_promote(flags: Flags) -> int:
     overview = _read(flags)
     _check(flags, overview.trial_label)
+    # Without -version, the hosts might not have read the intended change yet.
+    if flags.text("version") and not (overview.unreleased or overview.halt):
+        line(f"Nothing to promote: version {overview.label} is already released")
+        return 0
     change = (
         Overview.promoted_without_probe if flags.switch("force") else Overview.promoted
     )
@@ -179,8 +191,8 @@ def _rollout_release(flags: Flags) -> int:
     "  from the undo record that 'pyconsul kv sync' has left on this machine.\n\n"
     "  If neither has exactly that version, the command changes nothing and exits\n"
     "  with status 1. It also fails if 'kv sync -watch' or another program writes\n"
-    "  the values back within a few seconds. Keys get their earlier flags and a new\n"
-    "  TTL period.",
+    "  the values back within a few seconds, or if such a sync is stalled and could\n"
+    "  do so later. Keys get their earlier flags and a new TTL period.",
     Flag("dry-run", "Print the keys without changing them.", BOOL),
     Flag("previous", "Also undo the last released change.", BOOL),
     Flag("undo-file", "The -undo-file of 'kv sync', if it was not the default.", FILE),
@@ -291,10 +303,12 @@ def _control(
 def _change(
     flags: Flags, overview: Overview, change: Callable[[Overview], Shared], done: str
 ) -> int:
-    shared = _control(flags, overview, lambda control, _: control.change(change))
-    line(f"{done} the rollout {overview.prefix}")
-    if shared.state.halt and change is Overview.resumed:
-        line(f"{overview.explanation} Resume again to retry it.")
+    try:
+        _control(flags, overview, lambda control, _: control.change(change))
+    except UnchangedError as error:
+        line(f"The rollout {overview.prefix} {error}")
+    else:
+        line(f"{done} the rollout {overview.prefix}")
     return 0
 
 

@@ -71,8 +71,8 @@ _FAILING = "Error reading the rollout"
     "  Prints which host has which version, which keys have changed, and the command\n"
     "  to run next. PREFIX is the lock of the tools' rollout block; without it, the\n"
     "  command lists all rollouts. It exits with status 2 if the version at PREFIX\n"
-    "  has failed, and 4 if no host is running or all have only just started. In a\n"
-    "  pipeline, use 'pyconsul rollout wait'.\n\n"
+    "  has failed, and 4 if a host is unhealthy or cannot start, no host is running,\n"
+    "  or all have only just started. In a pipeline, use 'pyconsul rollout wait'.\n\n"
     "  Processes with the same host name share one line, which shows the least\n"
     "  advanced of them.\n\n"
     "      $ pyconsul rollout status -watch rollouts/web",
@@ -109,7 +109,7 @@ def _rollout_status(flags: Flags) -> int:
         line(printable(f"  {words}"))
     if overview.halt or overview.is_only_failed:
         return Result.HALTED.value
-    return Result.NO_HOSTS.value if overview.is_down else 0
+    return Result.NO_HOSTS.value if overview.is_down or overview.unavailable else 0
 
 
 @command(

@@ -18,7 +18,13 @@ from pyconsul_client.rollout.stamps import (
     key_source,
 )
 
-from ..decision import Decision, changes, decide_about, first_readings
+from ..decision import (
+    Decision,
+    changes,
+    decide_about,
+    first_readings,
+    has_failed_writes,
+)
 from ..messages import Fetch, Recall, Start, Stop, Write
 from ..rules import Rules
 from .numbering import Numbering
@@ -85,6 +91,8 @@ class Admission(Generic[T]):
                 return earlier
         if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
+            if decision.action == "apply" and not (is_brief or self._is_reload):
+                wanted.is_unconfirmed = bool(_untried(shared, wanted))
             return (
                 Start(wanted)
                 if is_brief or not first
@@ -121,6 +129,22 @@ class Admission(Generic[T]):
             return Start(wanted, f"{problem}; starting with it anyway")
         return Stop(problem) if self._rules.is_brief else None
 
+    def early(self, shared: Shared, wanted: Candidate[T]) -> Start[T] | None:
+        """Return the start of a host that would otherwise run nothing for a while."""
+        decision = self._decide(shared, wanted)
+        unproven = [*filter(shared.ledger.knows, decision.unproven)]
+        if not (self._rules.starts_early and self.is_waiting and unproven):
+            return None
+        if decision.failure or has_failed_writes(shared, wanted, decision.unproven):
+            return None
+        if wanted.is_incomplete or self._problem_of(wanted):
+            return None
+        return Start(
+            wanted.as_early(unproven),
+            f"version {wanted.version} is not released yet; starting with it early, "
+            "because neither a cache nor KV history has the released version",
+        )
+
     def avoids(self, shared: Shared, released: Candidate[T]) -> bool:
         """Return whether to retry a version after the start, which cannot roll back."""
         return (
@@ -137,13 +161,14 @@ class Admission(Generic[T]):
     ) -> Start[T] | Fetch | Recall | None:
         """Choose earlier data if hosts have rolled back a release that none runs."""
         ledger = shared.ledger
-        forced = {name: m for name, m in wanted.marks.items() if name in ledger.latest}
-        if shared.release.command != "release" or not shared.is_forced(forced):
+        if not (forced := _untried(shared, wanted)):
             return None
         if records is None:
             return Fetch(with_records=True)
         hosts = records.values()
-        is_running = any(not changes(forced, host.sources) for host in hosts)
+        is_running = any(
+            not (host.is_unconfirmed or changes(forced, host.sources)) for host in hosts
+        )
         if is_running or not any(host.has_failed_alone for host in hosts):
             return None
         problem = f"version {wanted.version} was rolled back on other hosts"
@@ -204,6 +229,13 @@ class Admission(Generic[T]):
         self._numbering.label(earlier.inputs)
         decision = self._decide(shared, replace(earlier, version=_NO_VERSION))
         return earlier if decision.may_run else None
+
+
+def _untried(shared: Shared, wanted: Candidate[T]) -> Marks:
+    """Return the change that an operator's ``release`` has spared a trial, if any."""
+    marks = {n: mark for n, mark in wanted.marks.items() if n in shared.ledger.latest}
+    is_forced = shared.release.command == "release" and shared.is_forced(marks)
+    return marks if is_forced else {}
 
 
 def released_states(shared: Shared, decision: Decision) -> Marks:

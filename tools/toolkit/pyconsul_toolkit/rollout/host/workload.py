@@ -22,6 +22,8 @@ from .turn import Turn
 
 T = TypeVar("T")
 
+DOWN_CRASHES = 2
+"""Crashes in a row after which a host counts as unable to run its fallback."""
 INCONCLUSIVE = 2
 """How many unhealthy hosts try a change in vain before only a healthy one can."""
 
@@ -57,8 +59,8 @@ class Workload(Generic[T]):
         self.backlog = Backlog(wanted)
         self.baseline = Baseline(rules)
         self.readiness = Readiness(rules)
-        self.is_down = False
-        """Whether the fallback has crashed repeatedly, and is not running now."""
+        self.crashes = 0
+        """How often in a row the fallback has crashed, or 0 while it is running."""
         self.wanted = wanted
         """The data to apply next, which is usually the newest."""
         self.is_quiet: bool = True
@@ -86,6 +88,16 @@ class Workload(Generic[T]):
         )
         is_busy = self.turn is not None or self.start is not None
         return has_data or is_busy or self.failure is not None
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the fallback has crashed repeatedly, and is not running now."""
+        return self.crashes >= DOWN_CRASHES
+
+    @property
+    def has_started_early(self) -> bool:
+        """Whether the host has no other data than a change that it has not proven."""
+        return self.accepted is not None and self.accepted.is_early
 
     @property
     def is_baking(self) -> bool:
@@ -213,7 +225,7 @@ class Workload(Generic[T]):
             health=self.readiness.health if status == "current" else self._health,
             has_failed_alone=is_alone and status == "failed",
             has_backlog=self.wanted is not newest,
-            is_early=turn is not None and turn.is_early,
+            is_early=turn.is_early if turn else self.has_started_early,
         )
 
     @property
@@ -222,7 +234,9 @@ class Workload(Generic[T]):
         if turn is not None and turn.has_passed and turn.healthy_since is None:
             return "failing" if turn.failed_probes else "unknown"
         is_unhealthy = turn and turn.was_unhealthy and not turn.has_passed
-        return "failing" if is_unhealthy or self.baseline.is_unhealthy else ""
+        if is_unhealthy or self.baseline.is_unhealthy:
+            return "failing"
+        return "" if turn else self.readiness.health
 
     @property
     def text(self) -> str:
@@ -250,7 +264,7 @@ class Workload(Generic[T]):
             self.actions.append(result)
         elif result is not None:
             if self.accepted is None and not self.rules.is_brief:
-                self.readiness.reset("unknown")
+                self.readiness.reset("unknown", is_start=True)
             self.accepted, self.start = result.candidate, None
             self.backlog = Backlog(self.backlog.newest)
             self._pacing.must_read = True
@@ -267,6 +281,9 @@ class Workload(Generic[T]):
         """Act on the timers that have expired."""
         if self.accepted is not None:
             self.baseline.running(now)
+            if self.accepted.is_unconfirmed and self.readiness.health != "unknown":
+                self.accepted.is_unconfirmed = False
+                self.actions.append(Remember())
         if (turn := self.turn) is not None and now >= turn.timeout_at:
             if turn.is_applied and not (turn.can_fail or turn.trial or turn.is_over):
                 self.finish(
@@ -288,6 +305,8 @@ class Workload(Generic[T]):
         """Apply a turn for which the host has got a slot."""
         if self.turn is not None and self.turn.is_early:  # It began during the claim.
             turn.has_effect = turn.was_unhealthy = True
+        # The host must be measured, even though its child already has the change.
+        turn.has_effect |= turn.kind == "change" and self.has_started_early
         self._apply(now, turn)
         if turn.kind == "change":
             self._rollback = None
@@ -303,7 +322,8 @@ class Workload(Generic[T]):
             and is_same_change(trial, decision.unproven)
         )
         is_held = has_tried or shared.state.paused or not self.is_settled
-        if self.awaits_change(shared) and not is_held:
+        is_same = self.has_started_early and self.accepted.data == self.wanted.data
+        if self.awaits_change(shared) and not (is_held or is_same):
             turn = Turn("change", self.wanted, has_effect=True, was_unhealthy=True)
             turn.is_early = turn.is_over = True
             self.begin(now, turn)
@@ -427,5 +447,5 @@ class Workload(Generic[T]):
         """Apply the turn's data, or apply it again together with a refresh."""
         turn.begin(now, self.rules)
         self.baseline.clear()
-        self.turn, self.refresh_by, self.is_down = turn, None, False
+        self.turn, self.refresh_by, self.crashes = turn, None, 0
         self.actions.append(Apply(turn.candidate, turn.kind == "change"))
