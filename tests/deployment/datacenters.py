@@ -1,13 +1,15 @@
-"""The agents: a ``secure-init`` cluster in "shops", and one server in "london"."""
+"""The agents: a ``secure-init`` cluster with the datacenters "shops" and "london"."""
 
 import json
 import shlex
 import shutil
+import subprocess
 
 from manual_policies import policies, policy
 
 from deployment.manual import printed, rule
 from deployment.processes import Node
+from deployment.releases import Programs
 from deployment.workloads import app
 from deployment.world import CLIENTS
 
@@ -44,6 +46,18 @@ def start(d):
     configure_agent_watches(d, token=d.create_token("agent-watch", rules))
 
 
+def secure_init(d, words):
+    """Update the files with this version, as older ones know only one datacenter."""
+    subprocess.run(
+        Programs().command(words), cwd=d.root, check=True, stdout=subprocess.DEVNULL
+    )
+
+
+def generated(d, server):
+    [directory] = d.root.glob(f"shops/*server-{d.ip(server)}")
+    return directory
+
+
 def secrets(d):
     return json.loads((d.root / "shops/keep/cluster.json").read_text())
 
@@ -53,7 +67,7 @@ def wait_until_ready(d, node):
 
 
 def start_server(d, name):
-    shutil.copytree(d.root / f"shops/server-{d.ip(name)}", d.root / name / "config")
+    shutil.copytree(generated(d, name), d.root / name / "config")
     _start_agent(d, name, server_of="shops")
 
 
@@ -81,9 +95,7 @@ def issue_certificate(d, name, datacenter):
 
 def copy_certificate(d, node):
     for name in ("tls/cert.pem", "tls/key.pem"):
-        d.write(
-            node.config / name, (d.root / f"shops/server-{node.ip}" / name).read_text()
-        )
+        d.write(node.config / name, (generated(d, node.name) / name).read_text())
 
 
 def _start_client(d, name):
@@ -97,31 +109,22 @@ def _start_client(d, name):
 
 
 def _start_london(d):
-    rules = policy("docs/how-to/secure/acls.md", 'acl = "write"')
-    config = {
-        "server": True,
-        "bootstrap_expect": 1,
-        "datacenter": "london",
-        "retry_join_wan": [d.ip(f"wan-{node.name}") for node in d.cluster.servers],
-        "encrypt": secrets(d)["encrypt"],
-        "ca_file": "tls/ca.pem",
-        "cert_file": "tls/cert.pem",
-        "key_file": "tls/key.pem",
-        "verify_incoming": True,
-        "verify_server_hostname": True,
-        "acl": {
-            "enabled": True,
-            "default_policy": "deny",
-            "enable_token_replication": True,
-            "tokens": {
-                "agent": d.tokens["agents"],
-                "replication": d.create_token("replication", rules),
-            },
-        },
-    }
-    d.write("london/config/pyconsul.json", json.dumps(config))
-    d.write("london/config/tls/ca.pem", (d.root / "shops/keep/tls/ca.pem").read_text())
-    issue_certificate(d, "london", "london")
+    rules = policy("docs/how-to/secure/second-datacenter.md")
+    d.write("shops/keep/replication.token", d.create_token("replication", rules))
+    secure_init(
+        d,
+        printed(
+            "pyconsul secure-init -dir=shops -datacenter=london 10.1.0.1",
+            {"10.1.0.1": d.ip("london")},
+        ),
+    )
+    # The link between the datacenters has its own addresses, as with NAT.
+    file = generated(d, "london") / "pyconsul.hcl"
+    text = file.read_text()
+    for node in d.cluster.servers:
+        text = text.replace(f'"{node.ip}"', json.dumps(d.ip(f"wan-{node.name}")))
+    d.write(file, text)
+    shutil.copytree(file.parent, d.root / "london/config")
     _start_agent(d, "london", server_of="london")
 
 

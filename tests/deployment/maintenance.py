@@ -70,10 +70,9 @@ def rotate_gossip_key(d):
 
 @operation()
 def renew_certificates(d):
-    d.admin(printed("pyconsul secure-init -dir=shops -renew"))
-    for node in d.cluster.servers:
+    datacenters.secure_init(d, printed("pyconsul secure-init -dir=shops -renew"))
+    for node in (*d.cluster.servers, d.nodes["london"]):
         datacenters.copy_certificate(d, node)
-    datacenters.issue_certificate(d, "london", "london")
 
 
 @operation(when_settled=True, weight=0.5)
@@ -110,11 +109,13 @@ def rotate_mesh_ca(d):
 
 @operation(when_settled=True, weight=0.5)
 def add_server(d):
+    _install_server(d, printed("pyconsul secure-init -dir=shops"))
+
+
+def _install_server(d, command):
     require(len(d.cluster.servers) < 5)
     name = f"server-{3 + next(d.numbers)}"
-    d.admin(
-        printed("pyconsul secure-init -dir=shops 10.0.0.4", {"10.0.0.4": d.ip(name)})
-    )
+    datacenters.secure_init(d, [*command, d.ip(name)])
     datacenters.start_server(d, name)
     datacenters.wait_until_ready(d, d.nodes[name])
     for client in CLIENTS:  # The new file has the server's address in retry_join.
@@ -124,7 +125,26 @@ def add_server(d):
 @operation("leader", "follower", when_settled=True)
 def replace_server(d, target):
     old = d.nodes[outages.resolve(d, target)]
-    add_server(d)
+    _install_server(d, _removal(old))
+    _retire(d, old)
+
+
+@operation("leader", "follower", when_settled=True, weight=0.5)
+def remove_server(d, target):
+    require(len(d.cluster.servers) > 3)
+    old = d.nodes[outages.resolve(d, target)]
+    datacenters.secure_init(d, _removal(old))
+    _retire(d, old)
+
+
+def _removal(node):
+    return printed(
+        "pyconsul secure-init -dir=shops -remove=10.0.0.1", {"10.0.0.1": node.ip}
+    )
+
+
+def _retire(d, old):
+    shutil.rmtree(datacenters.generated(d, old.name))
     outages.wait_until_safe(d)
     old.running = False  # The supervisor must not start it again.
     d.admin(printed("pyconsul leave"), old)
