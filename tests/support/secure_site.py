@@ -35,7 +35,7 @@ pyconsul() {
 
 def page_blocks(page, language="sh"):
     """Return the code blocks of a guide, including those within list items."""
-    text = (ROOT / "docs/how-to" / page).read_text("utf-8")
+    text = (ROOT / page).read_text("utf-8")
     found = re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.M | re.S)
     return [textwrap.dedent(block) for block in found]
 

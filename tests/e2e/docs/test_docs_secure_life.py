@@ -40,7 +40,9 @@ def restart(site, nodes):
 
 
 def add_london(site):
-    token, generate, verify, direct = page_blocks("secure/second-datacenter.md")
+    token, generate, verify, direct = page_blocks(
+        "docs/how-to/secure/second-datacenter.md"
+    )
     addresses = ["10.1.0.1", "10.1.0.2", "10.1.0.3"][: scaled(1, 3)]
     site.type(token + re.sub("10.1.0.1 .*", " ".join(addresses), generate))
     for address in addresses:
@@ -64,7 +66,7 @@ def test_a_second_datacenter_and_the_rotation_of_all_secrets(site):
     root = server.request("GET", "/v1/connect/ca/roots")["ActiveRootID"]
 
     prepare, *tls, management, clone, delete, gossip, mesh = page_blocks(
-        "secure/rotate-secrets.md"
+        "docs/how-to/secure/rotate-secrets.md"
     )
     site.type(prepare)
     for block in tls:
@@ -97,13 +99,13 @@ def test_a_second_datacenter_and_the_rotation_of_all_secrets(site):
 @pytest.mark.timeout(300)
 def test_backup_outage_recovery_and_the_loss_of_all_servers(site):
     save, inspect, restore, prepare, rebuild = page_blocks(
-        "operate/backup-and-restore.md"
+        "docs/how-to/operate/backup-and-restore.md"
     )
     addresses = ["10.1.0.3", "10.1.0.4", "10.1.0.1", "10.1.0.2"]
     site.type(CREATE + " ".join(addresses))
     servers = [site.start(address) for address in addresses]
     site.wait()
-    rotation = page_blocks("secure/rotate-secrets.md")
+    rotation = page_blocks("docs/how-to/secure/rotate-secrets.md")
     site.type(rotation[0] + rotation[4])  # The servers' files keep the old token.
     site.copy_files()
     servers[0].request("PUT", "/v1/kv/app", b"saved")
@@ -116,13 +118,13 @@ def test_backup_outage_recovery_and_the_loss_of_all_servers(site):
     for server in servers:
         server.process.close()
     del servers[:2]
-    [peers] = page_blocks("operate/outage-recovery.md", "json")
+    [peers] = page_blocks("docs/how-to/operate/outage-recovery.md", language="json")
     ids = ((one.process.directory / "data/node-id").read_text() for one in servers)
     peers = re.sub("[0-9a-f-]{36}", lambda _: next(ids).strip(), site.local(peers))
     for server in servers:
         (server.process.directory / "data/raft/peers.json").write_text(peers)
         server.process.start()
-    [check] = page_blocks("operate/outage-recovery.md")
+    [check] = page_blocks("docs/how-to/operate/outage-recovery.md")
     assert site.type(check).count(":8300") == 2
     servers.append(site.start("10.1.0.5"))
     client = site.start("10.1.0.9", "client")
@@ -168,7 +170,7 @@ def test_the_only_server_is_replaced(site):
     site.type(CREATE + "10.0.0.1; . shops/keep/env.sh")
     first = site.start("10.0.0.1")
     site.type("pyconsul wait; pyconsul kv put app kept")
-    site.type(page_blocks("secure/secure-cluster.md")[-1])
+    site.type(page_blocks("docs/how-to/secure/secure-cluster.md")[-1])
     new = site.start("10.0.0.5")
     wait_for_voters(new, [first, new])
     site.type("pyconsul leave")
