@@ -29,7 +29,7 @@ sys.path.insert(0, str(HERE.parent / "support"))  # Both have a cluster.py.
 
 import public_grpc  # noqa: E402
 from cluster import Loopback  # noqa: E402
-from harness import quantile, rss_mb  # noqa: E402
+from harness import PYTHON, quantile, rss_mb  # noqa: E402
 from light_dataplane import LightDataplane  # noqa: E402
 from public_grpc import bearer, pod, with_status  # noqa: E402
 from real_dataplane import DATAPLANE, MISSING, dataplane, traffic  # noqa: E402
@@ -70,7 +70,7 @@ class Server(SecuredAgent):
         self._stalls = self.directory / "stalls"
         self._stalls.write_bytes(bytes(16))
         script = self.directory / "server"
-        ticking = f"'{sys.executable}' '{HERE / 'ticking.py'}' '{self._stalls}'"
+        ticking = f"'{PYTHON}' '{HERE / 'ticking.py'}' '{self._stalls}'"
         script.write_text(f'#!/bin/sh\nexec {ticking} "$@"\n')
         script.chmod(0o700)
         self.program = str(script)

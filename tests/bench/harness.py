@@ -20,7 +20,11 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-BIN = Path(sys.executable).parent
+BUILD = os.environ.get("BENCH_BUILD", "")
+"""The directory of an unpacked ``make dist`` archive to measure, if any."""
+BIN = Path(BUILD, "bin").absolute() if BUILD else Path(sys.executable).parent
+PYTHON = str(BIN.parent / "runtimes/current/bin/python3") if BUILD else sys.executable
+"""The interpreter of the measured programs. Load generators use ``sys.executable``."""
 SERVER_CORE, LOAD_CORE = "0", "1"
 
 

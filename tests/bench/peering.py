@@ -17,13 +17,13 @@ import json
 import os
 import statistics
 import struct
-import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from harness import BIN, PYTHON
 from secured_cluster import SecuredAgent, certificates, cpu_s, exit_on_sigterm, put
 
 from pyconsul.endpoints.peering.exchange import exchange_secret
@@ -34,7 +34,7 @@ from pyconsul.peering.messages import STREAM_PATH, Open, ResourceType
 from pyconsul.peering.tokens import decode_token
 from pyconsul.types.peering.records import Peering
 
-PYCONSUL = str(Path(sys.executable).parent / "pyconsul")
+PYCONSUL = str(BIN / "pyconsul")
 INSTANCES = 5
 CHANGES = 21
 TIMEOUT_S = 120
@@ -74,7 +74,7 @@ def cluster(
                 stalls.write_bytes(bytes(16))
                 ticking = Path(__file__).with_name("ticking.py")
                 script.write_text(
-                    f'#!/bin/sh\nexec "{sys.executable}" "{ticking}" "{stalls}" "$@"\n'
+                    f'#!/bin/sh\nexec "{PYTHON}" "{ticking}" "{stalls}" "$@"\n'
                 )
                 script.chmod(0o700)
                 server.program = str(script)

@@ -133,7 +133,7 @@ ROWS = [
         for count, connections in ((1, "1 connection"), (16, "16 connections"))
     ),
     Row("Transaction of 8 sets", wrk('"/v1/txn"', "PUT", TXN)),
-    Row("Session create, acquire, release, destroy", locks, optional=True),
+    Row("Session create, acquire, release, destroy", locks),
     Row("Catalog register", wrk('"/v1/catalog/register"', "PUT", REGISTER)),
     # These rows are last because the client agent continues to watch the services.
     Row("DNS, 1,000 services", dns, "client agent", warm_up=8 * SERVICES),

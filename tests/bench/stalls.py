@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness import Http, cpu_s, free_ports, rss_mb, wait_for
+from harness import PYTHON, Http, cpu_s, free_ports, rss_mb, wait_for
 
 from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive_file
 from pyconsul.types.gomsgpack import pack
@@ -59,16 +59,15 @@ class Ticking:
         self.file.write_bytes(bytes(16))
         self.port, self.dns, lan, wan, server = free_ports(5)
         command = [
-            sys.executable, str(HERE / "ticking.py"), str(self.file), "agent",
+            PYTHON, str(HERE / "ticking.py"), str(self.file), "agent",
             "-server", "-bootstrap-expect=1", f"-data-dir={self.folder}/data",
             "-bind=127.0.0.1", "-node=bench", f"-http-port={self.port}",
             f"-dns-port={self.dns}", f"-serf-lan-port={lan}", f"-serf-wan-port={wan}",
             f"-server-port={server}", "-grpc-port=-1", "-log-level=warn",
             *self.flags,
         ]  # fmt: skip
-        # Compiled once, as what is installed.
-        env = os.environ | {"PYTHONPYCACHEPREFIX": f"{self.folder}/compiled"}
-        env.pop("PYTHONDONTWRITEBYTECODE", None)
+        env = dict(os.environ)
+        env.pop("PYTHONDONTWRITEBYTECODE", None)  # An installation has bytecode.
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=env)
         wait_for(self.port)
         self.http = Http(self.port)

@@ -21,7 +21,7 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 
-from harness import BIN, Agent, agent, cpu_s, quantile, rss_mb
+from harness import BIN, PYTHON, Agent, agent, cpu_s, quantile, rss_mb
 from run import register
 
 ROUNDS = 7
@@ -180,7 +180,7 @@ def bench(rounds: int) -> None:
                 once(run, template, folder, rounds)
             for template, goal in zip(templates, ("15", "15", "5.5"), strict=True):
                 changes(run, template, folder, goal)
-            words = [sys.executable, "-c", VIEWS, f"127.0.0.1:{run.http_port}"]
+            words = [PYTHON, "-c", VIEWS, f"127.0.0.1:{run.http_port}"]
             subprocess.run(words, env=environment(folder), check=True)
 
 

@@ -29,7 +29,18 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from harness import Agent, Http, agent, consul_program, cpu_s, quantile, rss_mb
+from harness import (
+    BIN,
+    BUILD,
+    PYTHON,
+    Agent,
+    Http,
+    agent,
+    consul_program,
+    cpu_s,
+    quantile,
+    rss_mb,
+)
 
 ROOT = Path(__file__).parents[2]
 TEMPLATE = (
@@ -69,8 +80,11 @@ class Tool:
         environment = dict(os.environ, PYTHONPATH=os.pathsep.join(map(str, roots)))
         # An installed tool has cached bytecode.
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        program = [PYTHON, "-c", "from pyconsul_template.cli import main; main()"]
+        if BUILD and self.source == ROOT:
+            program = [str(BIN / "pyconsul-template")]
         command = [
-            *(sys.executable, "-c", "from pyconsul_template.cli import main; main()"),
+            *program,
             f"-consul-addr=127.0.0.1:{server.http_port}",
             f"-template={self.directory}/{self.template}:{self.output}",
         ]

@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from harness import Http, cpu_s, free_ports, wait_for
+from harness import PYTHON, Http, cpu_s, free_ports, wait_for
 
 SERVICES = NODES = 1000
 OPEN = 200
@@ -132,7 +132,7 @@ def main() -> None:
     seconds = int(sys.argv[1]) if len(sys.argv) > 1 else 20
     port, lan, wan, server = free_ports(4)
     command = [
-        sys.executable, "-m", "pyconsul.cli.main", "agent", "-dev", "-node=bench",
+        PYTHON, "-m", "pyconsul.cli.main", "agent", "-dev", "-node=bench",
         f"-http-port={port}", "-dns-port=-1", f"-serf-lan-port={lan}",
         f"-serf-wan-port={wan}", f"-server-port={server}", "-grpc-port=-1",
         "-log-level=warn", "-hcl=limits { http_max_conns_per_client = 1000 }",
