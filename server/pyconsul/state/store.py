@@ -69,6 +69,7 @@ from pyconsul.types.messages import (
     DeregisterRequest,
     RegisterRequest,
     Row,
+    SessionRequest,
     TombstoneRequest,
     TxnOp,
     TxnResponse,
@@ -127,6 +128,7 @@ class StateStore:
             commands.REGISTER: self._register,
             commands.DEREGISTER: self._deregister,
             commands.KVS: self._kvs,
+            commands.SESSION: self._session,
             commands.TOMBSTONE: self._tombstone,
             commands.TXN: self._transaction,
             commands.LOG_RULES: self._log_rules,
@@ -267,6 +269,11 @@ class StateStore:
 
     def _kv_history(self, index: int, body: memoryview) -> object:
         return self.kv_history.apply(index, decode(body, HistoryCommand))
+
+    def _session(self, index: int, body: memoryview) -> object:
+        request = decode(body, SessionRequest)
+        self._journal.begin()
+        return self._session_table.apply(index, request)
 
     def _apply_declared(
         self,

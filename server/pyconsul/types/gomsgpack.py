@@ -418,7 +418,7 @@ def _make_reader(kind: type) -> _Convert:
                 raise _with_field_name(kind, wire, error) from None
         return kind(**values)
 
-    # A type with a special case here must be in ``_IRREGULAR``.
+    # A type with a special case here must be in ``_IRREGULAR`` or ``_LEGACY``.
     if kind is HealthCheckDefinition:
         # Nearly all definitions are empty, and have many fields.
         empty = HealthCheckDefinition()
@@ -442,8 +442,11 @@ def _field_decoder(kind: type, field: FieldInfo) -> Callable[[bytes], Any]:
     return lambda data: convert(unpack(data))
 
 
-_IRREGULAR = (HealthCheckDefinition, Session)
-_typed_decoders = TypedDecoders(_field_decoder, _UNSIGNED, _IRREGULAR, MsgpackError)
+_IRREGULAR = (HealthCheckDefinition,)
+_LEGACY: dict[type, str] = {Session: "Checks"}
+_typed_decoders = TypedDecoders(
+    _field_decoder, _UNSIGNED, _IRREGULAR, MsgpackError, _LEGACY
+)
 
 
 def _optional_items(*keys: str) -> Callable[[Plain], Any]:

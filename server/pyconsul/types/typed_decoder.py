@@ -13,7 +13,7 @@ errors.
 from __future__ import annotations
 
 import types
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from typing import (
     Annotated,
     Any,
@@ -58,6 +58,8 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
     - ``unsigned``: the wire names of the fields that are unsigned integers.
     - ``irregular``: the record classes that only the general decoder can handle.
     - ``invalid``: the exception type that the general decoder raises.
+    - ``legacy``: by record class, the wire name of a field that the class lacks. Only
+      the general decoder can handle a record in which that field is set.
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
         unsigned: Container[str],
         irregular: Container[type],
         invalid: type[Exception],
+        legacy: Mapping[type, str],
     ) -> None:
+        self._legacy = legacy
         self._field_decoder = field_decoder
         self._unsigned = unsigned
         self._irregular = irregular
@@ -128,6 +132,8 @@ class TypedDecoders(dict[type, Callable[[Any], Any]]):
             arguments.append(f"{name}={value}")
             wire_field = msgspec.field(name=field.encode_name, default=default)
             declared.append((name, checked, wire_field))
+        if legacy := self._legacy.get(kind):
+            declared.append((legacy, None, None))
         wire_type = msgspec.defstruct(kind.__name__, declared, kw_only=True, gc=False)
         return _WireStruct(wire_type, f"{_add(kind, scope)}({', '.join(arguments)})")
 

@@ -10,6 +10,7 @@ import pytest
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.types.gomsgpack import (
     MsgpackError,
+    decode,
     from_plain,
     pack,
     to_plain,
@@ -33,6 +34,7 @@ from pyconsul.types.records import (
     HealthCheckDefinition,
     NodeService,
     ServiceAddress,
+    ServiceCheckRef,
     Session,
     Weights,
 )
@@ -51,6 +53,7 @@ SAMPLES = [
     KeyRequest(key="k", min_query_index=(1 << 64) - 1),
     RegisterRequest(node="n", service=SERVICE, checks=[CHECK]),
     SessionRequest(session=Session(node_checks=["a"])),
+    SessionRequest(session=Session(service_checks=[ServiceCheckRef(id="c")])),
     TxnRequest(ops=[SET]),
     KVSRequest(op="set", dir_ent=SET.kv.dir_ent),
 ]
@@ -79,6 +82,11 @@ def test_both_decoders_agree_on_every_field(sample: Any) -> None:
         except MsgpackError:
             expected = "None"
         assert repr(try_decode(data, kind)) in (expected, "None"), plain
+
+
+def test_a_session_keeps_the_checks_of_the_legacy_field():
+    data = pack({"Session": {"Checks": ["old"], "NodeChecks": ["new"]}})
+    assert decode(data, SessionRequest).session.node_checks == ["new", "old"]
 
 
 @pytest.mark.parametrize("mode", [{}, {"allow_stale": 1}, {"require_consistent": 1}])

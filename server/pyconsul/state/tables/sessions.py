@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,7 +20,6 @@ from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.types.catalog_keys import NodeKey, node_key
 from pyconsul.types.errors import CommandError
-from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import HealthCheck, Session
 
@@ -63,12 +61,11 @@ class SessionTable(Table[Session]):
         session = self.find(key)
         return self.as_read([session] if session is not None else [])
 
-    def apply(self, index: int, body: Any) -> object:
+    def apply(self, index: int, request: SessionRequest) -> object:
         """Apply a Raft command that creates or destroys a session.
 
         Returns the ID of a created session, and otherwise ``True``.
         """
-        request = from_plain(body, SessionRequest)
         if request.op == "create":
             return self._create(index, request.session)
         if request.op != "destroy":
@@ -175,5 +172,4 @@ SCHEMA = Schema(
     key=lambda session: session.id,
     read=struct_reader(Session),
     indexes={"node": lambda session: (node_key(session.node),)},
-    commands={SESSION: SessionTable.apply},
 )
