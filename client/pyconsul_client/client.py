@@ -11,21 +11,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from .alarms import Alarms
-from .api.agent import AgentApi
-from .api.catalog import CatalogApi
-from .api.changes import ChangesApi
-from .api.event import EventApi
-from .api.health import HealthApi
-from .api.kv import KVApi
-from .api.peering import PeeringApi
-from .api.session import SessionApi
-from .api.status import StatusApi
-from .api.txn import TxnApi
 from .arguments import payload
 from .caller import Caller, decode
 from .errors import ArgumentError, OptionsError
 from .http.responses import error_of
-from .lock_keys import Mutex, Semaphore, holder
 from .locks import CLOCK_CHECK_S, Lock, LockRules, Waiters, lead, now
 from .options import Options, resolve
 from .queries import Queries
@@ -35,8 +24,18 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from .api.acl import ACLApi
+    from .api.agent import AgentApi
+    from .api.catalog import CatalogApi
+    from .api.changes import ChangesApi
     from .api.config import ConfigApi
+    from .api.event import EventApi
+    from .api.health import HealthApi
+    from .api.kv import KVApi
+    from .api.peering import PeeringApi
     from .api.query import PreparedQueryApi
+    from .api.session import SessionApi
+    from .api.status import StatusApi
+    from .api.txn import TxnApi
     from .mesh.connect import Connect
     from .records import KVPair
     from .registration import Registration
@@ -102,17 +101,7 @@ class Client:
         self.transport: Transport = transport or HttpTransport(self.options)
         self.queries = Queries(self.options.datacenter, strict=True)
         """Builds the queries that a ``Views`` can watch."""
-        caller = self._caller = Caller(self.transport, self.options)
-        self.kv = KVApi(caller)
-        self.catalog = CatalogApi(caller)
-        self.health = HealthApi(caller)
-        self.session = SessionApi(caller)
-        self.agent = AgentApi(caller)
-        self.event = EventApi(caller)
-        self.txn = TxnApi(caller)
-        self.peering = PeeringApi(caller)
-        self.changes = ChangesApi(caller)
-        self.status = StatusApi(caller)
+        self._caller = Caller(self.transport, self.options)
         self._service = service
         self._alarms = Alarms(now, CLOCK_CHECK_S)
         self._waiters = WeakValueDictionary[tuple[str, int], Waiters]()
@@ -136,6 +125,76 @@ class Client:
         await self.transport.aclose()
 
     # These groups are imported on first use, so that the tools start quickly.
+
+    @cached_property
+    def kv(self) -> KVApi:
+        """The calls for the KV store."""
+        from .api.kv import KVApi
+
+        return KVApi(self._caller)
+
+    @cached_property
+    def catalog(self) -> CatalogApi:
+        """The calls for the catalog."""
+        from .api.catalog import CatalogApi
+
+        return CatalogApi(self._caller)
+
+    @cached_property
+    def health(self) -> HealthApi:
+        """The calls for health checks."""
+        from .api.health import HealthApi
+
+        return HealthApi(self._caller)
+
+    @cached_property
+    def session(self) -> SessionApi:
+        """The calls for sessions."""
+        from .api.session import SessionApi
+
+        return SessionApi(self._caller)
+
+    @cached_property
+    def agent(self) -> AgentApi:
+        """The calls for the local agent."""
+        from .api.agent import AgentApi
+
+        return AgentApi(self._caller)
+
+    @cached_property
+    def event(self) -> EventApi:
+        """The calls for user events."""
+        from .api.event import EventApi
+
+        return EventApi(self._caller)
+
+    @cached_property
+    def txn(self) -> TxnApi:
+        """The calls for transactions."""
+        from .api.txn import TxnApi
+
+        return TxnApi(self._caller)
+
+    @cached_property
+    def peering(self) -> PeeringApi:
+        """The calls for cluster peering."""
+        from .api.peering import PeeringApi
+
+        return PeeringApi(self._caller)
+
+    @cached_property
+    def changes(self) -> ChangesApi:
+        """The calls for the change history."""
+        from .api.changes import ChangesApi
+
+        return ChangesApi(self._caller)
+
+    @cached_property
+    def status(self) -> StatusApi:
+        """The calls for the Raft status."""
+        from .api.status import StatusApi
+
+        return StatusApi(self._caller)
 
     @cached_property
     def acl(self) -> ACLApi:
@@ -241,6 +300,8 @@ class Client:
 
         To share a lock with ``consul lock PREFIX``, use the key ``PREFIX/.lock``.
         """
+        from .lock_keys import Mutex
+
         claim = Mutex(self.kv, key, payload("value", value))
         waiters = self._waiters.setdefault((key, 0), Waiters())
         return Lock(
@@ -269,6 +330,8 @@ class Client:
         compatible with ``consul lock -n``. The other parameters are the same as for
         ``lock``.
         """
+        from .lock_keys import Semaphore
+
         claim = Semaphore(self.kv, prefix, limit, payload("value", value))
         waiters = self._waiters.setdefault((prefix, limit), Waiters())
         return Lock(
@@ -301,4 +364,6 @@ class Client:
 
     async def leader(self, key: str) -> KVPair | None:
         """Return the leader's KV entry at ``key``, or ``None`` if no leader exists."""
+        from .lock_keys import holder
+
         return await holder(self.kv, key)

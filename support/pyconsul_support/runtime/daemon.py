@@ -13,15 +13,16 @@ from collections.abc import (
     Coroutine,
     Mapping,
 )
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_support.errors import ClientError
 from pyconsul_support.platform import signals
 
 from .lifecycle import Lifecycle
 from .notify import Notifier
-from .status import StatusPage
-from .status_http import serving
+
+if TYPE_CHECKING:
+    from .status import StatusPage
 
 T = TypeVar("T")
 
@@ -125,6 +126,8 @@ async def until_stopped(
     the release of a lock, can finish. Raises ToolError if it cannot listen.
     """
     import anyio
+
+    from .status_http import serving
 
     failure: ClientError | None = None
     with Daemon() as daemon:

@@ -8,31 +8,34 @@ exits with the child's status when the child exits.
 
 from __future__ import annotations
 
-import asyncio
-import gc
-import json
-import logging
-import os
-import sys
-from collections.abc import Coroutine, Sequence
-from typing import Any
+from pyconsul_support.runtime.startup import loading
 
-import msgspec
+with loading():
+    import gc
+    import json
+    import logging
+    import os
+    import sys
+    from collections.abc import Coroutine, Sequence
+    from typing import TYPE_CHECKING, Any
 
-from pyconsul_client.commandline import exit_process
-from pyconsul_client.commandline import run as run_command
-from pyconsul_support.platform.event_loop import new_event_loop
-from pyconsul_support.platform.service import run_program
-from pyconsul_support.runtime.exits import FAILED, OK, ToolError
-from pyconsul_support.system.terminal import printable
-from pyconsul_template import logs
-from pyconsul_template.data.source import NoData, Source, ViewsLike
-from pyconsul_template.errors import ConfigError, TemplateError
-from pyconsul_template.languages import open_template
-from pyconsul_template.settings.flags import FLAGS, settings_of
-from pyconsul_template.settings.plans import Settings
-from pyconsul_toolkit.commandline import Tool, ToolArguments
-from pyconsul_toolkit.logins import Logins
+    import msgspec
+
+    from pyconsul_client.commandline import exit_process
+    from pyconsul_client.commandline import run as run_command
+    from pyconsul_support.platform.event_loop import new_event_loop
+    from pyconsul_support.platform.service import run_program
+    from pyconsul_support.runtime.exits import FAILED, OK, ToolError
+    from pyconsul_support.system.terminal import printable
+    from pyconsul_template import logs
+    from pyconsul_template.errors import ConfigError, TemplateError
+    from pyconsul_template.settings.flags import FLAGS, settings_of
+    from pyconsul_template.settings.plans import Settings
+    from pyconsul_toolkit.commandline import Tool, ToolArguments
+    from pyconsul_toolkit.logins import Logins
+
+if TYPE_CHECKING:
+    from pyconsul_template.data.source import ViewsLike
 
 log = logging.getLogger("pyconsul_template")
 
@@ -65,8 +68,7 @@ COMMON = {
 
 def main() -> None:
     """Run the command with the process's arguments and exit."""
-    # Objects created at startup are long-lived, and scanning them for cycles costs a
-    # tenth of the startup time.
+    # Most objects are long-lived results, which frequent collections would only scan.
     gc.set_threshold(GC_OBJECTS, 10, 10)
     if should_reap(sys.argv[1:], is_first=os.getpid() == 1):
         from pyconsul_support.platform.init_process import fork_under_init
@@ -106,6 +108,9 @@ def _run(call: ToolArguments) -> int:
 
 def _render(call: ToolArguments) -> int:
     def load(*, is_start: bool = False) -> Settings:
+        from pyconsul_template.data.source import NoData, Source
+        from pyconsul_template.languages import open_template
+
         settings = settings_of(call)
         is_brief = settings.once or call.switch("parse-only")
         if (
@@ -121,7 +126,8 @@ def _render(call: ToolArguments) -> int:
         return settings
 
     try:
-        settings = load(is_start=True)
+        with loading():
+            settings = load(is_start=True)
     except TemplateError as error:
         raise ToolError(FAILED, str(error)) from error
     if call.switch("parse-only"):
@@ -134,7 +140,8 @@ def _render(call: ToolArguments) -> int:
         from pyconsul_template.data.from_file import load_data_file
 
         given = load_data_file(settings.data)
-    from pyconsul_template.service import serve
+    with loading():
+        from pyconsul_template.service import serve
 
     def log_in(settings: Settings) -> Settings:
         if given is None:
@@ -165,6 +172,8 @@ def _status(call: ToolArguments) -> int:
 
 
 def _run_loop(work: Coroutine[Any, Any, int]) -> int:
+    import asyncio
+
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
 

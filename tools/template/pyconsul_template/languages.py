@@ -10,7 +10,6 @@ from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError
-from pyconsul_template.jinja.template import Template
 from pyconsul_template.settings.plans import SYNTAXES, TemplateSource
 
 if TYPE_CHECKING:
@@ -77,7 +76,7 @@ def open_single(source: TemplateSource, data: Source) -> CompiledTemplate:
     if is_detected(source):
         return _open_detected(source, data)
     try:
-        return Template(source, data)
+        return _open_jinja(source, data)
     except TemplateError as error:
         if not _has_action(source, _text(source), GO_MARKS):
             raise
@@ -93,7 +92,7 @@ def _open_detected(source: TemplateSource, data: Source) -> CompiledTemplate:
     """
     text = _text(source)
     try:
-        jinja = Template(source, data)
+        jinja = _open_jinja(source, data)
     except TemplateError as error:
         looks_like_go = _has_action(source, text, GO_MARKS)
         # Go would copy the statements of a broken Jinja2 template to the output.
@@ -110,6 +109,12 @@ def _open_detected(source: TemplateSource, data: Source) -> CompiledTemplate:
         with contextlib.suppress(TemplateError):
             return _open_go(source, data)
     return jinja
+
+
+def _open_jinja(source: TemplateSource, data: Source) -> CompiledTemplate:
+    from pyconsul_template.jinja.template import Template
+
+    return Template(source, data)
 
 
 def _open_go(source: TemplateSource, data: Source) -> CompiledTemplate:

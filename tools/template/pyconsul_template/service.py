@@ -3,6 +3,8 @@
 SIGHUP reloads the configuration and templates. If the new versions are invalid, the
 previous versions stay in use. A child process keeps running across a reload unless its
 own settings changed.
+
+Optional features are imported on first use, because ``-once`` must start quickly.
 """
 
 from __future__ import annotations
@@ -25,13 +27,10 @@ from pyconsul_support.platform.signals import forwarded
 from pyconsul_support.runtime.daemon import Daemon, background
 from pyconsul_support.runtime.exits import BAD_CONFIG, FAILED, OK, STOPPED, ToolError
 from pyconsul_support.runtime.lifecycle import PidFileError
-from pyconsul_support.runtime.status_http import serving
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.commands import server_environment
 from pyconsul_template.actions.rolling import RollingReloader
 from pyconsul_template.data.connection import Connection, connection_key
-from pyconsul_template.data.dedup import DedupViews
 from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import ViewsLike
 from pyconsul_template.engine.runner import Runner
@@ -39,20 +38,15 @@ from pyconsul_template.errors import ConfigError, RunError, TemplateError
 from pyconsul_template.logs import set_up
 from pyconsul_template.output.dry_run import print_to_stdout
 from pyconsul_template.settings.files import config_files
-from pyconsul_template.settings.plans import NONE, Settings
-from pyconsul_template.status.page import RenderedOutput, TemplatePage
-from pyconsul_template.status.report import (
-    Status,
-    WatchStatus,
-    explanation,
-    status_of,
-    summary,
-)
-from pyconsul_template.status.statsd import report_metrics
+from pyconsul_template.settings.plans import NONE, ChildPlan, Settings
 
 if TYPE_CHECKING:
+    from pyconsul_template.actions.child import Child
     from pyconsul_template.coordination import Coordination
+    from pyconsul_template.data.dedup import DedupViews
     from pyconsul_template.data.held import HeldViews
+    from pyconsul_template.status.page import RenderedOutput
+    from pyconsul_template.status.report import Status, WatchStatus
 
 log = logging.getLogger("pyconsul_template")
 
@@ -122,14 +116,14 @@ class Service:
 
     async def run(self) -> int:
         """Serve the status page and render the templates; return the exit status."""
-        daemon, page = self._daemon, TemplatePage(self.status, self._texts)
+        daemon = self._daemon
         self._handle_signals()
         self._watch_config()
         try:
             async with (
-                serving(self._settings.status_addr, page, failure=BAD_CONFIG),
+                self._status_server(),
                 background(
-                    daemon.systemd.send_heartbeats(lambda: summary(self.status())),
+                    daemon.systemd.send_heartbeats(self._summary),
                     self._config_files.watch(
                         lambda _: daemon.reload_requested.set(), QUIET_S
                     ),
@@ -147,8 +141,24 @@ class Service:
             # The children use their credentials until they exit.
             await self._providers.aclose()
 
+    def _status_server(self) -> contextlib.AbstractAsyncContextManager[object]:
+        if not self._settings.status_addr:
+            return contextlib.nullcontext()
+        from pyconsul_support.runtime.status_http import serving
+        from pyconsul_template.status.page import TemplatePage
+
+        page = TemplatePage(self.status, self._texts)
+        return serving(self._settings.status_addr, page, failure=BAD_CONFIG)
+
+    def _summary(self) -> str:
+        from pyconsul_template.status.report import summary
+
+        return summary(self.status())
+
     def status(self) -> Status | None:
         """Return the tool's status, or ``None`` before rendering has started."""
+        from pyconsul_template.status.report import status_of
+
         if self._runner is None:
             return None
         waits = (self._runner.delivery.commands.gate.waits_for, self._rolling.waits_for)
@@ -164,6 +174,8 @@ class Service:
         )
 
     def _watches(self, runner: Runner) -> WatchStatus | None:
+        from pyconsul_template.status.report import WatchStatus
+
         conn = self._connection
         follows = self._shared_views is not None and not self._is_leader
         if conn is None or follows:
@@ -188,6 +200,8 @@ class Service:
         It consists of each template's latest output and the setting that determines
         which HTTP clients are allowed to read it.
         """
+        from pyconsul_template.status.page import RenderedOutput
+
         runner = self._runner
         if runner is None:
             return RenderedOutput(self._settings.render_visibility)
@@ -224,10 +238,14 @@ class Service:
         for child in self._children:
             child.send(number)
 
+    def _new_child(self, plan: ChildPlan) -> Child:
+        from pyconsul_template.actions.child import Child
+
+        return Child(plan, server_environment(self._settings))
+
     async def _run(self) -> int:
         settings = self._settings
-        environment = server_environment(settings)
-        self._children = [Child(plan, environment) for plan in settings.children]
+        self._children = [self._new_child(plan) for plan in settings.children]
         is_preview = settings.dry or settings.explain or self._static_data is not None
         if is_preview or not (settings.rollout or settings.register):
             return await self._run_until_stopped()
@@ -333,9 +351,8 @@ class Service:
         kept = {c.plan: c for c in self._children if c.plan in settings.children}
         self._children = [c for c in self._children if c.plan not in kept]
         await self._stop_children(OK)
-        environment = server_environment(settings)
         self._children = [
-            kept[plan] if plan in kept else Child(plan, environment)
+            kept[plan] if plan in kept else self._new_child(plan)
             for plan in settings.children
         ]
         if self._coordination is not None:
@@ -473,6 +490,8 @@ class Service:
             if self._coordination is not None:
                 await self._coordination.attach(runner)
             if settings.explain:
+                from pyconsul_template.status.report import explanation, status_of
+
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(EXPLAIN_S):
                         await runner.run()
@@ -483,6 +502,8 @@ class Service:
                 return OK
             side = [] if settings.once else [runner.watch_files()]
             if settings.telemetry is not None and settings.telemetry.statsd_address:
+                from pyconsul_template.status.statsd import report_metrics
+
                 side.append(report_metrics(settings.telemetry, self.status))
             async with background(*side):
                 await runner.run()
@@ -503,6 +524,8 @@ class Service:
         if self._static_data is not None or plan is None:
             yield self._static_data or views
             return
+        from pyconsul_template.data.dedup import DedupViews
+
         shared = DedupViews(client, views, self.changed, plan, self._settings)
         self._shared_views = shared
         async with background(shared.run(self._set_leader)):

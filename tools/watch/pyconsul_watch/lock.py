@@ -30,6 +30,7 @@ from pyconsul_client.errors import (
 )
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import Options, from_flags
+from pyconsul_support.runtime.startup import loading
 
 from .messages import (
     fail,
@@ -101,11 +102,12 @@ def _run(flags: Flags) -> int:
     except ClientError as error:
         return fail_to_query(error, read_permission("/v1/agent/self"))
     # Imported lazily, because asyncio and the client dominate the startup time.
-    import anyio
+    with loading():
+        import anyio
 
-    from pyconsul_support.runtime.reaper import reap_orphans
+        from pyconsul_support.runtime.reaper import reap_orphans
 
-    from .lock_run import run
+        from .lock_run import run
 
     sys.stdout.flush()
     reap_orphans()

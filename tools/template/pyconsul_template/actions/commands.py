@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import anyio
 from msgspec import Struct, field
@@ -21,8 +22,6 @@ from msgspec import Struct, field
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
 from pyconsul_template.actions import pending_marker
-from pyconsul_template.actions.haproxy import Update
-from pyconsul_template.actions.haproxy_socket import Haproxy
 from pyconsul_template.actions.health import HealthGate
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, OutputError, RunError
@@ -34,6 +33,10 @@ from pyconsul_template.settings.plans import (
     Target,
     TemplatePlan,
 )
+
+if TYPE_CHECKING:
+    from pyconsul_template.actions.haproxy import Update
+    from pyconsul_template.actions.haproxy_socket import Haproxy
 
 log = logging.getLogger("pyconsul_template")
 
@@ -132,6 +135,8 @@ class Commands:
 
     def haproxy(self, address: str) -> Haproxy:
         """Return the shared client for the HAProxy stats socket at ``address``."""
+        from pyconsul_template.actions.haproxy_socket import Haproxy
+
         return self._haproxies.setdefault(address, Haproxy(address))
 
     def is_pending(self, command: Command | None) -> bool:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from pyconsul_client.process import Child, StartError
 from pyconsul_support.platform.signals import name_of
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import Command
@@ -23,6 +22,8 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
 
     Raises ``CommandError`` if the command cannot start, fails or exceeds its timeout.
     """
+    from pyconsul_client.process import Child, StartError
+
     whole = command.environment({**os.environ, **environment})
     try:
         child = Child(command.argv, env=whole, pristine=True)

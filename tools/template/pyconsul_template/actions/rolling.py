@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.daemon import background, cancel
-from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.health import wait_healthy
 from pyconsul_template.settings.plans import RESTART, HealthPlan
+
+if TYPE_CHECKING:
+    from pyconsul_template.actions.child import Child
 
 _STARTED = "started"
 

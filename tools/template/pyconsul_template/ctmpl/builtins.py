@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html as html_module
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 from urllib.parse import quote_plus
@@ -117,6 +116,8 @@ def _text(values: Sequence[Any]) -> str:
 
 def html(*values: Any) -> str:
     """Return the text of the values, escaped for HTML."""
+    import html as html_module
+
     text = html_module.escape(_text(values), quote=True)
     text = text.replace("&quot;", "&#34;").replace("&#x27;", "&#39;")
     return text.replace("\0", "\ufffd")

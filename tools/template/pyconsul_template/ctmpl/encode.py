@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul_support.formats.yaml_dump import Ordered, to_yaml
 from pyconsul_template.ctmpl.values import (
     NIL_POINTER,
     NIL_STRINGS,
@@ -128,6 +127,8 @@ def yaml_of(value: Any) -> str:
 
     Leading and trailing whitespace is removed.
     """
+    from pyconsul_support.formats.yaml_dump import to_yaml
+
     return to_yaml(_yaml_value(value, 0)).strip()
 
 
@@ -152,6 +153,8 @@ def _yaml_value(value: Any, depth: int) -> Any:
         items = cast("Sequence[Any]", value)
         return [_yaml_value(item, depth + 1) for item in items]
     if isinstance(value, msgspec.Struct):
+        from pyconsul_support.formats.yaml_dump import Ordered
+
         # Go lowercases the names of fields that have no YAML tag.
         return Ordered(
             (name.lower(), _yaml_value(item, depth + 1))

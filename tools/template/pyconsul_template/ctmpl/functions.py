@@ -9,7 +9,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any, cast
 
-from pyconsul_client.process import Tail, run_blocking
 from pyconsul_support.limits import Limit
 from pyconsul_template.ctmpl import builtins, encode, helpers, sockaddr, spew, sprig_all
 from pyconsul_template.ctmpl.calls import Function
@@ -90,6 +89,8 @@ def plugin(name: str, *args: Any) -> Any:
     if (own := _entry_point(name)) is not None:
         return own(*copied(args))
     texts = [text for arg in args if (text := printed(arg).strip())]
+    from pyconsul_client.process import Tail, run_blocking
+
     output, errors = Tail(PLUGIN_BYTES_MAX), Tail(PLUGIN_ERROR_BYTES)
     outcome = run_blocking(
         [name, *texts], within=PLUGIN_TIMEOUT_S, output=output, errors=errors

@@ -12,7 +12,6 @@ from typing import Any, cast
 import msgspec
 
 from pyconsul_support.formats import gobase64
-from pyconsul_support.formats.goregex import compile_regex
 from pyconsul_template.ctmpl.values import (
     Long,
     Loop,
@@ -229,6 +228,8 @@ base64_url_decode = _decode("base64URLDecode", gobase64.URL)
 
 def regex_match(pattern: str, text: str) -> bool:
     """Return whether the pattern occurs in the text."""
+    from pyconsul_support.formats.goregex import compile_regex
+
     return compile_regex(pattern).search(text)
 
 
@@ -237,6 +238,8 @@ def regex_replace_all(pattern: str, replacement: str, text: str) -> str:
 
     In ``replacement``, ``$1`` or ``${1}`` stands for the first capture group.
     """
+    from pyconsul_support.formats.goregex import compile_regex
+
     return compile_regex(pattern).replace_all(text, replacement)
 
 

@@ -17,7 +17,6 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, cast
 
-from pyconsul_support.formats.goregex import RegexError, compile_regex
 from pyconsul_template.ctmpl import encode, helpers
 from pyconsul_template.ctmpl.constants import number_value
 from pyconsul_template.ctmpl.semver import semver, semver_compare
@@ -269,11 +268,15 @@ def _last(values: Any) -> Any:
 
 
 def _regex_find(pattern: str, text: str) -> str:
+    from pyconsul_support.formats.goregex import compile_regex
+
     groups = compile_regex(pattern).groups(text)
     return groups[0] if groups else ""
 
 
 def _regex_find_all(pattern: str, text: str, count: int) -> Strings:
+    from pyconsul_support.formats.goregex import compile_regex
+
     matches = compile_regex(pattern).matches(text)
     spans = islice(matches, None if count < 0 else count)
     return Strings(text[begin:end] for (begin, end), *_ in spans)
@@ -390,6 +393,8 @@ def _base64_decode(text: str) -> str:
 
 
 def _regex_match(pattern: str, text: str) -> bool:
+    from pyconsul_support.formats.goregex import RegexError
+
     try:
         return helpers.regex_match(pattern, text)
     except RegexError:

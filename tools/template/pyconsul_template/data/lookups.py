@@ -25,7 +25,6 @@ from pyconsul_support.limits import Limit
 from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance
-from pyconsul_template.data.redaction import redacted
 from pyconsul_template.data.result import Outcome
 from pyconsul_template.data.source import (
     Entry,
@@ -156,6 +155,8 @@ class QueryTracker:
         returned error lists the keys that hold this value.
         """
         if self.reads_secrets:
+            from pyconsul_template.data.redaction import redacted
+
             text = redacted(error, text)
         while isinstance(error, CallError) and isinstance(error.__cause__, CallError):
             error = error.__cause__

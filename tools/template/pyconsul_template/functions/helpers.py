@@ -20,9 +20,6 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul_support.formats.goregex import RegexError
-from pyconsul_support.formats.pyregex import compile_python
-from pyconsul_support.formats.yaml_dump import to_yaml
 from pyconsul_template.functions.grouping import (
     HelperError,
     by_key,
@@ -88,6 +85,8 @@ def to_unescaped_json_pretty(value: object) -> str:
 
 
 def _to_yaml(value: object) -> str:
+    from pyconsul_support.formats.yaml_dump import to_yaml
+
     return to_yaml(_with_lists(_plain(value)))
 
 
@@ -249,6 +248,9 @@ def replace_all(old: str, new: str, text: str) -> str:
 
 def regex_match(pattern: str, text: str) -> bool:
     """Return whether the pattern is found anywhere in the text."""
+    from pyconsul_support.formats.goregex import RegexError
+    from pyconsul_support.formats.pyregex import compile_python
+
     try:
         return compile_python(pattern).search(text)
     except (re.error, RegexError) as error:
@@ -260,6 +262,9 @@ def regex_replace_all(pattern: str, replacement: str, text: str) -> str:
 
     In ``replacement``, ``$1`` or ``${1}`` stands for the first capture group.
     """
+    from pyconsul_support.formats.goregex import RegexError
+    from pyconsul_support.formats.pyregex import compile_python
+
     try:
         return compile_python(pattern).replaced(text, _python_replacement(replacement))
     except (re.error, IndexError, RegexError) as error:

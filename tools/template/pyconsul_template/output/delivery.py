@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import anyio
 from msgspec.structs import replace
@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups
-from pyconsul_template.actions.haproxy_socket import HaproxyError
 from pyconsul_template.actions.quiescence import Quiescence, Timers
 from pyconsul_template.data.result import (
     Output,
@@ -35,7 +34,6 @@ from pyconsul_template.errors import (
     WriteError,
 )
 from pyconsul_template.output.atomic_dirs import AtomicDirs
-from pyconsul_template.output.for_each import Ledger, obsolete_files
 from pyconsul_template.output.retries import WriteRetry
 from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.output.variables import Variables
@@ -46,6 +44,9 @@ from pyconsul_template.settings.plans import (
     TemplatePlan,
     strongest,
 )
+
+if TYPE_CHECKING:
+    from pyconsul_template.output.for_each import Ledger
 
 log = logging.getLogger("pyconsul_template")
 T = TypeVar("T", contravariant=True)
@@ -266,6 +267,8 @@ class Delivery:
         index, plan, state = output.index, output.plan, self._states[output.index]
         if made.names is None or plan.target is None:
             return []
+        from pyconsul_template.output.for_each import Ledger, obsolete_files
+
         if index not in self._ledgers:
             self._ledgers[index] = Ledger(plan.source)
         ledger = self._ledgers[index]
@@ -303,6 +306,8 @@ class Delivery:
             plan.command
         ):
             return False  # HAProxy has not loaded the previous file yet.
+        from pyconsul_template.actions.haproxy_socket import HaproxyError
+
         try:
             count = await self.commands.haproxy(plan.haproxy).apply(change.update)
         except HaproxyError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import sys
 from pathlib import Path
 
@@ -20,6 +19,8 @@ def full_text(path: Path | None, content: bytes) -> str:
 
 def diff(path: Path | None, old: bytes | None, new: bytes) -> str:
     """Return a unified diff of the file, with terminal control characters escaped."""
+    import difflib
+
     name = str(path or NOT_A_FILE)
     before, after = ((b or b"").decode("utf-8", "replace") for b in (old, new))
     lines = difflib.unified_diff(

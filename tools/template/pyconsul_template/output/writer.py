@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change, Commands
-from pyconsul_template.actions.haproxy import Update, diff_configs
 from pyconsul_template.data.result import Write
 from pyconsul_template.data.source import Entry, describe
 from pyconsul_template.errors import CommandError, OutputError, RunError
@@ -25,6 +25,9 @@ from pyconsul_template.output.files import (
 from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.settings.addresses import NO
 from pyconsul_template.settings.plans import Settings, Target, TemplatePlan
+
+if TYPE_CHECKING:
+    from pyconsul_template.actions.haproxy import Update
 
 log = logging.getLogger("pyconsul_template")
 
@@ -253,5 +256,7 @@ def _report(
     state.wrote()
     update = None
     if plan.haproxy and current is not None:
+        from pyconsul_template.actions.haproxy import diff_configs
+
         update = diff_configs(current, content)
     return _change(plan, target, current, update)
