@@ -1,4 +1,4 @@
-"""Measures the CPU time of short commands: ``make bench-startup``.
+"""Measures the CPU time of short commands.
 
     python tests/bench/startup.py [ROUNDS]
 
