@@ -21,6 +21,7 @@ from pyconsul.acl.rules import (
     NAMED_RESOURCES,
     UNNAMED_RESOURCES,
     Level,
+    ParsedPolicy,
     Rule,
 )
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
@@ -169,14 +170,19 @@ class _CaseInsensitiveIndex(_RuleIndex):
     def __init__(self, default: Level) -> None:
         super().__init__(default)
         self._original: dict[Rule, Rule] = {}
-        self._folded = _RuleIndex(default)
+        self._folded: _RuleIndex | None = None
+        """The rules with lowercase names, unless all rules already have such names."""
         self._all_lower = True
 
     def fill(self, rules: Collection[Rule]) -> SlicedWork[None]:
         """Add all rules to the new index."""
         yield from super().fill(rules)
         yield from for_each(rules, self._add_folded)
-        yield from self._folded.fill(self._original)
+        if not self._all_lower:
+            self._folded = _RuleIndex(self._default)
+            yield from self._folded.fill(self._original)
+        else:
+            self._original.clear()
 
     def _add_folded(self, rule: Rule) -> None:
         folded, name = rule, rule.name.lower()
@@ -198,9 +204,10 @@ class _CaseInsensitiveIndex(_RuleIndex):
         A rule that matches only case-insensitively applies if it is stricter than the
         case-sensitive result.
         """
-        rule, folded = super().find(name), self._folded.find(name.lower())
+        rule = super().find(name)
+        folded = _RuleIndex.find(self._folded or self, name.lower())
         if folded and folded.level < (rule.level if rule else self._default):
-            return self._original[folded]
+            return self._original.get(folded, folded)
         return rule
 
 
@@ -210,6 +217,11 @@ def _takes_precedence(level: Level, other: Level) -> bool:
     return level > other
 
 
+_EMPTY_INDEXES = {
+    (index, level): index(level)
+    for index in (_RuleIndex, _CaseInsensitiveIndex)
+    for level in (Level.DENY, Level.WRITE)
+}
 _serials = count()
 _INDEXED_LATER: Iterable[Rule] = iter(())
 
@@ -222,11 +234,13 @@ class Authorizer:
     """
 
     __slots__ = (
+        "__weakref__",
         "_default",
         "_names",
         "_unnamed",
         "allows_all",
         "last_denied",
+        "policies",
         "read_denied",
         "serial",
         "size_bytes",
@@ -236,6 +250,8 @@ class Authorizer:
     def __init__(self, rules: Iterable[Rule], *, default_allow: bool) -> None:
         self.last_denied: MissingPermission | None = None
         """The permission that was most recently denied."""
+        self.policies: tuple[ParsedPolicy, ...] = ()
+        """Keeps the parsed policies cached for other tokens that have some of them."""
         self.read_denied = False
         """Whether a read permission was denied since a caller last reset this flag.
 
@@ -287,8 +303,9 @@ class Authorizer:
         yield from _add_implied_intention_rules(named["service"], named[INTENTION])
         for kind, rules_of_kind in named.items():
             index = _CaseInsensitiveIndex if kind in _CASE_INSENSITIVE else _RuleIndex
-            self._names[kind] = index(self._default.level)
+            self._names[kind] = _EMPTY_INDEXES[index, self._default.level]
             if rules_of_kind:
+                self._names[kind] = index(self._default.level)
                 yield from self._names[kind].fill(rules_of_kind)
         self.allows_all = all(map(self._allows_all_names, named))
 

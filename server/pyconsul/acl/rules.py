@@ -15,8 +15,8 @@ from typing import Any, Final, cast
 import msgspec
 
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
+from pyconsul.lib.weak_cache import WeakCache
 from pyconsul.types.errors import ConsulError
-from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.formats import hcl
 from pyconsul_support.limits import Limit
 
@@ -29,8 +29,8 @@ block's second and later labels count as 4. The limit allows about 35,000 rules 
 million characters.
 """
 RULES_CACHE_BYTES = Limit(64 << 20, "acl_rules_cache_bytes")
-"""Estimated memory of each cache of parsed ACL policies and merged policies; the cache
-is emptied and fills again.
+"""Estimated memory of the 64 newest parsed ACL policies, and of the 64 newest merged
+policies; the oldest are released unless a cached token uses them.
 
 Parsing is slow, so the limit is high enough for about 300,000 rules.
 """
@@ -93,7 +93,13 @@ class Rule(msgspec.Struct, frozen=True):
     prefix: bool = False
 
 
-_cache = BoundedDict[str, tuple[Rule, ...]](RULES_CACHE_BYTES)
+class ParsedPolicy(msgspec.Struct, weakref=True):
+    """The rules of one policy, which stay cached while this object is referenced."""
+
+    rules: tuple[Rule, ...]
+
+
+_cache = WeakCache[str, ParsedPolicy](RULES_CACHE_BYTES)
 
 
 def parse(text: str) -> tuple[Rule, ...]:
@@ -103,11 +109,15 @@ def parse(text: str) -> tuple[Rule, ...]:
 
 def parse_steps(text: str) -> SlicedWork[tuple[Rule, ...]]:
     """Parse stored rules of any size like ``parse``, in short steps."""
-    rules = _cache.get(text)
-    if rules is None:
-        rules = yield from rules_in((yield from load(text, is_stored=True)))
-        _remember(text, rules)
-    return rules
+    return (yield from parse_policy(text)).rules
+
+
+def parse_policy(text: str) -> SlicedWork[ParsedPolicy]:
+    """Parse stored rules, for a caller that keeps them in the cache."""
+    if (policy := _cache.get(text)) is not None:
+        return policy
+    document = yield from load(text, is_stored=True)
+    return _remember(text, (yield from rules_in(document)))
 
 
 def parse_uncached(text: str) -> tuple[Rule, ...]:
@@ -152,10 +162,11 @@ def rules_in(document: Mapping[str, Any]) -> SlicedWork[tuple[Rule, ...]]:
     return tuple(rules)
 
 
-def _remember(text: str, rules: tuple[Rule, ...]) -> None:
-    size = 2 * sys.getsizeof(text) + _RULE_BYTES * (len(rules) + 1)
-    if text not in _cache:
-        _cache.put(text, rules, size)
+def _remember(text: str, rules: tuple[Rule, ...]) -> ParsedPolicy:
+    if (policy := _cache.get(text)) is None:
+        size = 2 * sys.getsizeof(text) + _RULE_BYTES * (len(rules) + 1)
+        _cache.put(text, policy := ParsedPolicy(rules), size)
+    return policy
 
 
 def unknown_keys(text: str) -> list[str]:

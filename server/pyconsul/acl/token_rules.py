@@ -8,23 +8,23 @@ from typing import Final
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.builtin_policies import MANAGEMENT_ID
-from pyconsul.acl.rules import Rule, as_legacy, parse_steps
+from pyconsul.acl.rules import ParsedPolicy, Rule, as_legacy, parse_policy, parse_steps
 from pyconsul.acl.templates import template_rules, templated_policies_of
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_sliced, run_to_end
+from pyconsul.lib.weak_cache import WeakCache
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLRole,
     ACLToken,
 )
-from pyconsul_support.bounded import BoundedDict, estimate_bytes
+from pyconsul_support.bounded import estimate_bytes
 from pyconsul_support.limits import Limit
 
 KEPT_BYTES_MAX = Limit(256 << 20, "acl_token_rules_cache_bytes")
 """Estimated memory of the merged policies that an agent's cached tokens keep, checked
-whenever `acl_rules_cache_bytes` is reached; the oldest tokens are evicted.
+after every 64 MiB of new ones; the oldest tokens are evicted.
 
-A cached token keeps its rules after they have left their own cache. About 25,000 tokens
-with different small policies fit.
+About 25,000 tokens with different small policies fit.
 """
 _AUTHORIZER_BYTES: Final = 8_000
 """Estimated memory of an authorizer with only a few rules."""
@@ -35,29 +35,31 @@ _LARGE_CHARS: Final = 16_000
 _TEMPLATED_CHARS: Final = 200
 
 
-class SharedAuthorizers(BoundedDict[tuple[object, ...], Authorizer]):
-    """The authorizers that tokens with equal rules share, by ``cache_key``."""
+class SharedAuthorizers(WeakCache[tuple[object, ...], Authorizer]):
+    """The authorizers that tokens with equal rules share, by ``cache_key``.
 
-    __slots__ = ("_on_clear", "building")
+    The cached tokens own them, so an authorizer is released with its last token.
+    """
 
-    def __init__(self, max_bytes: Limit, on_clear: Callable[[], None]) -> None:
+    def __init__(self, max_bytes: Limit, limit_tokens: Callable[[], None]) -> None:
+        """``limit_tokens`` is called after every ``max_bytes`` of new authorizers."""
         super().__init__(max_bytes)
-        self._on_clear = on_clear
+        self._limit_tokens = limit_tokens
+        self._added_bytes = 0
         self.building: dict[tuple[object, ...], Future[Authorizer]] = {}
         """The authorizers that are being built in time slices."""
 
     def share(self, key: tuple[object, ...], authorizer: Authorizer) -> Authorizer:
         """Store and return an authorizer, unless one with these rules is stored."""
-        if key not in self:
-            size = authorizer.size_bytes = authorizer_bytes(key)
-            # Even the largest must fit, because its requests wait until it is stored.
-            self.put(key, authorizer, min(size, self.max_bytes))
-        return self[key]
-
-    def clear(self) -> None:
-        """Remove all authorizers, and let the owner limit those that tokens keep."""
-        super().clear()
-        self._on_clear()
+        if (known := self.get(key)) is not None:
+            return known
+        size = authorizer.size_bytes = authorizer_bytes(key)
+        self._added_bytes += size
+        if self._added_bytes > self.max_bytes:
+            self._added_bytes = size
+            self._limit_tokens()
+        self.put(key, authorizer, size)
+        return authorizer
 
 
 def excess_tokens(newest_first: Iterable[tuple[str, Authorizer]]) -> list[str]:
@@ -136,6 +138,8 @@ class TokenRules:
         the other caches that are keyed by the ``Authorizer`` object, which takes
         milliseconds too.
         """
+        if self._is_management:
+            return ALLOW_ALL  # It is never released, so its keys would not be either.
         key = self.cache_key
         authorizer = known.get(key)
         if authorizer is None:
@@ -179,14 +183,18 @@ class TokenRules:
         if self._is_management:
             return ALLOW_ALL
         rules: list[Rule] = []
+        policies: list[ParsedPolicy] = []
         if self._legacy_rules is not None:
             legacy = yield from parse_steps(self._legacy_rules)
             yield from for_each(map(as_legacy, legacy), rules.append)
         else:
             for policy in self._policies.values():
-                rules += yield from parse_steps(policy.rules)
+                policies.append((yield from parse_policy(policy.rules)))
+                rules += policies[-1].rules
                 yield
             for templated in self._templated:
                 rules += template_rules(templated, self._datacenter)
                 yield
-        return (yield from Authorizer.build(rules, default_allow=default_allow))
+        authorizer = yield from Authorizer.build(rules, default_allow=default_allow)
+        authorizer.policies = tuple(policies)
+        return authorizer

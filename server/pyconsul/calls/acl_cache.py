@@ -71,6 +71,11 @@ _STALE_MAX: Final = 1_024
 
 Such entries are useful only during an outage, and many belong to deleted tokens.
 """
+_LINKED_MAX: Final = 256
+"""The number of cached policies and roles above which they are dropped once per TTL.
+
+They only save lookups within one TTL, and many of them might have been deleted.
+"""
 _REFRESH_AT: Final = 0.9
 """The fraction of the cache TTL after which a token is refreshed in the background.
 
@@ -213,6 +218,7 @@ class CachingAclResolver:
         self._policies = BoundedDict[str, tuple[float, ACLPolicy | None]](max_bytes)
         """Policies by ID, with their fetch time; ``None`` marks a missing policy."""
         self._roles = BoundedDict[str, tuple[float, ACLRole | None]](max_bytes)
+        self._linked_since = clock()
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:
@@ -489,6 +495,11 @@ class CachingAclResolver:
         ``max_age_s`` seconds.
         """
         at = self._clock()
+        is_large = len(self._policies) + len(self._roles) > _LINKED_MAX
+        if is_large and at - self._linked_since > self._ttl_s:
+            self._linked_since = at
+            self._policies.clear()
+            self._roles.clear()
         since = at - max_age_s
         parts = {key: known[key] for key in wanted if key in known}
         parts = {key: part for key, part in parts.items() if part[0] > since}

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pyconsul.types.records import Session
 
 LOCK_DELAY_MAX_S = 60.0
+_SWEEP_MIN = 1024
 
 
 class LockDelays:
@@ -22,6 +23,7 @@ class LockDelays:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._until: dict[str, float] = {}
+        self._sweep_at = _SWEEP_MIN
 
     def __len__(self) -> int:
         return len(self._until)
@@ -32,8 +34,9 @@ class LockDelays:
         if delay_s <= 0 or not keys:
             return
         now = self._now()
-        if len(self._until) > 1024:  # Sweep expired entries to bound the size.
+        if len(self._until) > self._sweep_at:
             self._until = {k: t for k, t in self._until.items() if t > now}
+            self._sweep_at = max(_SWEEP_MIN, 2 * len(self._until))
         for key in keys:
             self._until[key] = now + delay_s
 

@@ -63,6 +63,8 @@ class TimerWheel:
         waiters = self._slots.get(slot)
         if waiters is not None:
             waiters.pop(waiter, None)
+            if not waiters:
+                waiters.clear()  # This frees the hash table.
 
     def _arm(self, loop: AbstractEventLoop) -> None:
         if self._timer is not None:

@@ -39,6 +39,12 @@ replies; the rows that were used least recently are evicted.
 """
 ROTATION_S = 300.0
 """Unused rows are released after one to two times this many seconds."""
+TURNOVER_REPLIES = 512
+TURNOVER_ROTATION_S = 5.0
+"""Replaces ``ROTATION_S`` once ``TURNOVER_REPLIES`` new replies have been cached.
+
+Many cached rows have then been changed or deleted, and no reply will have them again.
+"""
 
 _MAX_CACHED_BODY = 4 << 20
 _OVERHEAD = 600  # Estimated bytes of Python objects per cached row or list.
@@ -57,6 +63,7 @@ class ReplyDecoder:
         self._newer: dict[Hashable, Any] = {}
         self._older: dict[Hashable, Any] = {}
         self._newer_bytes = 0
+        self._new_replies = 0
         self._rotated_at = 0.0
 
     def decode(self, method: RpcMethod, body: Body, args: Any) -> Reply | Future[Reply]:
@@ -77,7 +84,8 @@ class ReplyDecoder:
 
     def tick(self, now: float) -> None:
         """Release the rows that have not been used for a long time."""
-        if now - self._rotated_at >= ROTATION_S:
+        is_busy = self._new_replies >= TURNOVER_REPLIES
+        if now - self._rotated_at >= (TURNOVER_ROTATION_S if is_busy else ROTATION_S):
             self._rotated_at = now
             self._rotate()
 
@@ -103,6 +111,7 @@ class ReplyDecoder:
         last: Reply | None = self._find(same_rows, len(body))
         if last is not None and last.value == reply.value:
             reply.encoded = last.encoded
+        self._new_replies += last is None or not reply.last_contact_ms
         self._remember(same_rows, reply, len(body))
         if not reply.last_contact_ms:  # Otherwise the same bytes hardly ever recur.
             self._remember(key, reply, len(body))
@@ -147,6 +156,7 @@ class ReplyDecoder:
         if self._older:
             run_sliced(_free_entries(self._older))
         self._older, self._newer, self._newer_bytes = self._newer, {}, 0
+        self._new_replies = 0
 
 
 class _BodyFile:
