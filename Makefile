@@ -46,7 +46,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential lowest mutate lint format docs docs-site \
-	bench bench-production bench-fleet bench-replicas bench-client bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-replicas bench-client bench-memory bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -220,6 +220,10 @@ bench-replicas: $(VENV)/.dev
 # Measures the CPU time of the Python client, compared with py-consul.
 bench-client: $(VENV)/.dev
 	$(BIN)/python tests/bench/python_client.py
+
+# Measures the memory of agents over 100,000 cycles of creating and deleting objects.
+bench-memory: $(VENV)/.dev
+	$(BIN)/python tests/bench/memory.py $(ARGS)
 
 bench-cluster: $(VENV)/.dev
 	$(BIN)/python tests/bench/cluster.py $(ARGS)

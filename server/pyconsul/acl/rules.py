@@ -14,8 +14,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from pyconsul.acl.weak_cache import WeakCache
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
-from pyconsul.lib.weak_cache import WeakCache
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.formats import hcl
 from pyconsul_support.limits import Limit

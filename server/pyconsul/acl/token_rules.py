@@ -10,8 +10,8 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.builtin_policies import MANAGEMENT_ID
 from pyconsul.acl.rules import ParsedPolicy, Rule, as_legacy, parse_policy, parse_steps
 from pyconsul.acl.templates import template_rules, templated_policies_of
+from pyconsul.acl.weak_cache import WeakCache
 from pyconsul.lib.timeslice import SlicedWork, for_each, run_sliced, run_to_end
-from pyconsul.lib.weak_cache import WeakCache
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLRole,

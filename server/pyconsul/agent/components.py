@@ -173,7 +173,7 @@ class Components:
             config, agent, side, lambda: self._collectors.dns_queries
         )
         self._collectors.collectors.append(self._self_test)
-        diagnostics = Diagnostics(
+        diagnostics = self._diagnostics = Diagnostics(
             lambda: self._config,
             agent,
             side,
@@ -204,6 +204,8 @@ class Components:
         if ui_path(config) and not config.ui_dir:
             faces.http.app.recent_log = output.keep_recent().entries
         self._listeners = faces
+        output.watch_level(faces.set_log_level)
+        diagnostics.server_errors = faces.http.errors.frequent
         peers = None
         if server is not None and config.peering_enabled and config.ports.grpc_tls > 0:
             from pyconsul.net.peering.acceptor import PeerAcceptor
@@ -275,6 +277,7 @@ class Components:
             await self._certificate.fetch_initial()
         await self._pools.start()
         await self._delegate.start(closing)
+        closing.push_async_callback(self._diagnostics.stop)
         agent.start_telemetry()  # its collectors need the pools and Raft
         if self._advice is not None:
             self._advice.start(closing)

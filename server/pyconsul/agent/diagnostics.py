@@ -11,7 +11,7 @@ import contextlib
 import ipaddress
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -20,6 +20,7 @@ from pyconsul.agent.cert_expiry import CertExpiryMonitor
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
 from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.agent.network_paths import TIMEOUT_S, PathTest, ping_clients
 from pyconsul.agent.self_test import SelfTest
 from pyconsul.agent.tls_files import AgentTls, tls_files
 from pyconsul.config.model import AgentConfig
@@ -29,8 +30,10 @@ from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.consul import PYCONSUL_TAG
 from pyconsul.serf.diagnostics import (
+    ELECTIONS_WINDOW_S,
     QUERY_NAME,
     AgentReport,
+    BrokenPath,
     FailingOperation,
     Failure,
     decode_report,
@@ -54,8 +57,11 @@ RETESTED_MAX = 128
 """The largest pool in which every agent repeats its self-tests for a query.
 
 In a larger pool, the simultaneous RPCs would load the servers, so the agents report
-their latest periodic run.
+their latest periodic run, and of the client agents only the queried one connects to the
+servers.
 """
+_QUERY_SHARE = 0.75
+"""The share of a query's time for which an agent waits for its connection tests."""
 _LIMITS_REPORTED = 3
 _CACHES = frozenset({"http_kept_answer_bytes"})
 """The size limits of caches, which are not reported because a full cache is normal."""
@@ -98,10 +104,18 @@ class Diagnostics:
         self._certificates = certificates
         self._delegate = delegate
         self._self_test = self_test
+        self._paths = PathTest(config().datacenter, pools.lan, tls)
+        self.server_errors: Callable[[], tuple[FailingOperation, ...]] = tuple
+        """Returns the HTTP routes that often fail."""
         self._responding = Tasks()
         self._running = 0
         self._usage: dict[str, tuple[int, int]] = {}
         self._usage_expires = 0.0
+
+    async def stop(self) -> None:
+        """Cancel the responses and connection tests in progress."""
+        await self._responding.stop()
+        await self._paths.stop()
 
     async def collect(self) -> dict[str, AgentReport]:
         """Return the reports of the LAN members that respond, by node name."""
@@ -109,20 +123,25 @@ class Diagnostics:
             raise TooManyRequestsError("too many diagnostics queries are in progress")
         self._running += 1
         began = self._system_time()
+        pools = self._pools.segments.pools.values()
         try:
-            queries = asyncio.gather(
-                *map(self._query, self._pools.segments.pools.values())
+            results, paths, _ = await asyncio.gather(
+                asyncio.gather(*map(self._query, pools)),
+                self._paths.run(3 * TIMEOUT_S, to_servers=True),
+                self._self_test.refresh(),
             )
-            results, _ = await asyncio.gather(queries, self._self_test.refresh())
+            ended = self._system_time()
+            for found in await asyncio.gather(*map(ping_clients, pools, results)):
+                paths = [*paths, *found]
         finally:
             self._running -= 1
         reports = {
-            node: _with_clock_offset(report, began, self._system_time())
+            node: _with_clock_offset(report, began, ended)
             for responses in results
             for node, data in responses.items()
             if (report := decode_report(data)) is not None
         }
-        return reports | {self._agent.node_name: self._report()}
+        return reports | {self._agent.node_name: self._report(paths)}
 
     async def _query(self, pool: GossipPool) -> dict[str, bytes]:
         expected = {
@@ -150,12 +169,20 @@ class Diagnostics:
     async def _respond(self, pool: GossipPool, query: QueryEvent) -> None:
         # Without a gossip key, anyone could send the query and bypass the ACLs.
         is_withheld = self._config().acl_enabled and self._gossip() != "encrypted"
-        if not is_withheld and self._pools.alive() <= RETESTED_MAX:
-            await self._self_test.refresh()
+        payload = b"" if is_withheld else encode_report(await self._test(query))
         with contextlib.suppress(ConsulError):  # The query has expired.
-            pool.respond(query, b"" if is_withheld else encode_report(self._report()))
+            pool.respond(query, payload)
 
-    def _report(self) -> AgentReport:
+    async def _test(self, query: QueryEvent) -> AgentReport:
+        is_small = self._pools.alive() <= RETESTED_MAX
+        wait_s = _QUERY_SHARE * (query.deadline - time.monotonic())
+        paths, _ = await asyncio.gather(
+            self._paths.run(wait_s, to_servers=is_small or self._config().server),
+            self._self_test.refresh() if is_small else asyncio.sleep(0),
+        )
+        return self._report(paths)
+
+    def _report(self, paths: Sequence[BrokenPath]) -> AgentReport:
         config, local = self._config(), self._agent.local
         pools = self._pools.segments.pools.values()
         suspected = (n for pool in pools for n in pool.suspected(SUSPICION_WINDOW_S))
@@ -177,6 +204,9 @@ class Diagnostics:
                 *self._certificate_failures(),
             ),
             operations=self._failing_operations(),
+            paths=tuple(paths),
+            server_errors=self.server_errors(),
+            elections=self._delegate.recent_elections(ELECTIONS_WINDOW_S),
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",

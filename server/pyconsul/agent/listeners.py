@@ -97,6 +97,10 @@ class Listeners:
         """The DNS server that answers the queries on a server's gRPC ports."""
         return self._dns[0]
 
+    def set_log_level(self, level: int) -> None:
+        """Log each HTTP request if ``level`` includes debug messages."""
+        self.http.logs_requests = level <= logging.DEBUG
+
     def record_uses(self, recorder: Recorder) -> None:
         """Pass the requests that need no RPC, such as cache hits, to ``recorder``.
 

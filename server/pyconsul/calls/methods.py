@@ -915,6 +915,13 @@ _TABLE = (
     _write(
         "Session.Renew", SessionSpecificRequest, _SESSIONS, SESSION_WRITE, IDEMPOTENT
     ),
+    _read(
+        "Status.LargeReply",
+        EmptyRequest,
+        str,
+        public("it returns 16 KiB of padding, with which agents test the network"),
+        LOCAL,
+    ),
     _read("Status.Leader", EmptyRequest, str, _AS_IN_CONSUL, LOCAL),
     _read(
         "Status.LogRules",

@@ -28,6 +28,7 @@ from pyconsul.dns.codec import Answer, FormatError, Packing, Query
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.orders import Orders, orders_of
 from pyconsul.dns.recursor import Recursor
+from pyconsul.dns.request_log import log_request
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.result import Resolved
 from pyconsul.dns.udp import ReplyAddress, client, exchange
@@ -255,6 +256,7 @@ class DnsServer:
         now = time.monotonic()
         began = time.perf_counter()
         cache_hits = received = 0
+        is_logged = log.isEnabledFor(logging.DEBUG)
         for _ in range(BURST_MAX):
             try:
                 data, where = receive(UDP_BUFFER_BYTES)
@@ -268,6 +270,8 @@ class DnsServer:
                 self._answer_udp(data, where)
                 continue
             cache_hits += 1
+            if is_logged:
+                log_request(codec.parse_query(data), reply, client(where), 0, tcp=False)
             try:
                 send(reply, where)
             except OSError:
@@ -313,9 +317,11 @@ class DnsServer:
     ) -> bytes:
         began = time.perf_counter()
         reply = await self._reply_unmeasured(data, query, client, tcp, resolver)
+        latency_ms = (time.perf_counter() - began) * 1000
         if self.measure is not None:
-            is_reverse = query.name.endswith(".arpa")
-            self.measure(1, (time.perf_counter() - began) * 1000, is_reverse)
+            self.measure(1, latency_ms, query.name.endswith(".arpa"))
+        if log.isEnabledFor(logging.DEBUG):
+            log_request(query, reply, client, latency_ms, tcp=tcp)
         return reply
 
     async def _reply_unmeasured(

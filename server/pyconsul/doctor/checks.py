@@ -8,6 +8,7 @@ from datetime import datetime
 
 from pyconsul.doctor import (
     anti_entropy,
+    connections,
     guards,
     mesh_settings,
     network,
@@ -17,7 +18,7 @@ from pyconsul.doctor import (
     self_tests,
     servers,
 )
-from pyconsul.doctor.cluster import Cluster, UnavailableError
+from pyconsul.doctor.cluster import Cluster, Token, UnavailableError
 from pyconsul.doctor.findings import (
     NAMES_SHOWN,
     Finding,
@@ -33,6 +34,7 @@ from pyconsul.serf.diagnostics import AgentReport
 _NEARLY_FULL = 0.8
 _DISK = "raft_disk_bytes"
 _DISK_FULL = 0.99
+_SHORT_LIVED_S = 86400
 _BACKUP_SLACK_S = 60.0
 _INTERVAL_META = "backup_interval_seconds"
 _TLS_PROBLEMS = {
@@ -114,8 +116,20 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
             yield Finding(level, f"The mesh CA root {_expiry(left_s)}.", fix)
 
 
+def _is_short_lived(token: Token, limits: Thresholds) -> bool:
+    """Return whether a token was meant to expire soon when it was created."""
+    if token.auth_method:  # The next login replaces it.
+        return True
+    if token.create_time is None or token.expiration_time is None:
+        return False
+    end = token.expiration_time.timestamp()
+    lifetime_s = round(end - token.create_time.timestamp())
+    return lifetime_s <= limits.expiry_s and (
+        lifetime_s <= _SHORT_LIVED_S or end - limits.now > lifetime_s / 10
+    )
+
+
 def _tokens(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
-    # A token from an auth method is replaced by the next login.
     expiring = sorted(
         (
             token.expiration_time.timestamp() - limits.now,
@@ -123,7 +137,7 @@ def _tokens(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
             token.description,
         )
         for token in cluster.tokens
-        if token.expiration_time is not None and not token.auth_method
+        if token.expiration_time is not None and not _is_short_lived(token, limits)
     )
     expiring = [row for row in expiring if row[0] <= limits.expiry_s]
     for left_s, accessor, description in expiring[:NAMES_SHOWN]:
@@ -266,15 +280,18 @@ def _limits(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
 
 CHECKS: dict[str, Check] = {
     "quorum": servers.quorum,
+    "elections": servers.elections,
     "lost-servers": servers.lost_servers,
     "members": network.members,
     "suspicion": network.suspicion,
     "gossip": network.gossip,
     "rpc": self_tests.rpc,
+    "connections": connections.check,
     "clocks": network.clocks,
     "agent-tokens": self_tests.agent_tokens,
     "dns": self_tests.dns,
     "operations": operations.check,
+    "server-errors": operations.server_errors,
     "versions": _versions,
     "certificates": _certificates,
     "tokens": _tokens,

@@ -47,6 +47,8 @@ class Member(_Record, frozen=True):
     name: str
     status: int
     tags: dict[str, str]
+    addr: str = ""
+    port: int = 0
 
 
 class ServerHealth(_Record, frozen=True):
@@ -93,6 +95,7 @@ class Token(_Record, frozen=True):
     accessor_id: str = msgspec.field(name="AccessorID")
     description: str = ""
     auth_method: str = ""
+    create_time: datetime | None = None
     expiration_time: datetime | None = None
 
 
@@ -252,6 +255,11 @@ class Cluster:
         if not members:
             raise self._denied("node:read")
         return members
+
+    @cached_property
+    def members_by_name(self) -> dict[str, Member]:
+        """The members that the token can read, by name."""
+        return {member.name: member for member in self.members}
 
     @property
     def hides_members(self) -> bool:

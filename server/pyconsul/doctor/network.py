@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from statistics import median_low
 
-from pyconsul.doctor.cluster import Cluster
+from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import (
     Finding,
     Thresholds,
@@ -24,9 +25,16 @@ CLOCK_JUMP_AGE_S = 3600
 
 def members(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     """Find the members that have failed or sent no report."""
+    failed = {one.name for one in cluster.members if one.status == Status.FAILED}
     yield from on_nodes(
         "warning",
-        (member.name for member in cluster.members if member.status == Status.FAILED),
+        failed & _misadvertised(cluster),
+        "Members run, but are marked as failed",
+        "Correct their advertised addresses, which the connections check shows.",
+    )
+    yield from on_nodes(
+        "warning",
+        failed - _misadvertised(cluster),
         "Members have failed",
         "Restart them, or remove them with 'pyconsul force-leave NODE'.",
     )
@@ -45,6 +53,13 @@ def members(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         "Tokens, DNS, RPC and clocks are not checked on agents that run pyconsul 0.2",
         "Upgrade them.",
     )
+
+
+def _misadvertised(cluster: Cluster) -> set[str]:
+    with contextlib.suppress(UnavailableError):
+        paths = (path for report in cluster.reports.values() for path in report.paths)
+        return {path.node for path in paths if path.kind == "advertised"}
+    return set()
 
 
 def suspicion(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""The check of the agents' recurring operations. It needs no list of them."""
+"""The checks of the agents' recurring operations and of their HTTP server errors."""
 
 from __future__ import annotations
 
@@ -48,6 +48,35 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     )
 
 
+def server_errors(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    """Report the HTTP routes that keep returning status 500."""
+    routes: dict[str, dict[str, FailingOperation]] = {}
+    for node, report in sorted(cluster.reports.items()):
+        for each in report.server_errors:
+            routes.setdefault(each.name, {})[node] = each
+    for route, nodes in sorted(routes.items()):
+        rows = nodes.values()
+        worst = max(rows, key=lambda each: (bool(each.error), each.failures))
+        error = f": {worst.error.rstrip('.')}" if worst.error else ""
+        yield Finding(
+            "warning",
+            f"{route} returned status 500 for {sum(each.failures for each in rows)} "
+            f"requests in the last {duration(max(each.age for each in rows))} on "
+            f"{name_list(nodes)}{error}.",
+            _permission_hint(worst)
+            or "Fix the cause of the error, which can also be an invalid request. "
+            "'pyconsul monitor -log-level=debug' shows each request and its client.",
+            tuple(nodes),
+        )
+
+
+def _permission_hint(row: FailingOperation) -> str:
+    if not row.is_redacted:
+        return ""
+    needs = ", ".join(f"{resource}:read" for resource in row.reveals.split())
+    return f"To see the error, use a token with unrestricted {needs}."
+
+
 def _finding(nodes: dict[str, FailingOperation]) -> Finding:
     """Describe one operation by the agent on which it has failed for longest."""
     node = max(nodes, key=lambda name: (bool(nodes[name].error), nodes[name].age))
@@ -57,14 +86,10 @@ def _finding(nodes: dict[str, FailingOperation]) -> Finding:
     history = f"{worst.failures} since {duration(worst.age)} ago"
     if worst.last_success_age is not None:
         history += f"; last success: {duration(worst.last_success_age)} ago"
-    fix = _FIX
-    if worst.is_redacted:
-        needs = ", ".join(f"{resource}:read" for resource in worst.reveals.split())
-        fix = f"To see the error, use a token with unrestricted {needs}."
     return Finding(
         "warning",
         f"The operation {worst.name}{subject} fails on {name_list(nodes)}{error}. "
         f"Consecutive failures{f' on {node}' if len(nodes) > 1 else ''}: {history}.",
-        fix,
+        _permission_hint(worst) or _FIX,
         tuple(nodes),
     )

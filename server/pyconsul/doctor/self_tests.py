@@ -37,6 +37,10 @@ _GATEWAY_FIX = (
     "Run 'pyconsul connect envoy -gateway=mesh -register -expose-servers' in that "
     "datacenter."
 )
+CLIENT_CERTIFICATE_FIX = (
+    "Give the agent a valid certificate from a CA that the servers trust. With "
+    "auto_encrypt, check its agent token, and restart it if it gets no new certificate."
+)
 _EXPLANATIONS = {
     ("token", "invalid"): Explanation(
         "critical",
@@ -85,6 +89,12 @@ _EXPLANATIONS = {
         "critical",
         "RPC calls to the servers fail ({})",
         "Allow TCP to port 8300 of the servers, and check that they are running.",
+    ),
+    ("rpc", "closed"): Explanation(
+        "critical",
+        "The servers accept RPC connections and then close them ({})",
+        "A server does this if it rejects the agent's client certificate, or if only "
+        f"one side uses TLS; its log has the reason. {CLIENT_CERTIFICATE_FIX}",
     ),
     ("rpc", "tls"): Explanation(
         "critical",
@@ -153,6 +163,8 @@ def explanation(failure: Failure) -> Explanation:
         w in lower for w in ("certificate", "tls", "ssl")
     ):
         key = "rpc", "tls"
+    elif key == ("rpc", "error") and detail.endswith(": EOF"):
+        key = "rpc", "closed"
     elif key == ("gossip", "join") and "crypt" in lower:
         key = "gossip", "join-key"
     elif key not in _EXPLANATIONS:  # The agent runs a newer version.

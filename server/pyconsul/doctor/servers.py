@@ -9,9 +9,10 @@ from dataclasses import replace
 from pyconsul.doctor.cluster import Cluster, ServerHealth, UnavailableError
 from pyconsul.doctor.findings import Finding, Thresholds, duration, name_list, on_nodes
 from pyconsul.doctor.self_tests import explanation
-from pyconsul.serf.diagnostics import Failure
+from pyconsul.serf.diagnostics import ELECTIONS_WINDOW_S, Failure
 from pyconsul.serf.member import Status
 
+_RESTARTS_MIN = 3
 _MANY_AGENTS = 1000
 """With OpenSSL 3.0, the handshakes of this many agents take seconds of CPU time."""
 
@@ -61,6 +62,20 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
             f"The failure tolerance is 0 (healthy voters: {healthy} of {len(voters)}). "
             "One more server failure causes an outage.",
             fix,
+        )
+
+
+def elections(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    """Report more elections than a rolling restart of the servers can cause."""
+    count = max(report.elections for report in cluster.reports.values())
+    if count > _RESTARTS_MIN and count > len(_servers_with(cluster, Status.ALIVE)):
+        yield Finding(
+            "warning",
+            f"The cluster had {count} unplanned leader elections in the last "
+            f"{duration(ELECTIONS_WINDOW_S)}.",
+            "Check the servers for crashes, slow disks, packet loss and a lack of CPU "
+            "time (runtime.loop_lag). If they must tolerate longer stalls, raise "
+            "performance.raft_multiplier.",
         )
 
 

@@ -22,6 +22,7 @@ from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.cluster_clock import ClusterClock
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.timeline.history import ChangeHistory
@@ -290,6 +291,8 @@ class Context(Protocol):
     pending: PendingWrites
     oidc_providers: OidcProviders
     jwks_cache: JwksCache
+    logins: OperationGroup
+    """The auth methods whose provider fails."""
     history: ChangeHistory
     samples: Samples
     older_servers: OlderServers

@@ -123,6 +123,7 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.endpoints.virtual_ip_allocator import VirtualIPAllocator
 from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
@@ -316,6 +317,9 @@ class Server:
         self.pending = PendingWrites(state)
         self.lock_delays = LockDelays(self.now)
         self.jwks_cache = JwksCache()
+        self.logins = OperationGroup(
+            "login", "a login failed", "auth_method", reveals="acl", lifetime="idle"
+        )
         self.oidc_providers = OidcProviders()
         self.session_timers = SessionTimers(self)
         self.tombstones = TombstoneReaper(self)

@@ -13,6 +13,8 @@ from pyconsul.state.rules.versions import LATEST
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import LogRulesStatus
 
+_PADDING = "." * (16 << 10)  # This exceeds a jumbo frame.
+
 
 def leader(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Leader``: return the leader's ``ip:port``, or an empty string."""
@@ -70,7 +72,13 @@ def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     return Reply(True)
 
 
+def large_reply(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
+    """``Status.LargeReply``: return padding that fills packets of the largest size."""
+    return Reply(_PADDING)
+
+
 HANDLERS = {
+    "Status.LargeReply": large_reply,
     "Status.Leader": leader,
     "Status.LogRules": log_rules,
     "Status.Peers": peers,

@@ -222,7 +222,7 @@ class Memberlist:
         if kind == _ACK:
             self._prober.on_ack(decode_ack(body), now)
         elif kind == _PING:
-            self._prober.on_ping(decode_ping(body), source)
+            self._prober.on_ping(decode_ping(body), source, now)
         elif kind == _ALIVE:
             self._rules.alive(decode_alive(body), now)
         elif kind == _SUSPECT:
@@ -289,7 +289,7 @@ class Memberlist:
         self._now = max(self._now, now)
         exchange = self._exchanges.pop(stream_id, None)
         if exchange is None:
-            self._prober.on_stream(stream_id, (yield from _ack_in(reply)))
+            self._prober.on_stream(stream_id, (yield from ack_in(reply)))
             return
         error = ""
         try:
@@ -374,12 +374,18 @@ class Memberlist:
         return [name for name, at in self._prober.tcp_only.items() if at >= since]
 
     @property
+    def heard_while_down(self) -> dict[str, tuple[float, str]]:
+        """The time and source host of the last ping from each suspect or dead node."""
+        return self._prober.heard_while_down
+
+    @property
     def health_score(self) -> int:
         """The Lifeguard score, from 0 (healthy) to ``awareness_max_multiplier - 1``."""
         return self._awareness.score
 
 
-def _ack_in(reply: bytes | None) -> SlicedWork[Ack | None]:
+def ack_in(reply: bytes | None) -> SlicedWork[Ack | None]:
+    """Return the ack in the reply to a TCP ping, or ``None``."""
     try:
         reply = yield from decompressed(reply or b"")
         return decode_ack(reply[1:]) if reply[0] == _ACK else None

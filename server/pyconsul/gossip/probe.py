@@ -103,6 +103,8 @@ class Prober:
         """The time and the target of the latest failed probes, most recent first."""
         self.tcp_only: dict[str, float] = {}
         """When each node last responded over TCP but not over UDP, oldest first."""
+        self.heard_while_down: dict[str, tuple[float, str]] = {}
+        """The time and source host of the last ping from each suspect or dead node."""
 
     def start(self, now: float) -> None:
         """Schedule the first probe after a random delay, to desynchronize the nodes."""
@@ -210,6 +212,7 @@ class Prober:
                 probe.timer.cancel()
             self._awareness.apply(-1)
             self.tcp_only.pop(probe.node.name, None)
+            self.heard_while_down.pop(probe.node.name, None)
             if probe.direct:
                 rtt_s = now - probe.sent_at
                 self._delegate.on_ping(probe.node, rtt_s, ack.payload)
@@ -245,15 +248,25 @@ class Prober:
 
     # Pings from other nodes.
 
-    def on_ping(self, ping: Ping, source: Address) -> None:
+    def on_ping(self, ping: Ping, source: Address, now: float) -> None:
         """Send an ack for a ping, unless the ping names a different node."""
         if ping.node and ping.node != self._local.name:
             return
+        self._note_sender(ping.source_node, source[0], now)
         address = _reply_address(ping.source_host, ping.source_port, source)
         payload = self._delegate.ack_payload()
         self._outbox.direct(
             address, ping.source_node, encode_ack(Ack(ping.seq, payload))
         )
+
+    def _note_sender(self, name: str, host: str, now: float) -> None:
+        node, heard = self._table.nodes.get(name), self.heard_while_down
+        # The table forgets a dead node long before Serf does.
+        if node is None or node.state in (NodeState.SUSPECT, NodeState.DEAD):
+            heard.pop(name, None)
+            heard[name] = now, host
+            if len(heard) > FAILURES_KEPT:
+                del heard[next(iter(heard))]
 
     def on_indirect_ping(
         self, request: IndirectPing, source: Address, now: float

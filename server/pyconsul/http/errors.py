@@ -25,6 +25,8 @@ from pyconsul.types.errors import (
 
 _log = logging.getLogger(__name__)
 
+CLIENT_CLOSED = 499
+"""The logged status of a request whose client disconnected first, as in nginx."""
 STATUSES: dict[type[BaseException], int] = {
     BadRequestError: 400,
     AclDisabledError: 401,

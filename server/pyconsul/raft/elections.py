@@ -33,6 +33,8 @@ def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
         node.term += 1
         node.vote = node.id
         term = node.term
+        if transfer:
+            node.transfer_term = term
     for voter in sorted(node.configuration.voters() - {node.id}):
         # Send the requests only after this server's own vote is durable. Otherwise, a
         # crash could let it become leader twice in the same term.
@@ -95,6 +97,8 @@ def has_live_leader(node: Node) -> bool:
 
 def on_vote_request(node: Node, message: VoteRequest) -> None:
     """Grant at most one vote per term, to a candidate whose log is up to date."""
+    if message.transfer:
+        node.transfer_term = message.term
     log = node.log
     free = node.vote in ("", message.sender) and node.leader_id == ""
     may_vote = free or (message.pre and message.term > node.term)

@@ -69,6 +69,8 @@ class Node:
         self.submitted_state = state
         self.durable_term = state.term
         """The term stored on disk; heartbeat responses never claim a later term."""
+        self.transfer_term = 0
+        """The latest term whose election a leadership transfer requested."""
         self.lost_term = 0
         """The term in which leadership was lost, until it is reported to the driver."""
         self.held = False

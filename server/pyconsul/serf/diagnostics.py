@@ -17,6 +17,7 @@ REPORT_BYTES = 840
 """The maximum size of a report. Serf's response limit is 1,024 bytes in total, which
 includes a node name of up to 128 bytes.
 """
+ELECTIONS_WINDOW_S = 1800
 _DETAIL_CHARS = 200
 _NAMES_KEPT = 3
 _SHORT_ERROR_CHARS = 120
@@ -29,6 +30,14 @@ class Failure(msgspec.Struct, frozen=True, rename="pascal"):
 
     test: str
     cause: str
+    detail: str = ""
+
+
+class BrokenPath(msgspec.Struct, frozen=True, rename="pascal"):
+    """A failed connection to ``node``. ``doctor/connections.py`` explains each kind."""
+
+    kind: str
+    node: str
     detail: str = ""
 
 
@@ -81,6 +90,11 @@ class AgentReport(
     operations: tuple[FailingOperation, ...] = ()
     more_operations: int = 0
     """The number of failing operations that did not fit in the report."""
+    paths: tuple[BrokenPath, ...] = ()
+    server_errors: tuple[FailingOperation, ...] = ()
+    """The HTTP routes that often return status 500. Successes can lie between."""
+    elections: int = 0
+    """The unplanned leader elections that a voter saw in ``ELECTIONS_WINDOW_S``."""
     tcp_only: tuple[str, ...] = msgspec.field(name="TCPOnly", default=())
     """The members that responded to this agent's latest probe only over TCP."""
     applied_index: int = 0
@@ -154,8 +168,18 @@ def _shortened(report: AgentReport) -> AgentReport:
             return replace(report, tcp_only=report.tcp_only[:-1])
         if report.entries:
             return replace(report, entries=None)
+        if len(report.paths) > _NAMES_KEPT:
+            return replace(report, paths=report.paths[:-1])
+        if len(report.server_errors) > 1:
+            return replace(report, server_errors=report.server_errors[:-1])
+    if report.server_errors:  # The other items are more likely to show the cause.
+        (row,) = report.server_errors
+        shorter = (replace(row, error=""),) if row.error else ()
+        return replace(report, server_errors=shorter)
     if report.operations:
         return _with_shorter_operations(report)
+    if report.paths:
+        return replace(report, paths=report.paths[:-1])
     assert report.failures, "the fixed fields must fit"
     return replace(report, failures=report.failures[:-1])
 

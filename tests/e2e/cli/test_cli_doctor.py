@@ -119,10 +119,13 @@ def test_the_policy_of_the_manual_is_enough(secured):
 
 def test_expiry_and_a_single_server(secured):
     token = secured.put("acl/token", {"Description": "ci", "ExpirationTTL": "5h30m"})
-    output = secured.doctor(secured.reader, "-expiry-warning=9000h")
+    time.sleep(1)
+    output = secured.doctor(secured.reader, "-expiry-warning=5h29m59s")
     text = f'{token["AccessorID"]} ("ci") expires in 5 hours'
     assert finding(output, "tokens", text) == ("warning", [])
     assert token["SecretID"] not in str(output)
+    output = secured.doctor(secured.reader, "-expiry-warning=9000h")
+    assert output["Checks"]["tokens"]["Status"] == "ok"
     assert finding(output, "certificates", "expires in 364 days") == ("warning", ["s1"])
     assert finding(output, "quorum", "healthy voters: 1 of 1") == ("warning", [])
     assert finding(output, "backup", "No snapshot agent") == ("warning", [])
@@ -137,7 +140,8 @@ def test_the_overview_shows_the_findings_that_the_readers_token_can_see(secured)
     def overview(token):
         return f"/ui/dc1/overview?token={token}"
 
-    token = secured.put("acl/token", {"Description": "<cd>", "ExpirationTTL": "1h"})
+    token = secured.put("acl/token", {"Description": "<cd>", "ExpirationTTL": "720h1s"})
+    time.sleep(1)  # The token now expires within 30 days.
     catalog = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
     client = secured.client
     client.eventually(overview(secured.reader), lambda page: "&lt;cd&gt;" in page)

@@ -272,6 +272,7 @@ RPC_CASES = [
     Case("Session.NodeSessions", {"Node": "node-1"}, shows="$session"),
     Case("Session.Renew", {"SessionID": "$session"}),
     Case("Status.Leader"),
+    Case("Status.LargeReply"),
     Case("Status.LogRules"),
     Case("Status.Peers"),
     Case("Status.Ping"),

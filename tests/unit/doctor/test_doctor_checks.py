@@ -1,13 +1,27 @@
 """The decisions of the doctor's checks that the drill cannot provoke reliably."""
 
+from datetime import UTC, datetime, timedelta
+
 import msgspec
 import pytest
 
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.rules import parse
 from pyconsul.doctor.anti_entropy import differences
 from pyconsul.doctor.checks import CHECKS
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Thresholds
-from pyconsul.serf.diagnostics import AgentReport, Failure, digest, join_fingerprints
+from pyconsul.http.routes.agent.diagnostics import visible_reports
+from pyconsul.serf.diagnostics import (
+    AgentReport,
+    BrokenPath,
+    FailingOperation,
+    Failure,
+    decode_report,
+    digest,
+    encode_report,
+    join_fingerprints,
+)
 
 BASE = {"acl": "deny", "gossip": "encrypted", "tls_missing": [], "cert_expiry": None}
 
@@ -170,3 +184,45 @@ def test_bootstrap_mode_is_reported_once_the_cluster_has_grown(names, expected):
         "agent/members": [{"Name": "a", "Status": 1, "Tags": {"bootstrap": "1"}}],
     }
     assert [one.nodes for one in findings("quorum", responses)] == expected
+
+
+@pytest.mark.parametrize(
+    ("lifetime_h", "left_h", "warns"),
+    [
+        (1, 0.01, False),
+        (24, 1, False),
+        (168, 20, False),
+        (168, 9, True),
+        (999, 700, True),
+    ],
+)
+def test_a_token_that_was_meant_to_expire_soon_is_no_finding(lifetime_h, left_h, warns):
+    end = datetime.fromtimestamp(3600 * left_h, UTC)
+    times = {"CreateTime": end - timedelta(hours=lifetime_h), "ExpirationTime": end}
+    responses = {"status/leader": "s1", "acl/tokens": [{"AccessorID": "a", **times}]}
+    assert len(findings("tokens", responses)) == warns
+
+
+def test_thousands_of_broken_paths_give_a_few_short_findings():
+    names = [f"n{number}" for number in range(3000)]
+    reports = {
+        name: report(paths=(BrokenPath("large-reply", "s1"), BrokenPath("gossip", to)))
+        for name, to in zip(names, reversed(names), strict=True)
+    }
+    members = [{"Name": name, "Status": 1, "Tags": {}} for name in names]
+    responses = {"status/leader": "", "operator/diagnostics": reports}
+    found = findings("connections", responses | {"agent/members": members})
+    assert len(found) == 9
+    assert "from s1 do not reach n0," in found[0].message
+    assert max(len(one.message) for one in found) < 200
+
+
+def test_paths_and_server_errors_fit_in_a_report_and_are_filtered_by_acls():
+    paths = tuple(BrokenPath("rpc", f"s{n}", "e" * 120) for n in range(21))
+    row = FailingOperation(name="r", error="e" * 300, failures=9, age=9, reveals="key")
+    full = report(paths=paths, server_errors=(row,) * 3)
+    sent = decode_report(encode_report(full))
+    assert (sent.paths, sent.server_errors[0].name) == (paths[:3], "r")
+    authz = Authorizer(parse('agent "s1" { policy = "read" }'), default_allow=False)
+    seen = visible_reports({"s1": full}, authz)["s1"]
+    assert (seen.paths, seen.server_errors[0].error) == (paths[1:2], "")

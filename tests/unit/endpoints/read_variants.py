@@ -52,6 +52,7 @@ EXEMPT = {
     "Operator.ServerCharts": "it reads metrics, and has no index or cache",
     "Operator.ServerHealth": _LEADER,
     "Status.Leader": _RAFT,
+    "Status.LargeReply": "it returns a constant",
     "Status.LogRules": "it returns version numbers and has no index or cache",
     "Status.Peers": _RAFT,
     "Status.Ping": "it returns a constant",

@@ -6,7 +6,7 @@ import pytest
 from endpoints_fakes import run
 from endpoints_pool import Fleet, node_id, peers, server
 
-from pyconsul.doctor.lost_servers import KEY, dismiss, read_lost
+from pyconsul.doctor.lost_servers import KEY, decode, dismiss, read_lost
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import NotFoundError
 
@@ -84,6 +84,23 @@ def test_a_replacement_can_join_before_the_failed_server_is_removed():
         await fleet.join(4)
         await fleet.lose(3)
         assert fleet.state.get_key(KEY) is None
+
+    run(main)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.1, 1, 15])
+@pytest.mark.parametrize(("size", "expect"), [(3, "0"), (3, "3"), (5, "3")])
+def test_a_replacement_can_join_before_the_failure_is_detected(size, expect, delay_s):
+    async def main():
+        fleet = Servers(size, expect=expect)
+        await asyncio.sleep(15)
+        fleet.tell("join", server(size + 1, expect=expect))
+        await asyncio.sleep(delay_s)
+        await fleet.lose(3)
+        assert await fleet.lost() == []
+        fleet.tell("failed", server(2, Status.FAILED, expect=expect))
+        await asyncio.sleep(11)
+        assert [one.name for one in decode(fleet.state.get_key(KEY)).servers] == ["n2"]
 
     run(main)
 

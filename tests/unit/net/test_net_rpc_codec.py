@@ -86,6 +86,7 @@ LATER = AREAS | {
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",
+    "Status.LargeReply",
     "Status.LogRules",
 }
 """Methods of later versions, and ours: the schema of 1.10 does not have them."""

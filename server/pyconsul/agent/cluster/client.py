@@ -135,6 +135,10 @@ class ClientDelegate:
             args = EmptyRequest()
             await self.rpc_pool.call(address, "Status.Ping", args, timeout_s=timeout_s)
 
+    def recent_elections(self, window_s: float) -> int:
+        """Return 0, because a client agent takes no part in elections."""
+        return 0
+
     def is_leader(self) -> bool:
         """Return ``False``, because a client agent is never the leader."""
         return False

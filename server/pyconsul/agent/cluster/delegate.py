@@ -103,6 +103,10 @@ class AgentDelegate(Protocol):
         """Ping the preferred server once; raises ``ConsulError`` without a retry."""
         ...
 
+    def recent_elections(self, window_s: float) -> int:
+        """Return the number of unplanned leader elections in the last seconds."""
+        ...
+
     def is_leader(self) -> bool:
         """Return whether this agent is the leader of its datacenter."""
         ...

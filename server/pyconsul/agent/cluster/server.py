@@ -467,6 +467,10 @@ class ServerDelegate:
     async def ping_server(self, timeout_s: float) -> None:
         """Do nothing, because a server handles its own calls."""
 
+    def recent_elections(self, window_s: float) -> int:
+        """Return the number of unplanned leader elections in the last seconds."""
+        return self.driver.recent_elections(window_s)
+
     def is_leader(self) -> bool:
         """Return whether this server is the leader of its datacenter."""
         return self.driver.is_leader

@@ -82,6 +82,7 @@ class LogOutput:
     ) -> None:
         self._root = logging.getLogger()
         self._accept = accept
+        self._on_level: Callable[[int], None] = lambda level: None
         self._main = handlers
         for handler in self._main:
             if handler.formatter is None:
@@ -105,6 +106,11 @@ class LogOutput:
         for handler in self._main:
             handler.setLevel(self._level)
         self._update_root_level()
+
+    def watch_level(self, on_level: Callable[[int], None]) -> None:
+        """Report the lowest level of all logs and streams, now and when it changes."""
+        self._on_level = on_level
+        on_level(self.lowest_level)
 
     def keep_recent(self) -> RecentLog:
         """Start keeping the newest entries of the process log in memory."""
@@ -138,6 +144,7 @@ class LogOutput:
     def _update_root_level(self) -> None:
         handlers = [*self._main, *self._streams]
         self.lowest_level = min(handler.level for handler in handlers)
+        self._on_level(self.lowest_level)
         if self._accept is None:
             self._root.setLevel(self.lowest_level)
         else:

@@ -28,6 +28,7 @@ from pyconsul.acl.templates import templated_policies_of
 from pyconsul.endpoints.acl.auth_methods import find_method
 from pyconsul.endpoints.acl.common import check_enabled, find_by_name, propose_deletion
 from pyconsul.endpoints.acl.tokens import find_token_by_secret, store
+from pyconsul.endpoints.authmethod.http_client import ProviderError
 from pyconsul.endpoints.authmethod.validators import identify, sample_identity
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
@@ -65,11 +66,17 @@ def login(
     method = login_method(server, auth.auth_method)
 
     def on_identified(facts: IdentityAttributes) -> Future[Reply]:
+        server.logins.succeeded(method.name)
         return issue_token(server, method, auth.meta, facts, authz)
+
+    def on_error(error: BaseException) -> BaseException:
+        if isinstance(error, ProviderError):  # An invalid bearer token is no fault.
+            server.logins.failed(method.name, error)
+        return error
 
     # Bearer tokens read from files often end with a newline.
     bearer = auth.bearer_token.strip()
-    return then(identify(method, bearer, server.jwks_cache), on_identified)
+    return then(identify(method, bearer, server.jwks_cache), on_identified, on_error)
 
 
 def login_method(server: Context, name: str) -> ACLAuthMethod:

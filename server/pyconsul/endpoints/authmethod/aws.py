@@ -6,7 +6,7 @@ import asyncio
 
 from pyconsul.acl import aws_iam
 from pyconsul.acl.bindings import IdentityAttributes
-from pyconsul.endpoints.authmethod.http_client import fetch
+from pyconsul.endpoints.authmethod.http_client import ProviderError, fetch
 from pyconsul.types.errors import PERMISSION_DENIED, ConsulError, PermissionDeniedError
 
 _RETRIES_MAX = 3
@@ -38,6 +38,6 @@ async def _send(request: aws_iam.SignedRequest, retries: int) -> bytes:
                 text = f"{url} returned status {status}: {aws_iam.error_code(body)}"
                 if status == 403:
                     raise PermissionDeniedError(f"{PERMISSION_DENIED}: {text}")
-                raise ConsulError(text)
+                raise ProviderError(text) if status >= 500 else ConsulError(text)
         await asyncio.sleep(_BACKOFF_S * 2**attempt)
         attempt += 1

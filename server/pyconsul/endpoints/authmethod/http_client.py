@@ -20,6 +20,10 @@ SIZE_MAX: Final = 1 << 20
 REASON_MAX: Final = 500
 
 
+class ProviderError(ConsulError):
+    """The service behind an auth method failed, so it has not judged the login."""
+
+
 class _ErrorStatus(msgspec.Struct):
     """An error response of Kubernetes, or of an OAuth 2.0 server."""
 
@@ -71,20 +75,20 @@ async def fetch_json(
 
     ``ca_pem`` holds the trusted CA certificates. A request with an ``authorization``
     header or a ``form`` has secrets, so it follows no redirects. On failure, this
-    function raises ``ConsulError`` with the URL and the reason.
+    function raises ``ProviderError`` with the URL and the reason.
     """
     headers: dict[str, str] = {}
     if authorization:
         if not (authorization.isascii() and authorization.isprintable()):
-            raise ConsulError(f"the credential for {url} has invalid characters")
+            raise ProviderError(f"the credential for {url} has invalid characters")
         headers["Authorization"] = authorization
     status, data = await fetch(url, ca_pem, headers, body=body, form=form)
     if status not in (200, 201):
-        raise ConsulError(f"{url} returned status {status}{_reason(data)}")
+        raise ProviderError(f"{url} returned status {status}{_reason(data)}")
     try:
         return msgspec.json.decode(data, type=dict[str, Any])
     except msgspec.DecodeError as error:
-        raise ConsulError(f"{url} did not return a JSON object: {error}") from None
+        raise ProviderError(f"{url} did not return a JSON object: {error}") from None
 
 
 async def fetch(
@@ -120,12 +124,12 @@ async def fetch(
             async for piece in response.aiter_raw():
                 data += piece
                 if len(data) > SIZE_MAX:
-                    raise ConsulError(f"{url} returned more than {SIZE_MAX} bytes")
+                    raise ProviderError(f"{url} returned more than {SIZE_MAX} bytes")
         return response.status_code, bytes(data)
     except (TimeoutError, httpx.TimeoutException):
-        raise ConsulError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
+        raise ProviderError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise ConsulError(f"request to {url} failed: {error}") from None
+        raise ProviderError(f"request to {url} failed: {error}") from None
 
 
 def _reason(data: bytes) -> str:

@@ -13,7 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from pyconsul.acl.jwts import JwtConfig, UnknownKeyError, read_key_set, verify
-from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
+from pyconsul.endpoints.authmethod.http_client import (
+    ProviderError,
+    check_url,
+    fetch_json,
+)
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.bounded import BoundedDict, estimate_bytes
@@ -53,7 +57,7 @@ _ENDPOINTS = (
 )
 
 
-class KeysUnavailableError(ConsulError):
+class KeysUnavailableError(ProviderError):
     """An issuer's keys cannot be fetched, so a token is neither valid nor invalid."""
 
 

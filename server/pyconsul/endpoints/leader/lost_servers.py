@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from pyconsul.doctor.lost_servers import (
     KEY,
@@ -57,7 +57,7 @@ def record_failures(
         has_failed = member is None or member.status is Status.FAILED
         if not has_failed or peer.id in alive | recorded or peer.id not in assessed:
             continue
-        if not servers and _is_surplus(assessed[peer.id], health, members):
+        if not servers and _is_surplus(assessed[peer.id], health, members, peers):
             continue
         size = max(size, len(peers.keys() - recorded))
         name = peers[peer.id]
@@ -85,23 +85,27 @@ def _peer_names(server: Context, members: Mapping[str, ServerMember]) -> dict[st
 
 
 def _is_surplus(
-    failed: ServerHealth, health: AutopilotHealth, members: Mapping[str, ServerMember]
+    failed: ServerHealth,
+    health: AutopilotHealth,
+    members: Mapping[str, ServerMember],
+    peers: Iterable[str],
 ) -> bool:
-    """Return whether the server's replacement joined before the server stopped.
+    """Return whether the server's replacement joined before its failure was detected.
 
-    This is the case after an upgrade migration, and when a rolling replacement returns
-    the cluster to its ``bootstrap_expect`` size.
+    This is the case after an upgrade migration, and if the other ``peers`` are alive
+    and have a size that the operator can have intended: ``bootstrap_expect``, or a
+    larger odd number, which tolerates as many failures as before.
     """
     if health.upgrade.status == UpgradeStatus.AWAIT_SERVER_REMOVAL:
         return not failed.is_target_version
     if failed.read_replica or failed.redundancy_zone:
         return False
-    others = [
-        members.get(peer.id)
-        for peer in health.servers
-        if peer.id != failed.id and not peer.read_replica
-    ]
+    # Autopilot might not have assessed a new peer yet.
+    known = (members.get(peer) for peer in peers if peer != failed.id)
+    others = [member for member in known if not (member and member.read_replica)]
+    count = len(others)
     expected = max((member.expect for member in others if member), default=0)
-    return len(others) == expected and all(
+    is_intended = count == expected or (count > max(expected, 1) and count % 2 == 1)
+    return is_intended and all(
         member is not None and member.status is Status.ALIVE for member in others
     )

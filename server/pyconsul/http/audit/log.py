@@ -21,6 +21,7 @@ from pyconsul.http.app import HttpApp
 from pyconsul.http.audit import redaction
 from pyconsul.http.audit.files import open_output
 from pyconsul.http.audit.sink import Sink
+from pyconsul.http.errors import CLIENT_CLOSED
 from pyconsul.http.response_cache import NO_AUDIT, AuditFields
 from pyconsul.http.routing import (
     HandlerResult,
@@ -40,8 +41,7 @@ LOOKUPS_MAX = Limit(10_000, "audit_token_lookups")
 """Requests whose audit events wait for a token lookup on a server; the events of
 additional requests have no accessor ID.
 """
-CLIENT_CLOSED = 499
-"""The status of a request whose client disconnected first, as in nginx."""
+
 
 _HEAD = (
     b'{"created_at":"%b","event_type":"audit","payload":{"id":"%b","version":"1",'

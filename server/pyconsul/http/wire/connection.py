@@ -176,7 +176,7 @@ class Connection(Exchange, asyncio.Protocol):
             cached = self._cached_responses.get(data)
             if cached is not None:
                 began = 0.0 if cached.hits % TIMED_HITS else time.perf_counter()
-                head = self.server.use_cached(cached, self.peer)
+                head = self.server.use_cached(cached, self.peer, self.transport)
                 if head is not None:
                     if cached.body is None:
                         self.transport.write(head)

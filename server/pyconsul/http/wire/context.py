@@ -17,10 +17,12 @@ from pyconsul.http.response_cache import (
     RequestCounter,
 )
 from pyconsul.http.routing import Request, Routes
+from pyconsul.http.server_errors import ServerErrors
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalescer
 from pyconsul.http.wire.header_cache import HeaderCache
 from pyconsul.http.wire.http2_format import HeadEncoder
+from pyconsul.http.wire.request_log import log_cache_hit
 from pyconsul.http.wire.slow_clients import SlowClient, WriteBacklog
 from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.types.messages import Caller
@@ -79,6 +81,9 @@ class ServerContext:
         self._role_until = 0.0
         self._has_lease = False
         self._contact_ms = -1
+        self.errors = ServerErrors()
+        self.logs_requests = False
+        """Whether a log has the debug level. A flag is cheaper than asking a logger."""
         self.audit: AuditLog | None = None
         """The audit log, which must be set before the first listener starts."""
         self.measure: RequestMetrics | None = None
@@ -158,8 +163,10 @@ class ServerContext:
         if self._watching_flights:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
-    def use_cached(self, cached: CachedResponse, peer: bytes) -> bytes | None:
-        """Count and audit a cache hit, and return its head and any small body.
+    def use_cached(
+        self, cached: CachedResponse, peer: bytes, transport: asyncio.BaseTransport
+    ) -> bytes | None:
+        """Count and log a cache hit, and return its head and any small body.
 
         Return ``None`` if the response cannot be served now, because this server lacks
         the leader lease, its data is too stale or the request's token has expired.
@@ -186,6 +193,8 @@ class ServerContext:
         cached.hits += 1
         if self.audit is not None:
             self.audit.record_hit(cached.audit, peer, cached.status)
+        if self.logs_requests:
+            log_cache_hit(self.app, cast("bytes", cached.key), cached.status, transport)
         return head
 
     def status_prefix(self, status: int) -> bytes:

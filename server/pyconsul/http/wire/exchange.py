@@ -11,12 +11,13 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
-from pyconsul.http.errors import error_response
+from pyconsul.http.errors import CLIENT_CLOSED, error_response
 from pyconsul.http.response_cache import NO_AUDIT
 from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import CoalescedRead
 from pyconsul.http.wire.context import ServerContext
+from pyconsul.http.wire.request_log import log_request
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload_after
 from pyconsul.lib.futures import when_done
@@ -128,7 +129,10 @@ class Exchange:
             self.pending = None
             self.respond(request, _outcome(result), None)
             self.run_next()
-        elif not result.cancelled():
+            return
+        if self.server.logs_requests:
+            log_request(request, CLIENT_CLOSED, self.transport, self.began)
+        if not result.cancelled():
             result.exception()
 
     def respond(self, request: Request, response: Response, key: bytes | None) -> None:
@@ -137,6 +141,10 @@ class Exchange:
         if (audited := self.audited) is not None:
             self.audited = None
             audited.complete(response.status)
+        if server.logs_requests:
+            log_request(request, response.status, self.transport, self.began)
+        if response.status == 500:
+            server.errors.add(request, response.body)
         flight, self.flight = self.flight, None
         if self.transport.is_closing():
             if flight is not None:
@@ -184,6 +192,8 @@ class Exchange:
             audited.complete(int(answer[9:12]))  # The status follows "HTTP/1.1 ".
         if self.server.measure is not None:
             self.server.measure(request, self.began)
+        if self.server.logs_requests:
+            log_request(request, int(answer[9:12]), self.transport, self.began)
         self.write_shared(answer)
 
     def cancel(self) -> None:
@@ -195,6 +205,8 @@ class Exchange:
         if pending is not None:
             pending.cancel()
         if self.subscribed_to is not None:
+            if self.server.logs_requests and (request := self.subscribed_to.request):
+                log_request(request, CLIENT_CLOSED, self.transport, self.began)
             self.subscribed_to.leave(self)
         if flight is not None:
             flight.lost()

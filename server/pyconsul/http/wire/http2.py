@@ -363,7 +363,7 @@ class Http2Connection(asyncio.Protocol):
         if cached is None:
             return False
         began = 0.0 if cached.hits % TIMED_HITS else time.perf_counter()
-        head = self._server.use_cached(cached, self._peer)
+        head = self._server.use_cached(cached, self._peer, self._transport)
         if head is None:
             return False
         head, _, body = head.partition(b"\r\n\r\n")

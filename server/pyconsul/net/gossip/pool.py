@@ -271,6 +271,25 @@ class GossipPool:
         """Return the members that recently responded to a probe only over TCP."""
         return self._serf.memberlist.tcp_only_since(monotonic() - window_s)
 
+    def heard_while_down(self, window_s: float) -> list[tuple[Member, str]]:
+        """Return the members that recently sent a probe while they seemed to be down.
+
+        Each member comes with the host from which the probe was sent.
+        """
+        since = monotonic() - window_s
+        heard = self._serf.memberlist.heard_while_down
+        return [
+            (member, host)
+            for name, (at, host) in reversed(heard.items())
+            if (member := self.member(name)) and at >= max(since, member.left_at)
+        ]
+
+    async def ping_over_tcp(self, member: Member, timeout_s: float) -> str:
+        """Ping a member on a new connection, and return the error or ``""``."""
+        assert self._streams is not None
+        address = member.host, member.port
+        return await self._streams.ping(member.name, address, timeout_s)
+
     async def query(
         self, params: QueryParams, expected: Iterable[str] = ()
     ) -> QueryResult:

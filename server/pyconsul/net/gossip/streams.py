@@ -7,9 +7,11 @@ import logging
 from collections.abc import Callable
 from typing import TypeVar, cast
 
+from pyconsul.gossip.codec import encode_ping
+from pyconsul.gossip.core import ack_in
 from pyconsul.gossip.keyring import Keyring
-from pyconsul.gossip.messages import STREAMS_MAX, OpenStream
-from pyconsul.gossip.stream import StreamError, StreamReader
+from pyconsul.gossip.messages import STREAMS_MAX, OpenStream, Ping
+from pyconsul.gossip.stream import StreamError, StreamReader, seal_stream
 from pyconsul.lib.input_budget import Account, InputBudget
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.net.gossip.addresses import dial_failure
@@ -76,6 +78,21 @@ class StreamExchanges:
         The outcome is reported to the ``done`` callback that was given to the
         constructor.
         """
+        reply, failure = await self._send(stream)
+        await self._process(reply or b"", self._done(stream.id, reply, failure))
+
+    async def ping(self, node: str, address: tuple[str, int], timeout_s: float) -> str:
+        """Ping a node outside the failure detector; return the error or ``""``."""
+        settings = self._options.memberlist_settings()
+        data = seal_stream(encode_ping(Ping(1, node)), self._keyring, settings)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        stream = OpenStream(0, address, data, True, deadline, node)
+        reply, failure = await self._send(stream)
+        if failure or await self._process(reply or b"", ack_in(reply)):
+            return failure
+        return "the ping was not acknowledged"
+
+    async def _send(self, stream: OpenStream) -> tuple[bytes | None, str]:
         reply: bytes | None = None
         failure = ""
         host, port = stream.address
@@ -102,7 +119,7 @@ class StreamExchanges:
         finally:
             if writer is not None:
                 await close_stream(writer)
-        await self._process(reply or b"", self._done(stream.id, reply, failure))
+        return reply, failure
 
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
@@ -97,6 +98,8 @@ class RaftPump:
         limits: SnapshotLimits,
         clock: Callable[[], float],
     ) -> None:
+        self._led_term = 0  # The latest term with a known leader.
+        self._elected_at = deque[float](maxlen=1000)
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.on_leader_known: list[Callable[[str], None]] = []
         """Callbacks that receive the leader's address whenever the leader changes.
@@ -429,7 +432,22 @@ class RaftPump:
         if self.core is not None:
             self.waiting.release_reads(self.core.log.applied)
 
+    def recent_elections(self, window_s: float) -> int:
+        """Return the number of unplanned leader elections in the last seconds."""
+        since = self._clock() - window_s
+        return sum(at >= since for at in self._elected_at)
+
+    def _count_election(self) -> None:
+        core = self.core
+        if core is None or not core.leader_id or core.term == self._led_term:
+            return
+        # Only a voter learns whether an election is a leadership transfer.
+        if self._led_term and core.is_voter() and core.term != core.transfer_term:
+            self._elected_at.append(self._clock())
+        self._led_term = core.term
+
     def _on_soft_state(self, standing: SoftState) -> None:
+        self._count_election()
         if standing.leads:
             _log.info("raft: elected: id=%s term=%d", self.node_id, standing.term)
         self._notify_leadership(standing.leads)

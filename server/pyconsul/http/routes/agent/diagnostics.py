@@ -53,6 +53,8 @@ def visible_reports(
                 report if sees_ids and authz.node_read(node) else _without_ids(report),
                 suspected=readable(report.suspected),
                 tcp_only=tuple(readable(report.tcp_only)),
+                paths=tuple(path for path in report.paths if readable([path.node])),
+                server_errors=_visible_operations(report.server_errors, authz),
                 operations=_visible_operations(report.operations, authz),
             )
     return visible
@@ -115,8 +117,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     GET /v1/operator/diagnostics
     Returns a report from each agent in the datacenter, keyed by node name. A report has
     the agent's security settings, certificate expiry, failed self-tests, failing
-    operations, failed gossip probes, clock offset and the limits that are closest to
-    being reached.
+    operations, failed connections and gossip probes, recent elections and server
+    errors, clock offset and the limits that are closest to being reached.
     [`pyconsul doctor`](how-to/operate/doctor.md) reads these reports. Consul lacks this
     endpoint. The request is not forwarded to other datacenters, so `dc` must be this
     agent's datacenter.

@@ -209,6 +209,8 @@ class Feed:
         if not self._is_closed:
             self._is_closed = True
             self._source.close()
+            # The source refers to this feed, and full garbage collections are rare.
+            del self._source
             self._on_close()
 
     def _schedule_refresh(self) -> None:

@@ -46,4 +46,4 @@ class WeakCache(Generic[K, V]):
     def clear(self) -> None:
         """Remove all entries."""
         self._values.clear()
-        self._recent = deque()
+        self._recent.clear()

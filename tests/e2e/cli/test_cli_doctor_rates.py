@@ -1,0 +1,76 @@
+"""The doctor reports frequent elections and errors, but not routine maintenance."""
+
+import random
+import time
+
+import pytest
+from foreign import eventually
+from running_agent import free_port
+from scale import scaled
+
+from pyconsul.doctor.checks import CHECKS
+from pyconsul.doctor.cluster import Cluster
+from pyconsul.doctor.findings import Thresholds
+from pyconsul.http import server_errors
+from pyconsul.testing import run_agent, run_cluster
+from pyconsul_client.errors import ApiError
+from pyconsul_client.oneshot import request
+from pyconsul_client.options import resolve
+
+
+def messages(agent, *checks):
+    options = resolve(agent.environ)
+    cluster = Cluster(lambda path: request("GET", path, b"", options=options))
+    limits = Thresholds(now=time.time())
+    return [one.message for name in checks for one in CHECKS[name](cluster, limits)]
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
+def test_stalling_leaders_are_reported_but_restarts_and_transfers_are_not(seed):
+    rng = random.Random(seed)
+    settings = {"autopilot": {"cleanup_dead_servers": False}}
+    with run_cluster(3, settings=settings, process=True, election_timeout=1) as cluster:
+        for server in rng.sample(cluster.servers, 3):
+            server.restart()
+            cluster.heal()
+        for _ in range(4):
+            cluster.transfer_leadership()
+            cluster.heal()
+        agent = rng.choice(cluster.servers)
+        checks = "elections", "connections", "server-errors"
+        eventually(lambda: messages(agent, *checks), lambda found: not found)
+        for _ in range(4):
+            (leader := cluster.leader).pause()
+            assert cluster.leader is not leader
+            leader.resume()
+            cluster.heal()
+        (message,) = eventually(lambda: messages(agent, "elections"))
+        assert "unplanned leader elections in the last 30 minutes" in message
+
+
+def test_failing_logins_and_frequent_server_errors_are_reported(monkeypatch):
+    monkeypatch.setattr(server_errors, "PERIOD_S", 1)
+    with run_agent(token="management-secret") as agent:
+        config = {"Host": f"http://127.0.0.1:{free_port()}", "ServiceAccountJWT": "j"}
+        method = {"Name": "pods", "Type": "kubernetes", "Config": config}
+        agent.request("PUT", "/v1/acl/auth-method", method)
+
+        def log_in(bearer):
+            body = {"AuthMethod": "pods", "BearerToken": bearer}
+            with pytest.raises(ApiError):
+                agent.request("POST", "/v1/acl/login", body, token="")
+
+        log_in("")
+        assert not messages(agent, "server-errors")
+        (message,) = eventually(lambda: log_in("") or messages(agent, "server-errors"))
+        assert message.startswith("POST /v1/acl/login returned status 500 for ")
+        assert message.endswith("on node-1: missing jwt.")
+        monkeypatch.setattr(server_errors, "QUIET_S", 0)
+        assert not messages(agent, "server-errors", "operations")
+
+        for _ in range(3):
+            log_in("jwt")
+        (message,) = eventually(lambda: messages(agent, "operations"))
+        assert "login (auth_method=pods) fails" in message
+        assert config["Host"] in message
