@@ -56,7 +56,7 @@ def validate_platform(config: AgentConfig) -> None:
 
 
 def validate_join_entries(config: AgentConfig) -> None:
-    """Raise ``StartError`` for a cloud auto-join entry that can never find an address.
+    """Raise ``StartError`` for a join entry that can never lead to an agent.
 
     Only ``pyconsul validate`` calls this. A running agent logs such an entry on every
     join attempt instead, because its other entries can still succeed.
@@ -72,11 +72,27 @@ def validate_join_entries(config: AgentConfig) -> None:
         ),
     }
     for key, texts in entries.items():
-        for text in filter(is_provider, texts):
+        for text in filter(None, texts):
             try:
-                parse_entry(text)
-            except DiscoverError as error:
+                if is_provider(text):
+                    parse_entry(text)
+                else:
+                    _validate_address(text)
+            except (DiscoverError, AddressError) as error:
                 raise StartError(f"{key}: {error}") from None
+
+
+def _validate_address(text: str) -> None:
+    if "{{" in text:  # An address template is evaluated on the agent's host.
+        return
+    if "=" in text:  # The entry can have credentials, so the error does not show it.
+        raise AddressError("an entry with settings needs provider=NAME")
+    try:
+        is_valid = not {*" ,/"} & {*parse_target(text, 0).host}
+    except AddressError:
+        is_valid = False
+    if not is_valid:
+        raise AddressError(f'"{text}" is not one address of the form HOST or HOST:PORT')
 
 
 def _validate_wan_gateways(config: AgentConfig, warnings: list[str]) -> None:

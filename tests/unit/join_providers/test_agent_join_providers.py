@@ -294,3 +294,8 @@ def test_an_instance_knows_its_region() -> None:
         ("PUT", "/latest/api/token", None),
         ("GET", "/latest/meta-data/placement/region", "T"),
     ]
+
+
+def test_a_backslash_that_escapes_nothing_is_kept() -> None:
+    settings = parse_settings(r'user=CORP\consul a=\\host\x b="C:\Program Files\\x"')
+    assert [*settings.values()] == [r"CORP\consul", r"\\host\x", r"C:\Program Files\x"]

@@ -14,7 +14,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from pyconsul.agent.join_providers import DiscoverError, azure, discover, gce, rest
+from pyconsul.agent.main import validated_config
 from pyconsul.agent.secrets import redact_join_entry
+from pyconsul.config.flags import AGENT_FLAGS, parse_flags
+from pyconsul.types.errors import StartError
 
 INSTANCES = "/compute/v1/projects/shop/aggregated/instances"
 INTERFACES = "/subscriptions/sub/providers/Microsoft.Network/networkInterfaces"
@@ -31,7 +34,9 @@ def cloud(monkeypatch, tmp_path):
             path, _, query = self.path.partition("?")
             form = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             values = dict(parse_qsl(form or query))
-            requests.append(SimpleNamespace(values=values, headers=self.headers))
+            requests.append(
+                SimpleNamespace(values=values, headers=self.headers, body=form)
+            )
             body = responses[path].pop(0)
             status, body = body if isinstance(body, tuple) else (200, body)
             self.send_response(status)
@@ -406,3 +411,72 @@ def test_a_token_comes_from_the_environment(cloud, monkeypatch):
     cloud.responses["/v2/droplets"] = [{"droplets": []}]
     assert found(entry) == []
     assert cloud.requests[0].headers["Authorization"] == "Bearer t"
+
+
+@pytest.mark.parametrize(
+    ("settings", "domain", "project"),
+    [
+        ("", {"name": "sales"}, {"id": "other"}),
+        (
+            "project_name=p domain_id=d",
+            {"id": "d"},
+            {"name": "p", "domain": {"id": "d"}},
+        ),
+        (
+            "project_name=p project_domain_name=e",
+            {"name": "sales"},
+            {"name": "p", "domain": {"name": "e"}},
+        ),
+    ],
+)
+def test_openstack_prefers_the_entry(cloud, monkeypatch, settings, domain, project):
+    monkeypatch.setenv("OS_DOMAIN_NAME", "sales")
+    monkeypatch.setenv("OS_PROJECT_ID", "other")
+    found(prepare(cloud, "os")[0].replace("project_id=p", settings))
+    login = json.loads(cloud.requests[0].body)["auth"]
+    assert login["identity"]["password"]["user"]["domain"] == domain
+    assert login["scope"]["project"] == project
+
+
+def test_scaleway_reads_the_address_in_a_private_network(cloud):
+    entry, _ = prepare(cloud, "scaleway")
+    server = {"tags": ["consul"], "private_ip": None, "private_nics": [{"id": "nic"}]}
+    ips = [{"address": "::1/64", "is_ipv6": True}, {"address": "127.0.0.2/22"}]
+    cloud.responses["/instance/v1/zones/fr-par-1/servers"] = [{"servers": [server]}]
+    cloud.responses["/ipam/v1/regions/fr-par/ips"] = [{"ips": ips}]
+    assert found(entry) == ["127.0.0.2"]
+    assert cloud.requests[1].values["resource_id"] == "nic"
+
+
+def validate(entry):
+    validated_config(parse_flags(["-dev", f"-retry-join={entry}"], AGENT_FLAGS))
+
+
+@pytest.mark.parametrize("provider", cases(""))
+def test_validate_checks_settings_and_sends_nothing(cloud, provider):
+    entry = prepare(cloud, provider)[0].replace("s3cret", "")  # A variable can have it.
+    validate(entry)
+    with pytest.raises(StartError, match=r"retry_join: .*unknown settings.*colour"):
+        validate(f"{entry} colour=red")
+    assert not cloud.requests
+
+
+@pytest.mark.parametrize(
+    ("entry", "text"),
+    [
+        ("provider=aws tag_key=a", "tag_value is missing"),
+        ("provider=azure tag_name=a", "set either"),
+        ("provider=gce tag_value=a zone_pattern=(", "zone_pattern"),
+        ("provider=k8s timeout=soon", "timeout"),
+        ("provider=linode address_type=x", "address_type"),
+        ("provider=scaleway region=par1", "tag_name is missing"),
+        ("provider=exec", "command is missing"),
+        ("provder=aws tag_key=a", "needs provider=NAME"),
+        ("127.0.0.1,127.0.0.2", "not one address"),
+        ("http://127.0.0.1:8500", "not one address"),
+        ("127.0.0.1:83010", "not one address"),
+    ],
+)
+def test_validate_rejects_an_entry_that_cannot_work(entry, text):
+    with pytest.raises(StartError, match=text):
+        validate(entry)

@@ -1,8 +1,9 @@
 """Cloud auto-join: ``retry_join`` entries that discover server addresses.
 
-An entry has the form ``provider=NAME key=value ...``. A provider is a coroutine
-function that maps the settings to ``host`` or ``host:port`` addresses. ``PROVIDERS``
-names each provider's module, which is imported on first use.
+An entry has the form ``provider=NAME key=value ...``. ``PROVIDERS`` names each
+provider's module, which is imported on first use. Its function ``validate`` checks the
+settings without I/O, and its coroutine function ``find`` maps valid settings to
+``host`` or ``host:port`` addresses.
 """
 
 from __future__ import annotations
@@ -54,17 +55,15 @@ def is_provider(text: str) -> bool:
 
 async def discover(text: str) -> list[str]:
     """Return the addresses that an auto-join entry finds; raises ``DiscoverError``."""
-    module, settings = parse_entry(text)
     # Some providers import large libraries, which would block the event loop.
-    loaded = await asyncio.to_thread(importlib.import_module, f"{__name__}.{module}")
-    addresses = await cast("Provider", loaded.find)(settings)
-    return list(dict.fromkeys(addresses))[:MOST_ADDRESSES]
+    find, settings = await asyncio.to_thread(parse_entry, text)
+    return list(dict.fromkeys(await find(settings)))[:MOST_ADDRESSES]
 
 
-def parse_entry(text: str) -> tuple[str, Settings]:
-    """Return the name of an auto-join entry's provider module, and its settings.
+def parse_entry(text: str) -> tuple[Provider, Settings]:
+    """Return an auto-join entry's provider and settings, without contacting anything.
 
-    Raises ``DiscoverError`` if the syntax is invalid or the provider does not exist.
+    Raises ``DiscoverError`` if the syntax, the provider or a setting is invalid.
     """
     settings = parse_settings(text)
     name = settings.pop("provider", "")
@@ -78,14 +77,18 @@ def parse_entry(text: str) -> tuple[str, Settings]:
                 f"discover: provider {name} is not supported (available: {known})"
             )
         raise DiscoverError(f"discover: unknown provider {name} (available: {known})")
-    return module, settings
+    loaded = importlib.import_module(f"{__name__}.{module}")
+    loaded.validate(settings)
+    read_timeout_s(name, settings, 0)
+    return cast("Provider", loaded.find), settings
 
 
 def parse_settings(text: str) -> dict[str, str]:
     """Parse the ``key=value`` pairs of a cloud auto-join entry into a dictionary.
 
-    Values with spaces must be quoted. A backslash escapes the next character. Raises
-    ``DiscoverError`` if the syntax is invalid.
+    Values with spaces must be quoted. Inside quotes, a backslash escapes a quote or a
+    backslash, and outside them a space. Any other backslash is part of the value.
+    Raises ``DiscoverError`` if the syntax is invalid.
     """
     settings: dict[str, str] = {}
     at = 0
@@ -113,7 +116,8 @@ def _value(text: str, at: int) -> tuple[str, int]:
     match = (_QUOTED if text.startswith('"', at) else _BARE).match(text, at)
     if match is None:
         raise DiscoverError("discover: invalid format: unterminated quoted value")
-    return re.sub(r"(?s)\\(.)", r"\1", match[1]), match.end()
+    escape = r'\\(["\\])' if match.re is _QUOTED else r"\\(\s)"
+    return re.sub(escape, r"\1", match[1]), match.end()
 
 
 def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> None:

@@ -33,11 +33,8 @@ HEADER = "X-aws-ec2-metadata-token"
 ADDRESS_TYPES = ("private_v4", "public_v4", "public_v6")
 
 
-async def find(settings: Settings) -> list[str]:
-    """Return the addresses of the running EC2 instances that have the configured tag.
-
-    Raises ``DiscoverError``.
-    """
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
     reject_unknown_settings(
         "aws",
         settings,
@@ -59,6 +56,14 @@ async def find(settings: Settings) -> list[str]:
     kind = settings.get("addr_type", "private_v4")
     if kind not in ADDRESS_TYPES:
         raise DiscoverError(f"discover-aws: invalid addr_type: {kind}")
+
+
+async def find(settings: Settings) -> list[str]:
+    """Return the addresses of the running EC2 instances that have the configured tag.
+
+    Raises ``DiscoverError``.
+    """
+    kind = settings.get("addr_type", "private_v4")
     try:
         boto3: Any = importlib.import_module("boto3")
         errors: Any = importlib.import_module("botocore.exceptions")

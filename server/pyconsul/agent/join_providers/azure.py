@@ -53,14 +53,26 @@ class _Page(msgspec.Struct, rename="camel"):
     next_link: str | None = None
 
 
-async def find(settings: Settings) -> list[str]:
-    """Return the addresses of the matching interfaces; raises ``DiscoverError``."""
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
     reject_unknown_settings(
         "azure",
         settings,
         *("tag_name", "tag_value", "resource_group", "vm_scale_set", *_VARIABLES),
         *("metadata", "endpoint", "login_endpoint", "timeout", "msft_telemetry_opt_in"),
     )
+    rest.metadata_url("azure", settings, METADATA)
+    names = ("tag_name", "tag_value", "resource_group", "vm_scale_set")
+    given = tuple(name for name in names if settings.get(name))
+    if given not in (names[:2], names[2:]):
+        raise DiscoverError(
+            "discover-azure: set either tag_name and tag_value, or resource_group and "
+            "vm_scale_set"
+        )
+
+
+async def find(settings: Settings) -> list[str]:
+    """Return the addresses of the matching interfaces; raises ``DiscoverError``."""
     settings = _with_environment(settings)
     endpoint = (settings.get("endpoint") or ENDPOINT).rstrip("/")
     url, tag = endpoint + _list_path(settings), settings.get("tag_name")
@@ -100,20 +112,14 @@ def _with_environment(settings: Settings) -> Settings:
 
 def _list_path(settings: Settings) -> str:
     """Return the path and query of the request that lists the network interfaces."""
-    names = ("tag_name", "tag_value", "resource_group", "vm_scale_set")
-    given = tuple(name for name in names if settings.get(name))
-    if given not in (names[:2], names[2:]):
-        raise DiscoverError(
-            "discover-azure: set either tag_name and tag_value, or resource_group and "
-            "vm_scale_set"
-        )
     if not settings["subscription_id"]:
         raise DiscoverError("discover-azure: subscription_id is missing")
     path = f"/subscriptions/{quote(settings['subscription_id'], safe='')}"
-    if given == names[:2]:
+    if settings.get("tag_name"):
         path += "/providers/Microsoft.Network"
         return f"{path}/networkInterfaces?api-version=2023-09-01"
-    group, scale_set = (quote(settings[name], safe="") for name in given)
+    group = quote(settings["resource_group"], safe="")
+    scale_set = quote(settings["vm_scale_set"], safe="")
     return (
         f"{path}/resourceGroups/{group}/providers/Microsoft.Compute"
         f"/virtualMachineScaleSets/{scale_set}/networkInterfaces?api-version=2018-10-01"

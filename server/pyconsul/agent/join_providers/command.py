@@ -21,8 +21,8 @@ STDERR_MAX = 200
 TIMEOUT_S = 10.0
 
 
-async def find(settings: Settings) -> list[str]:
-    """Run the command and return the addresses it prints; raises ``DiscoverError``."""
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
     reject_unknown_settings("exec", settings, "command", "timeout")
     try:
         argv = shell.split(settings.get("command", ""))
@@ -30,6 +30,11 @@ async def find(settings: Settings) -> list[str]:
         raise DiscoverError(f"discover-exec: command: {error}") from None
     if not argv:
         raise DiscoverError("discover-exec: command is missing")
+
+
+async def find(settings: Settings) -> list[str]:
+    """Run the command and return the addresses it prints; raises ``DiscoverError``."""
+    argv = shell.split(settings["command"])
     limit = read_timeout_s("exec", settings, TIMEOUT_S)
     out, stderr = Tail(MAX_BYTES), Tail(STDERR_MAX)
     outcome = await run(argv, within=limit, output=out, errors=stderr)

@@ -55,3 +55,6 @@ async def find(api: rest.Api, settings: Settings) -> AsyncIterator[str]:
             for address in droplet.networks.v4 or ():
                 if address.type == "private":
                     yield address.ip_address
+
+
+validate = find.validate

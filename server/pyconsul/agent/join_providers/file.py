@@ -17,12 +17,16 @@ from pyconsul_support.system.text_file import decoded
 MAX_BYTES = 1 << 20
 
 
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
+    reject_unknown_settings("file", settings, "path")
+    if not settings.get("path"):
+        raise DiscoverError("discover-file: path is missing")
+
+
 async def find(settings: Settings) -> list[str]:
     """Return the addresses in the file; raises ``DiscoverError``."""
-    reject_unknown_settings("file", settings, "path")
-    path = settings.get("path", "")
-    if not path:
-        raise DiscoverError("discover-file: path is missing")
+    path = settings["path"]
     try:
         return addresses(await asyncio.to_thread(_read, path))
     except OSError as error:

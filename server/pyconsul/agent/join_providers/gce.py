@@ -77,8 +77,8 @@ class _Page(msgspec.Struct, rename="camel"):
     next_page_token: str = ""
 
 
-async def find(settings: Settings) -> list[str]:
-    """Return the addresses of the matching instances; raises ``DiscoverError``."""
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
     reject_unknown_settings(
         "gce",
         settings,
@@ -89,6 +89,12 @@ async def find(settings: Settings) -> list[str]:
         raise DiscoverError("discover-gce: set both label_key and label_value")
     if not settings.get("tag_value") and not settings.get("label_key"):
         raise DiscoverError("discover-gce: tag_value or label_key is missing")
+    _zone_matcher(settings.get("zone_pattern", ""))
+    rest.metadata_url("gce", settings, METADATA)
+
+
+async def find(settings: Settings) -> list[str]:
+    """Return the addresses of the matching instances; raises ``DiscoverError``."""
     is_wanted_zone = _zone_matcher(settings.get("zone_pattern") or ".*")
     endpoint = (settings.get("endpoint") or ENDPOINT).rstrip("/")
     addresses: list[str] = []

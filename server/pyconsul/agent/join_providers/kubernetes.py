@@ -70,8 +70,8 @@ class _Page(msgspec.Struct):
     items: list[_Pod] | None = None
 
 
-async def find(settings: Settings) -> list[str]:
-    """Return the addresses of the matching pods; raises ``DiscoverError``."""
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
     reject_unknown_settings(
         "k8s",
         settings,
@@ -79,10 +79,15 @@ async def find(settings: Settings) -> list[str]:
         *("host_network", "timeout"),
     )
     try:
-        host_network = parse_bool(settings.get("host_network") or "false")
+        parse_bool(settings.get("host_network") or "false")
     except ValueError:
         text = "discover-k8s: host_network must be true or false"
         raise DiscoverError(text) from None
+
+
+async def find(settings: Settings) -> list[str]:
+    """Return the addresses of the matching pods; raises ``DiscoverError``."""
+    host_network = parse_bool(settings.get("host_network") or "false")
     namespace = quote(settings.get("namespace") or "default", safe="")
     query = {
         "labelSelector": settings.get("label_selector", ""),

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from pyconsul.agent.join_providers import Settings, rest
+from pyconsul.agent.join_providers import DiscoverError, Settings, rest
 
 ENDPOINT = "https://api.linode.com"
 
@@ -62,8 +62,6 @@ class _Addresses(msgspec.Struct):
 async def find(api: rest.Api, settings: Settings) -> AsyncIterator[str]:
     """Yield one address of each instance in the region that has the tag."""
     kind = settings["address_type"] or "private_v4"
-    if kind not in ("private_v4", "public_v4", "vpc_v4", "private_v6", "public_v6"):
-        raise api.error(f"invalid address_type: {kind}")
     url = f"{rest.endpoint(settings, ENDPOINT)}/v4/linode/instances"
     headers, last = rest.bearer(settings["api_token"]), 1
 
@@ -81,3 +79,11 @@ async def find(api: rest.Api, settings: Settings) -> AsyncIterator[str]:
         if has_tag and settings["region"] in ("", instance.region):
             ips = f"{url}/{instance.id}/ips"
             yield (await api.fetch(ips, _Addresses, headers=headers)).first(kind)
+
+
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
+    find.validate(settings)
+    kind = settings.get("address_type") or "private_v4"
+    if kind not in ("private_v4", "public_v4", "vpc_v4", "private_v6", "public_v6"):
+        raise DiscoverError(f"discover-linode: invalid address_type: {kind}")

@@ -12,6 +12,8 @@ import itertools
 import os
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import httpx
@@ -19,7 +21,6 @@ import msgspec
 
 from pyconsul.agent.join_providers import (
     DiscoverError,
-    Provider,
     Settings,
     read_timeout_s,
     reject_unknown_settings,
@@ -136,6 +137,40 @@ async def time_limit(provider: str, seconds: float) -> AsyncGenerator[None]:
 _Search = Callable[[Api, Settings], AsyncIterator[str]]
 
 
+@dataclass(frozen=True, slots=True)
+class ApiProvider:
+    """A provider with declared settings, which ``provider`` describes."""
+
+    name: str
+    known: list[str]
+    required: list[str]
+    environment: Mapping[str, str]
+    insecure: str
+    search: _Search
+
+    def validate(self, given: Settings) -> None:
+        """Raise ``DiscoverError`` for settings that are invalid in any environment."""
+        reject_unknown_settings(self.name, given, *self.known)
+        self._require({**given, **self.environment})
+
+    def _require(self, settings: Settings) -> None:
+        for key in self.required:
+            if not settings.get(key):
+                raise DiscoverError(f"discover-{self.name}: {key} is missing")
+
+    async def __call__(self, given: Settings) -> list[str]:
+        """Return the addresses that the search finds."""
+        variables = {key: os.environ.get(v, "") for key, v in self.environment.items()}
+        settings = {key: given.get(key) or variables.get(key, "") for key in self.known}
+        self._require(settings)
+        tls = None
+        if settings.get(self.insecure, "").lower() in ("1", "true"):
+            tls = tls_context(verify=False)
+        timeout_s = read_timeout_s(self.name, settings, TIMEOUT_S)
+        async with time_limit(self.name, timeout_s), connect(self.name, tls) as api:
+            return [address async for address in self.search(api, settings) if address]
+
+
 def provider(
     name: str,
     *,
@@ -143,7 +178,7 @@ def provider(
     optional: str,
     environment: Mapping[str, str],
     insecure: str = "",
-) -> Callable[[_Search], Provider]:
+) -> Callable[[_Search], ApiProvider]:
     """Turn a generator of addresses into a provider; empty addresses are dropped.
 
     ``required`` and ``optional`` list its settings, besides ``endpoint`` and
@@ -152,24 +187,7 @@ def provider(
     """
     names = [*required.split(), *optional.split(), "endpoint", "timeout"]
 
-    def decorate(search: _Search) -> Provider:
-        async def find(given: Settings) -> list[str]:
-            reject_unknown_settings(name, given, *names)
-            variables = {key: os.environ.get(v, "") for key, v in environment.items()}
-            settings = {key: given.get(key) or variables.get(key, "") for key in names}
-            for key in required.split():
-                if not settings[key]:
-                    raise DiscoverError(f"discover-{name}: {key} is missing")
-            tls = None
-            if settings.get(insecure, "").lower() in ("1", "true"):
-                tls = tls_context(verify=False)
-            timeout_s = read_timeout_s(name, settings, TIMEOUT_S)
-            async with time_limit(name, timeout_s), connect(name, tls) as api:
-                return [address async for address in search(api, settings) if address]
-
-        return find
-
-    return decorate
+    return partial(ApiProvider, name, names, required.split(), environment, insecure)
 
 
 async def paged(read: Callable[[int], Awaitable[list[T]]]) -> AsyncIterator[T]:

@@ -48,3 +48,6 @@ async def find(api: rest.Api, settings: Settings) -> AsyncIterator[str]:
         is_here = settings["datacenter"] in ("", guest.datacenter.name)
         if is_here and settings["tag_value"] in tags:
             yield guest.primary_backend_ip_address
+
+
+validate = find.validate

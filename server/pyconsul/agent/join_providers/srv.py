@@ -24,15 +24,19 @@ RESOLV_CONF = "/etc/resolv.conf"
 TIMEOUT_S = 5.0
 
 
+def validate(settings: Settings) -> None:
+    """Raise ``DiscoverError`` if the settings are invalid."""
+    reject_unknown_settings("srv", settings, "name", "nameserver", "timeout")
+    if not settings.get("name"):
+        raise DiscoverError("discover-srv: name is missing")
+
+
 async def find(settings: Settings) -> list[str]:
     """Return the ``host:port`` addresses in the SRV records.
 
     Raises ``DiscoverError``.
     """
-    reject_unknown_settings("srv", settings, "name", "nameserver", "timeout")
-    name = settings.get("name", "")
-    if not name:
-        raise DiscoverError("discover-srv: name is missing")
+    name = settings["name"]
     limit = read_timeout_s("srv", settings, TIMEOUT_S)
     given = settings.get("nameserver", "")
     servers = (

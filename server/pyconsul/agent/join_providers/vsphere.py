@@ -112,3 +112,6 @@ async def _addresses(session: _Session, settings: Settings) -> list[str]:
     if failure and not addresses:
         raise failure
     return addresses
+
+
+validate = find.validate
