@@ -119,6 +119,7 @@ conformance-security: $(VENV)/.dev
 differential: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.xds $(XDS_ARGS)
+	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.clients $(CLIENT_ARGS)
 
 # This target is not part of CI. It needs root, buildah, debootstrap and iproute2.
 test-image: $(VENV)/.dev

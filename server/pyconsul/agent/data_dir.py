@@ -1,4 +1,4 @@
-"""An exclusive lock that keeps two agents from using the same ``data_dir``.
+"""The owner of a ``data_dir``: its node ID, and a lock that excludes other agents.
 
 Two servers would corrupt a shared Raft log. The kernel releases the lock when its
 holder exits for any reason, so a copied or leftover lock file is harmless. The file
@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import uuid
 
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_support.platform.files import lock, open_descriptor, pread, pwrite
@@ -67,3 +68,19 @@ def _try_lock(file: int) -> bool:
         # Some network file systems have no locks; Consul does not start there either.
         raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
     return True
+
+
+def read_node_id(path: str | os.PathLike[str]) -> str:
+    """Return the ID in a ``node-id`` file, or ``""``; raises ``StartError``."""
+    try:
+        with open(path, encoding="ascii") as file:
+            return str(uuid.UUID(file.read(64).strip()))
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise StartError(f"failed to setup node ID: {format_os_error(error)}") from None
+    except ValueError:
+        raise StartError(
+            f"failed to setup node ID: {path} is damaged: write the node's ID into "
+            "it, as other members know it, or delete the file for a new one"
+        ) from None

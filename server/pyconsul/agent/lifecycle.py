@@ -18,7 +18,7 @@ from typing import Any
 
 from pyconsul import __version__
 from pyconsul.agent.components import Components, Shutdown
-from pyconsul.agent.data_dir import lock_data_dir
+from pyconsul.agent.data_dir import lock_data_dir, read_node_id
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
@@ -51,20 +51,7 @@ def node_id(config: AgentConfig) -> str:
     path = os.path.join(config.data_dir, "node-id") if config.data_dir else ""
     chosen = config.node_id
     if not chosen and path:
-        try:
-            with open(path, encoding="ascii") as file:
-                chosen = str(uuid.UUID(file.read(64).strip()))
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            raise StartError(
-                f"failed to setup node ID: {format_os_error(error)}"
-            ) from None
-        except ValueError:
-            raise StartError(
-                f"failed to setup node ID: {path} is damaged: write the node's ID into "
-                "it, as other members know it, or delete the file for a new one"
-            ) from None
+        chosen = read_node_id(path)
     if not chosen and not config.disable_host_node_id:
         chosen = host_node_id()
     if not chosen:

@@ -95,3 +95,20 @@ def test_the_more_recent_of_two_files_is_kept(tmp_path):
         os.utime(path, (modified, modified))
         [found] = Persistence(str(tmp_path)).services()
         assert found.service.port == expected
+
+
+def test_checks_are_stored_and_rewritten_in_the_form_that_consul_loads(tmp_path):
+    definition = {"ID": "ttl", "ServiceID": "web", "Token": "t", "TTL": 5}
+    for name, given in (("ttl", definition), ("maintenance", {})):
+        body = {
+            "Check": {"CheckID": name, "Type": name},
+            "ChkType": given,
+            "Token": "t",
+        }
+        consul_file(tmp_path / "checks", name, body)
+    assert len([*Persistence(str(tmp_path)).checks()]) == 2
+    written = [json.loads(path.read_text()) for path in tmp_path.glob("checks/*")]
+    by_id = {
+        one["Check"]["CheckID"]: (one.get("ChkType"), one["Token"]) for one in written
+    }
+    assert by_id == {"ttl": ({"TTL": 5}, "t"), "maintenance": (None, "t")}

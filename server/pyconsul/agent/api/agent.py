@@ -226,6 +226,10 @@ class Agent(Registrations):
             if check.type != "maintenance":
                 check = replace(check, status="critical", output="")
             check = replace(check, node=self.config.node_name)
+            if service := self.local.service(owner):  # It can be newer than the check.
+                check = replace(
+                    check, service_name=service.service, service_tags=service.tags
+                )
             definition = stored.chk_type or CheckDefinition()
             remaining: float | None = None
             state = self._store.state(check.check_id, time.time())

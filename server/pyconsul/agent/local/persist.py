@@ -23,7 +23,9 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import msgspec
+from msgspec import structs
 
+from pyconsul.agent.local.records import restored_service
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.lib.operations import OperationGroup
@@ -69,7 +71,7 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     """A check persisted as ``checks/<sha256>``; ``chk_type`` is its definition."""
 
     check: HealthCheck = HealthCheck()
-    chk_type: CheckDefinition | None = CheckDefinition()
+    chk_type: CheckDefinition | None = None
     """Consul writes null for a maintenance check."""
     token: SecretStr = ""
     source: str = "remote"
@@ -182,11 +184,8 @@ class Persistence:
         self._rename_consul_files(
             "services", StoredService, lambda record: record.service.id
         )
-        return self._load(
-            "services",
-            StoredService,
-            lambda record: record.service.id and record.service.service,
-        )
+        for stored in self._load("services", StoredService):
+            yield structs.replace(stored, service=restored_service(stored.service))
 
     def drop_check(self, check_id: str) -> None:
         """Delete a persisted check and, for a TTL check, its persisted result."""
@@ -201,7 +200,10 @@ class Persistence:
         self._rename_consul_files(
             "checks/state", StoredState, lambda record: record.check_id
         )
-        return self._load("checks", StoredCheck, lambda record: record.check.check_id)
+        for stored in self._load("checks", StoredCheck):
+            if stored != _for_consul(stored):  # An earlier version wrote the file.
+                self._write("checks", stored.check.check_id, stored)
+            yield stored
 
     def save_state(self, state: StoredState) -> None:
         """Persist the latest result of a TTL check."""
@@ -328,9 +330,7 @@ class Persistence:
                 elif id_of(loaded):
                     path.replace(target)
 
-    def _load(
-        self, kind: str, record: type[T], named: Callable[[T], str]
-    ) -> Iterator[T]:
+    def _load(self, kind: str, record: type[T]) -> Iterator[T]:
         directory = os.path.join(self._root, kind)
         if not self._root:
             return
@@ -351,11 +351,7 @@ class Persistence:
             if not os.path.isfile(path):
                 continue
             try:
-                with open(path, "rb") as file:
-                    loaded = _record(file.read(MAX_FILE), record)
-                if not named(loaded):
-                    raise ChecksumError(f"the record in {kind} has no ID or name")
-                yield loaded
+                yield _read_record(path, record)
             except (OSError, msgspec.MsgspecError, ChecksumError) as error:
                 log.error("Failed reading persisted file: file=%s %s", path, error)
 
@@ -366,7 +362,21 @@ def _text(value: Record) -> bytes:
     Null fields are omitted, because Consul rejects some null fields when it reads the
     file.
     """
+    if isinstance(value, StoredCheck):
+        value = _for_consul(value)
     return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
+
+
+def _for_consul(stored: StoredCheck) -> StoredCheck:
+    """Return a check in the form that Consul can load after a rollback.
+
+    Consul drops a check whose definition is empty or has one of the fields that are
+    cleared here (observed). The rest of the record has their values.
+    """
+    definition = None
+    if stored.chk_type is not None and stored.check.type != "maintenance":
+        definition = structs.replace(stored.chk_type, id="", service_id="", token="")
+    return structs.replace(stored, chk_type=definition)
 
 
 def _without_nulls(value: Any) -> Any:
@@ -398,6 +408,42 @@ def registered_ids(data_dir: str, kind: str) -> list[str]:
             except (msgspec.MsgspecError, ChecksumError):
                 ids.append(path.name)
     return ids
+
+
+def unreadable_files(data_dir: str) -> Iterator[str]:
+    """Yield ``path (reason)`` for each file that an agent could not load."""
+    kinds = {
+        "services": StoredService,
+        "checks": StoredCheck,
+        "checks/state": StoredState,
+    }
+    for kind, record in kinds.items():
+        try:
+            paths = [path for path in Path(data_dir, kind).iterdir() if path.is_file()]
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            yield f"{Path(data_dir, kind)} ({error.strerror})"
+            continue
+        for path in paths:
+            try:
+                if not path.name.endswith(TEMP_SUFFIX):
+                    _read_record(str(path), record)
+            except FileNotFoundError:
+                pass  # The running agent has just deleted it.
+            except (OSError, msgspec.MsgspecError, ChecksumError) as error:
+                yield f"{path} ({getattr(error, 'strerror', error)})"
+
+
+def _read_record(path: str, kind: type[T]) -> T:
+    with open(path, "rb") as file:
+        loaded = _record(file.read(MAX_FILE), kind)
+    if isinstance(loaded, StoredService):
+        if not (loaded.service.id and loaded.service.service):
+            raise ChecksumError("the record in services has no ID or name")
+    elif isinstance(loaded, StoredCheck) and not loaded.check.check_id:
+        raise ChecksumError("the record in checks has no ID or name")
+    return loaded
 
 
 def _record(text: bytes, kind: type[T]) -> T:

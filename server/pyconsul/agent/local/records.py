@@ -209,7 +209,7 @@ def service_record(definition: ServiceDefinition) -> NodeService:
         id=definition.id or definition.name,
         service=definition.name,
         port=definition.default_port,
-        tagged_addresses=_tagged(definition) or None,
+        tagged_addresses=_tagged(definition, definition.default_port) or None,
         weights=definition.weights or Weights(),
         proxy=complete_proxy(definition.proxy)
         if definition.kind in PROXY_KINDS
@@ -219,7 +219,19 @@ def service_record(definition: ServiceDefinition) -> NodeService:
     return NodeService(**fields)
 
 
-def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
+def restored_service(service: NodeService) -> NodeService:
+    """Return a stored service as it was when Consul had loaded it.
+
+    Consul's files can lack the default tagged addresses, and have an empty ``Proxy``.
+    """
+    proxy = service.proxy if service.kind in PROXY_KINDS else None
+    tagged = _tagged(service, service.port) or None
+    return replace(service, proxy=proxy, tagged_addresses=tagged)
+
+
+def _tagged(
+    definition: ServiceDefinition | NodeService, port: int
+) -> dict[str, ServiceAddress]:
     """Return a service's tagged addresses, with defaults filled in.
 
     If the service's address is an IP address, it is the default for the LAN and WAN
@@ -230,7 +242,7 @@ def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
         version = ipaddress.ip_address(definition.address).version
     except ValueError:
         return tagged
-    own = ServiceAddress(address=definition.address, port=definition.default_port)
+    own = ServiceAddress(address=definition.address, port=port)
     for tag in (f"lan_ipv{version}", f"wan_ipv{version}"):
         tagged.setdefault(tag, own)
     return tagged
