@@ -36,6 +36,12 @@ SHELL = f"""
         for _ in $(seq 30); do "$@" > report && break; done
         cat report
     }}
+    # Consul 1.7 starts in legacy ACL mode, and each agent leaves it on its own timer.
+    upgraded() {{
+        shows acl/token/self '"AccessorID":"[0-9a-f]' &&
+            [ "$(api agent/members | grep -o '"acls":"1"' | wc -l)" -ge $1 ] &&
+            ! shows agent/members '"acls":"[23]"'
+    }}
     stopped() {{ ! curl -s $CONSUL_HTTP_ADDR; }}
     intact() {{
         soon shows kv/app/key?raw value
@@ -112,7 +118,7 @@ def test_server_by_server_and_back(tmp_path):
     service = {"Name": "web", "Check": {"TTL": "1h"}, "Connect": {"SidecarService": {}}}
     output = run(
         tmp_path,
-        *("on 4", start_consul, "on 1", start_consul, FILL, "on 4"),
+        *("on 4", start_consul, "on 1", start_consul, "soon upgraded 2", FILL, "on 4"),
         f"soon api agent/service/register -X PUT -d '{json.dumps(service)}'",
         "api agent/check/pass/service:web -X PUT",
         *("on 1", *steps("Check what carries over")),
@@ -123,10 +129,10 @@ def test_server_by_server_and_back(tmp_path):
         "intact",
         "soon shows discovery-chain/web 240.0.0.",
         f"report {status}",
-        *("on 3", start_consul, "soon voters 2", "on 4"),
+        *("on 3", start_consul, "soon voters 2", "soon upgraded 3", "on 4"),
         *(f"report {status.strip()} -rollback", "on 2", leave_pyconsul),
         *("on 3", "soon voters 1", "on 4", "intact"),
-        "shows health/service/web?passing n4",
+        "soon shows health/service/web?passing n4",
     )
     assert "You can replace these servers one at a time: n1\n" in output
     assert re.findall(r"Next step: (.*?)(?: -id=.*)?\n", output) == [
@@ -138,17 +144,21 @@ def test_server_by_server_and_back(tmp_path):
     assert "Rollback: Possible to Consul 1.7 or later." in output
     assert ROOT not in output
     assert "Give the server an empty data_dir" in output
-    assert output.count("Nothing that was checked would be lost.") == 3
+    assert output.count("Nothing that was checked would be lost.") == 4
+    assert "update retry_join on every agent: 127.0.0.1" in output
 
 
 def test_with_a_snapshot_and_back(tmp_path):
     machine(tmp_path, 1, bootstrap=True, retry_join=[])
-    save, start, restore = steps("Migrate with a snapshot")
+    save, start, *restore = steps("Migrate with a snapshot")
     start_consul, _ = steps("Roll back to Consul")
-    stop, ready = "kill $!; wait $! || true", "soon shows acl/tokens AccessorID"
+    stop, ready = "kill $!; wait $! || true", "soon upgraded 1"
+    # Most clusters got their management token from a bootstrap.
+    forget_token = f"""sed -i.old 's/"master": "{ROOT}", //' consul.d/agent.json"""
     run(
         tmp_path,
-        *("on 1", start_consul, FILL, save, stop, start, ready, restore, "intact"),
+        *("on 1", start_consul, ready, FILL, save, stop, forget_token, start, *restore),
+        *("intact", "mv consul.d/agent.json.old consul.d/agent.json"),
         "soon shows connect/ca/roots RootCert",
         "api kv/app/later -X PUT -d value",
         *("pyconsul snapshot save back.snap", stop, "mv consul pyconsul", start_consul),

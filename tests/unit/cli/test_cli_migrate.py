@@ -129,6 +129,7 @@ def member(name, build, status=1, **tags):
 def test_cluster_findings(agent, run, other, status, text):
     agent.answer("GET /v1/snapshot", archive_of())
     agent.answer("GET /v1/agent/members", [member("a", "1.10.11"), other])
+    agent.answer("GET /v1/agent/self", {})
     agent.answer("GET /v1/catalog/datacenters", ["dc1", "dc2"])
     found = check(run)
     assert (found[0], text in found[1]) == (status, True), found
@@ -169,7 +170,9 @@ def test_only_the_acceptor_of_a_peering_needs_a_setting(run, side):
 @pytest.mark.parametrize(("server", "status"), [(True, 2), (False, 0)])
 def test_registrations_in_a_data_dir_are_reported(run, tmp_path, server, status):
     saved = {
-        tmp_path / "services" / ("a" * 32): {"Service": {"ID": "billing"}},
+        tmp_path / "services" / ("a" * 32): {
+            "Service": {"ID": "billing", "Service": "b"}
+        },
         tmp_path / "checks" / ("b" * 32): {"Check": {"CheckID": "disk"}},
     }
     for path, content in saved.items():

@@ -25,7 +25,9 @@ def member(name):
     tags["role"] = "node" if "client" in name else "consul"
     if name.startswith("py"):
         tags["pyconsul"] = "0.3.0"
-    return {"Name": name, "Status": 4 if "failed" in name else 1, "Tags": tags}
+    state = 4 if "failed" in name else 3 if "left" in name else 1
+    address = {"Addr": "127.0.0.1", "Port": {"go1": 8301, "py1": 2}.get(name, 3)}
+    return {"Name": name, "Status": state, "Tags": tags, **address}
 
 
 def cluster(agent, names, queried="", **tags):
@@ -79,6 +81,9 @@ def status(run, *flags):
         ("go1 py1", {"build": "1.10.11:abc"}, (0, "remove-server", "go1")),
         ("py1 py2 py3 go1", {}, (0, "remove-server", "go1")),
         ("py1 go-client", {}, (0, "replace-client", "go-client")),
+        ("py1 go-client-left", {}, (2, "wait", "")),
+        ("py1 go-client py-client-failed", {}, (2, "wait", "")),
+        ("py1 py-client-left", {}, (0, "done", "")),
         ("py1 py-client", {}, (0, "done", "")),
         ("go1", {"build": "2.0.0:abc"}, (3, "stop", "")),
     ],
@@ -350,3 +355,54 @@ def test_the_data_limits_a_rollback(agent, run, archive, text):
     cluster(agent, "py1")
     agent.answer("GET /v1/snapshot?stale", archive)
     assert text in status(run)[1]["Rollback"]["Message"]
+
+
+@pytest.mark.parametrize(
+    ("names", "entries", "code", "text"),
+    [
+        ("go1 py1", ["localhost"], 0, "on every agent: localhost"),
+        ("py1", ["127.0.0.1"], 2, "might not rejoin"),
+        ("py1 go-client", ["127.0.0.1", "127.0.0.1:3"], 2, "might not rejoin"),
+        ("py1", ["127.0.0.1", "127.0.0.1:2"], 0, "in retry_join: 127.0.0.1\n"),
+        ("py1", ["127.0.0.1:2"], 0, "Checked the configuration."),
+        ("", ["127.0.0.1"], 0, "were not checked"),
+    ],
+)
+def test_join_addresses_are_compared(agent, run, tmp_path, names, entries, code, text):
+    agent.answer("GET /v1/agent/members", [member(name) for name in names.split()])
+    path = tmp_path / "a.json"
+    path.write_text(json.dumps({"retry_join": entries, "node_name": "go-client"}))
+    result = run("migrate", "check", f"-config-file={path}")
+    assert (result[0], text in result[1]) == (code, True), result
+
+
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        ("services/a", 2),
+        ("checks/a", 2),
+        ("checks/state/a", 2),
+        ("acl-tokens.json", 3),
+        ("serf/local.keyring", 3),
+    ],
+)
+def test_both_commands_name_an_unreadable_file(agent, run, tmp_path, name, code):
+    (broken := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+    broken.write_text("{")
+    (tmp_path / "node-id").write_text(SECRET)
+    config = tmp_path / "a.hcl"
+    config.write_text(
+        f'data_dir = "{tmp_path}" acl {{ enable_token_persistence = true }}'
+    )
+    result = run("migrate", "check", f"-config-file={config}")
+    assert (result[0], str(broken) in result[1]) == (code, True)
+    cluster(agent, "py1 go-client")
+    running = {"DataDir": str(tmp_path), "RetryJoinLAN": ["127.0.0.1"]}
+    running["ACLTokens"] = {"EnablePersistence": True}
+    own = {"NodeName": "go-client", "NodeID": SECRET}
+    agent.answer("GET /v1/agent/self", {"Config": own, "DebugConfig": running})
+    report = status(run)[1]
+    assert report["NextStep"]["Findings"] == ["unreadable-files"]
+    assert "might not rejoin" in report["Restart"][0]
+    assert str(broken) in report["Restart"][1]
+    assert status(run, "-ignore=unreadable-files")[0] == 0

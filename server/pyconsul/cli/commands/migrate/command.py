@@ -18,7 +18,6 @@ from pyconsul.config.flags import AGENT_FLAGS, settings
 from pyconsul_client.commandline import FILE, Flag, Flags
 
 _CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
-_ALIVE, _FAILED = 1, 4
 _VERDICTS = {
     Severity.NOTE: "Nothing that was checked would be lost.",
     Severity.WARNING: "You can migrate, but review the warnings first.",
@@ -30,7 +29,8 @@ _VERDICTS = {
     "Usage: pyconsul migrate check [options]\n\n"
     "  Reports what a migration from Consul would not carry over, and changes\n"
     "  nothing. Without -snapshot, -config-dir or -config-file, it reads the agent's\n"
-    "  datacenter, which needs a management token.\n\n"
+    "  datacenter, which needs a management token. With configuration files, it also\n"
+    "  reads their data_dir, and compares their join addresses with the members.\n\n"
     "  The exit status is 0 if nothing would be lost, 2 for warnings, 3 for blockers,\n"
     "  and 1 if the check could not run.",
     Flag("snapshot", "Path to a Consul snapshot to check.", FILE),
@@ -75,7 +75,7 @@ def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
 
         for path in config.sources:
             os.stat(path)  # A mistyped path is an error and not a finding.
-        yield "configuration", check_configuration(config)
+        yield "configuration", check_configuration(config, flags)
     if "snapshot" in flags.given:
         yield "snapshot", _check_file(flags.text("snapshot"))
     elif not config.sources:
@@ -102,7 +102,13 @@ def _check_archive(archive: BinaryIO) -> Iterator[Finding]:
 
 
 def _check_cluster(client: AgentClient) -> Iterator[Finding]:
-    from pyconsul.cli.commands.migrate.members import Tags, check_members
+    from pyconsul.cli.commands.migrate.datacenter import (
+        PYCONSUL,
+        absent_clients,
+        read_members,
+    )
+    from pyconsul.cli.commands.migrate.members import check_members
+    from pyconsul.cli.commands.migrate.restart import check_running_agent
 
     # The snapshot is first, because a token that can read it can also see all members.
     failing = "Error saving a snapshot (if it is denied, use a management token)"
@@ -111,16 +117,14 @@ def _check_cluster(client: AgentClient) -> Iterator[Finding]:
             archive.writelines(chunks)
         yield from _check_archive(cast(BinaryIO, archive))
     failing = "Error querying the agent"
-    members = client.get("/v1/agent/members", failing=failing).records()
-    tags = {
-        str(member.get("Name")): cast(Tags, member.get("Tags") or {})
-        for member in members
-        if member.get("Status") in (_ALIVE, _FAILED)
-    }
-    failed = [
-        str(member.get("Name")) for member in members if member.get("Status") == _FAILED
-    ]
-    yield from check_members(tags, failed)
+    members = read_members(client, {}, {})
+    tags = {m.name: m.tags for m in members if m.status in ("alive", "failed")}
+    yield from check_members(tags, [m.name for m in members if m.status == "failed"])
+    if absent := absent_clients(members, PYCONSUL):
+        text = f"These client agents have not returned: {listed(absent)}"
+        yield Finding(Severity.NOTE, text)
+    about = client.get("/v1/agent/self", failing=failing).record() or {}
+    yield from check_running_agent(about, members, PYCONSUL)
     datacenters = client.get("/v1/catalog/datacenters", failing=failing).strings()
     if len(datacenters) > 1:
         yield Finding(

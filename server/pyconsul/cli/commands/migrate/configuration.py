@@ -5,14 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from pyconsul.agent.join_providers import is_provider
 from pyconsul.agent.local.persist import registered_ids
 from pyconsul.agent.main import validated_config
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.commands.migrate.datacenter import CLIENT, PYCONSUL, read_members
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.commands.migrate.restart import (
+    check_files,
+    check_join_addresses,
+    check_registrations,
+)
+from pyconsul.cli.errors import CommandError
 from pyconsul.config.flags import ParsedFlags
+from pyconsul.config.model import AgentConfig
 from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.mesh.server_names import server_name
 from pyconsul.net.raft.startup import find_consul_log
 from pyconsul.types.errors import ConsulError, format_os_error
+from pyconsul_client.commandline import Flags
 
 _UNSET_DATA_DIR = "/nonexistent"
 """A placeholder ``data_dir`` for validating configuration files that do not set one.
@@ -21,7 +32,7 @@ The real agent can get its directory from the ``-data-dir`` flag.
 """
 
 
-def check_configuration(flags: ParsedFlags) -> Iterator[Finding]:
+def check_configuration(flags: ParsedFlags, http_flags: Flags) -> Iterator[Finding]:
     """Load configuration files as ``pyconsul validate`` does, and report the result."""
     flags.lists["data_dir"] = _UNSET_DATA_DIR  # The files override ``lists``.
     try:
@@ -42,6 +53,31 @@ def check_configuration(flags: ParsedFlags) -> Iterator[Finding]:
         )
     if config.server:
         yield from _check_server_data(config.data_dir)
+    elif config.data_dir != _UNSET_DATA_DIR:
+        yield from check_files(
+            config.data_dir,
+            has_tokens=config.acl_keeps_tokens,
+            has_keyring=not config.disable_keyring_file,
+        )
+    yield from _check_joining(config, http_flags)
+
+
+def _check_joining(config: AgentConfig, http_flags: Flags) -> Iterator[Finding]:
+    """Compare the join addresses with the members, if an agent can be queried."""
+    entries = [*config.retry_join, *config.start_join]
+    if all(map(is_provider, entries)):
+        return
+    try:
+        members = read_members(AgentClient(http_flags), {}, {})
+        reason = f"the agent and token show no server of {config.datacenter}"
+    except CommandError as error:
+        members, reason = [], error.message
+    if any(m.role != CLIENT and m.tags.get("dc") == config.datacenter for m in members):
+        port, node = config.ports.serf_lan, config.node_name
+        yield from check_join_addresses(entries, port, node, members, PYCONSUL)
+    else:
+        text = f"The addresses in retry_join were not checked: {reason}"
+        yield Finding(Severity.NOTE, text)
 
 
 def _check_server_data(data_dir: str) -> Iterator[Finding]:
@@ -67,6 +103,7 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
                 f"server's agent API. Copy {Path(data_dir, kind)} into the new "
                 f"data_dir, or register them again: {listed(ids)}",
             )
+    yield from check_registrations(data_dir)
     if log := find_consul_log(Path(data_dir) / "raft"):
         yield Finding(
             Severity.NOTE,

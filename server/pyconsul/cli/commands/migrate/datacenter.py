@@ -19,20 +19,22 @@ from pyconsul.serf.consul import (
 CONSUL, PYCONSUL = "Consul", "pyconsul"
 LEADER, VOTER, NON_VOTER, NO_PEER = "leader", "voter", "non-voter", "server"
 READ_REPLICA, CLIENT = "read replica", "client"
-_STATUSES = {1: "alive", 2: "leaving", 4: "failed"}
+_STATUSES = {1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 _FAILING = "Error querying the agent"
 _UNHEALTHY = 429
 
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """A gossip member that has not left."""
+    """A gossip member."""
 
     name: str
     status: str
     tags: dict[str, str]
     role: str
     raft_address: str = ""
+    address: tuple[str, int] = ("", 0)
+    """The gossip address."""
 
     @property
     def program(self) -> str:
@@ -54,11 +56,18 @@ class Datacenter:
     name: str
     queried: str
     """The node name of that agent."""
-    agents: list[Agent]
+    about: Record
+    """Its response to ``/v1/agent/self``."""
+    members: list[Agent]
     secondary_servers: list[Agent]
     """The servers of the other datacenters, if this one is the primary."""
     problems: list[str]
     """The reasons why no server should be added or removed now."""
+
+    @property
+    def agents(self) -> list[Agent]:
+        """The members that have not left."""
+        return _present(self.members)
 
     @property
     def servers(self) -> list[Agent]:
@@ -96,24 +105,45 @@ def read_datacenter(client: AgentClient) -> Datacenter:
     )
     peers = {str(p.get("ID")): p for p in maps_in((raft.record() or {}).get("Servers"))}
     query = {"segment": "_all"}
-    agents = _agents(client, query, peers)
+    members = read_members(client, query, peers)
     primary = config.get("PrimaryDatacenter")
-    remote = _agents(client, {"wan": "1"}, {}) if primary == name else []
-    problems = _membership_problems(agents, peers) or _health_problems(client)
+    remote = _present(read_members(client, {"wan": "1"}, {})) if primary == name else []
+    problems = _membership_problems(_present(members), peers) or _health_problems(
+        client
+    )
     secondary = [server for server in remote if server.tags.get("dc") != name]
-    return Datacenter(name, str(config.get("NodeName")), agents, secondary, problems)
+    return Datacenter(
+        name, str(config.get("NodeName")), own, members, secondary, problems
+    )
 
 
-def _agents(
+def _present(members: list[Agent]) -> list[Agent]:
+    return [member for member in members if member.status != "left"]
+
+
+def absent_clients(members: list[Agent], target: str) -> list[str]:
+    """Name the clients that have failed, or have left before they ran ``target``."""
+    return [
+        f"{member.name} ({member.status})"
+        for member in members
+        if member.role == CLIENT
+        and member.status != "alive"
+        and (member.status == "failed" or member.program != target)
+    ]
+
+
+def read_members(
     client: AgentClient, query: dict[str, str], peers: dict[str, Record]
 ) -> list[Agent]:
+    """Read a gossip pool. ``peers`` has the Raft peers by ID."""
     agents: dict[str, Agent] = {}
     for member in client.get("/v1/agent/members", query, failing=_FAILING).records():
         if status := _STATUSES.get(cast(int, member.get("Status"))):
             name, tags = str(member.get("Name")), as_map(member.get("Tags"))
             peer = peers.get(tags.get("id", ""), {})
             address = str(peer.get("Address", ""))
-            agents[name] = Agent(name, status, tags, _role(tags, peer), address)
+            gossip = str(member.get("Addr")), cast(int, member.get("Port"))
+            agents[name] = Agent(name, status, tags, _role(tags, peer), address, gossip)
     return sorted(agents.values(), key=lambda agent: (agent.role == CLIENT, agent.name))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from pyconsul.cli.commands.migrate.comparison import Comparison
@@ -14,11 +14,13 @@ from pyconsul.cli.commands.migrate.datacenter import (
     VOTER,
     Agent,
     Datacenter,
+    absent_clients,
 )
-from pyconsul.cli.commands.migrate.finding import Severity, listed
+from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.members import server_obstacles
 from pyconsul.cli.commands.migrate.rollback import Rollback
 from pyconsul.cli.commands.migrate.usage import Usage
+from pyconsul_support.formats.host_port import join_host_port
 
 _GRPC_TLS_TAG = "grpc_tls_port"
 _TRANSFERS_SINCE = (1, 15)
@@ -45,6 +47,8 @@ class Evidence(NamedTuple):
     usage: Usage | None
     rollback: Rollback | None
     """``None`` while a Consul server is a Raft peer."""
+    restart: Sequence[Finding] = ()
+    """The findings about the queried agent's files and join addresses."""
 
 
 def next_step(
@@ -78,11 +82,29 @@ def _steps(datacenter: Datacenter, evidence: Evidence, target: str) -> Iterator[
     remaining = [agent for agent in datacenter.agents if agent.program != target]
     if servers := [agent for agent in remaining if agent.role != CLIENT]:
         yield from _server_steps(datacenter, evidence.comparison, target, servers)
-    elif remaining:
+    else:
+        yield from _client_steps(datacenter, evidence, target)
+
+
+def _client_steps(
+    datacenter: Datacenter, evidence: Evidence, target: str
+) -> Iterator[Step]:
+    servers = listed([join_host_port(*server.address) for server in datacenter.servers])
+    joining = f"check that retry_join leads to a current server: {servers}."
+    if absent := absent_clients(datacenter.members, target):
+        yield _wait(
+            f"These client agents have not returned: {listed(absent)}. Remove retired "
+            f"ones with 'pyconsul force-leave -prune NODE'. For the others, {joining}",
+            "absent-clients",
+        )
+    if any(finding.severity != Severity.NOTE for finding in evidence.restart):
+        message = f"Repair the unreadable files of {datacenter.queried}."
+        yield _stop(message, "unreadable-files", datacenter.queried)
+    if remaining := [agent for agent in datacenter.agents if agent.program != target]:
         name, more = remaining[0].name, len(remaining) - 1
         message = f"Restart the client agent {name} as {target}"
         message += f", and then {more} more." if more else "."
-        yield Step("replace-client", message, name)
+        yield Step("replace-client", f"{message} First {joining}", name)
     else:
         yield Step("done", f"None. Every agent of {datacenter.name} runs {target}.")
 

@@ -28,6 +28,7 @@ from pyconsul.cli.commands.migrate.datacenter import (
 )
 from pyconsul.cli.commands.migrate.finding import listed, one_line
 from pyconsul.cli.commands.migrate.next_step import Evidence, Step, next_step
+from pyconsul.cli.commands.migrate.restart import check_running_agent
 from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
 from pyconsul.cli.commands.migrate.usage import Usage, read_usage
 from pyconsul.cli.errors import CommandError
@@ -70,8 +71,9 @@ def _status(flags: Flags) -> int:
     require_arguments(flags, 0)
     as_json, client = wants_json(flags), AgentClient(flags)
     datacenter = read_datacenter(client)
-    evidence = _gather(client, datacenter)
     target = CONSUL if flags.switch("rollback") else PYCONSUL
+    restart = [*check_running_agent(datacenter.about, datacenter.members, target)]
+    evidence = _gather(client, datacenter)._replace(restart=restart)
     step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
     report = _Report(datacenter, evidence, step, ignored)
     if as_json:
@@ -221,6 +223,7 @@ def _print_report(report: _Report) -> None:
         ]
         if len(differences) > _SHOWN:
             lines.append("  Use -format=json to list all differences.")
+    lines += [f"Restart: {finding.message}" for finding in report.evidence.restart]
     if report.ignored:
         lines.append(f"Ignored: {listed(report.ignored, _SHOWN)}")
     lines += [f"Rollback: {_rollback(report)[1]}", f"Next step: {report.step.message}"]
@@ -260,6 +263,7 @@ def _as_json(report: _Report) -> dict[str, object]:
             for agent in datacenter.agents
         ],
         "Data": data,
+        "Restart": [finding.message for finding in report.evidence.restart],
         "Ignored": report.ignored,
         "Rollback": {"Version": dotted(version), "Message": message},
         "NextStep": {
