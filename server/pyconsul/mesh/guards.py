@@ -111,6 +111,10 @@ def unapplied_in(
             yield from ((guard, place) for guard in unapplied("", given))
         elif filters:
             yield Guard("an Envoy extension to a terminating gateway", False), place
+        for item in listed(own.get("EnvoyExtensions")):
+            if item.is_sidecar_filter and not item.is_required:
+                what = f"the optional sidecar extension {item.name} to a gateway"
+                yield Guard(what, False), place
         if not is_zero(own.get("RateLimits")):
             yield Guard("RateLimits without a sidecar", False), place
     api_gateways = {name.lower() for kind, name in gateways if kind == API_GATEWAY}

@@ -21,6 +21,8 @@ from pyconsul.types.wire_fields import Plain, is_zero
 
 ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 _LITERAL_START = re.compile(r"(?:[\w/-](?![*?{]))*")
+_PARAMETER = ";[^/]*"
+_HIDDEN_DOT_SEGMENT = r".*/(?:\.\.;|\.?;[^/]*/).*"
 
 
 def precedence(match: HTTPMatch) -> tuple[int, bool, bool, int, int]:
@@ -43,6 +45,20 @@ def inherits(own: HTTPMatch, inherited: HTTPMatch, *, is_public: bool) -> bool:
     """
     is_exception = is_public and precedence(own) >= precedence(inherited)
     return not is_exception and _may_overlap(own, inherited)
+
+
+def with_parameters(path: HTTPPathMatch) -> str:
+    """Return a pattern for the paths that might match once their parameters are cut.
+
+    Servlet containers read ``/admin;a/x`` and ``/b/..;/admin/x`` as ``/admin/x``.
+    """
+    segments = [f"/{re.escape(part)}" for part in _stem(path).split("/")[1:-1]]
+    end = "/?" if path.match == "exact" else "(?:/.*)?"
+    patterns = [_HIDDEN_DOT_SEGMENT]
+    for at in range(1, len(segments) + 1):
+        rest = (f"{segment}(?:{_PARAMETER})?" for segment in segments[at:])
+        patterns.append("".join([*segments[:at], _PARAMETER, *rest, end]))
+    return "|".join(patterns)
 
 
 def _may_overlap(one: HTTPMatch, other: HTTPMatch) -> bool:

@@ -441,20 +441,37 @@ def test_no_typo_port_or_broader_rule_gets_around_a_jwt_requirement(mesh):
         delete(mesh, "http-route", name)
 
 
+CONDITIONS = {
+    "": {},
+    "query": {"Query": [{"Match": "present", "Name": "q"}]},
+    "header": {"Headers": [{"Match": "present", "Name": "x-h"}]},
+    "get": {"Method": "GET"},
+    "put": {"Method": "PUT"},
+}
+"""Conditions of a rule, in ascending precedence. Requests for /a/b have the header."""
+
+
 def is_allowed(own, inherited, target, claims):
-    """Decide as the manual does. A rule is a path, a match type and a claim or None."""
+    """Decide as the manual does. A rule has a path, match type, condition and claim."""
 
     def matches(rule):
-        value, how, _ = rule
+        value, how, condition, _ = rule
+        holds = {"query": "?q" in target, "header": "/a/b" in target, "put": False}
+        if not holds.get(condition, True):
+            return False
         pattern = value.rstrip("/") + "(/.*)?" if how == "prefix" else value
         return re.fullmatch(pattern, target.partition("?")[0])
 
     def rank(rule):
-        return len(rule[0].rstrip("/")), rule[1] == "exact"
+        return (
+            len(rule[0].rstrip("/")),
+            rule[1] == "exact",
+            [*CONDITIONS].index(rule[2]),
+        )
 
     serving = max(filter(matches, own), key=rank)
     more = [
-        r for r in inherited if matches(r) and (serving[2] or rank(r) > rank(serving))
+        r for r in inherited if matches(r) and (serving[3] or rank(r) > rank(serving))
     ]
     return all(claim in claims for *_, claim in (serving, *more) if claim)
 
@@ -468,23 +485,32 @@ def test_envoy_enforces_the_jwt_rules_of_generated_routes(mesh):
     patterns = [(".*[.]js", "regex"), ("/a.*", "regex")]
     targets = "/", "/a", "/a?q", "/ab", "/a/b", "/a/b/c.js", "/a/b/c.js?q", "/c.js"
 
-    def written(value, how, claim):
+    def generated(rng, count, claims):
+        return [
+            (*one, rng.choice(["", "", *CONDITIONS]), rng.choice(claims))
+            for one in rng.sample(literal + patterns, count)
+        ]
+
+    def written(value, how, condition, claim):
         filters = needs("corp", **{claim: "1"}) if claim else {}
-        return to("web", Matches=[path(value, how)], Filters=filters)
+        return to(
+            "web", Matches=[path(value, how) | CONDITIONS[condition]], Filters=filters
+        )
 
     def passes(port, host, target, claims):
         token = jwt.encode({"iss": "corp"} | dict.fromkeys(claims, "1"), SECRET)
         headers = {"Authorization": f"Bearer {token}"} if claims else {}
-        return get(port, target, host, **headers)[0] == f"web {target}"
+        headers |= {"x-h": "1"} if "/a/b" in target else {}
+        return str(get(port, target, host, **headers)[0]).startswith("web /")
 
     port = None
     for seed in range(scaled(12, 200)):
         rng, host = random.Random(seed), f"host-{seed}"
-        # Only one side has patterns, because two of them can deny more requests.
-        ours, theirs = rng.sample([literal, literal + patterns], 2)
-        own = [(*one, rng.choice(["x", "y", None])) for one in rng.sample(ours, 3)]
-        own += [("/", "prefix", None), ("/ready", "exact", "x")]
-        inherited = [(*one, rng.choice("xy")) for one in rng.sample(theirs, 2)]
+        own = generated(rng, 3, ["x", "y", None])
+        own += [("/", "prefix", "", None), ("/ready", "exact", "", "x")]
+        inherited = generated(rng, 2, "xy")
+        # Patterns on both sides can deny more requests, but must not allow more.
+        is_exact = not all("regex" in str(rules) for rules in (own, inherited))
         mesh.route("wide", *itertools.starmap(written, inherited))
         marker = to("canary", Matches=[path("/marker")])
         mesh.route("named", marker, *itertools.starmap(written, own), Hostnames=[host])
@@ -493,7 +519,24 @@ def test_envoy_enforces_the_jwt_rules_of_generated_routes(mesh):
         eventually(lambda port=port, host=host: passes(port, host, "/ready", "x"))
         for request in itertools.product(targets, ("", "x", "y", "xy")):
             expected = is_allowed(own, inherited, *request)
-            assert passes(port, host, *request) == expected, (own, inherited, request)
+            if is_exact or not expected:
+                passed = passes(port, host, *request)
+                assert passed == expected, (own, inherited, request)
+    mesh.route(
+        "wide",
+        written("/a/b-é c", "prefix", "", "y"),
+        written("/a/b", "prefix", "", "x"),
+    )
+    mesh.route(
+        "named", marker, to("web"), written("/c", "exact", "", "x"), Hostnames=["java"]
+    )
+    wait_for_response(port, "/marker", "java", "canary /marker")
+    eventually(lambda: passes(port, "java", "/c", "x"))
+    for target in ("/a/b;p/c", "/a;p/b", "/d/..;/a/b", "/;/a/b", "/c;p?q"):
+        allowed = [passes(port, "java", target, claims) for claims in ("", "y", "xy")]
+        assert allowed == [False, False, True], target
+    for target in ("/;session", "/a;p", "/a/bc;p", "/c;p/d", "/d?/..;/"):
+        assert passes(port, "java", target, ""), target
     for name in ("wide", "named"):
         delete(mesh, "http-route", name)
     delete(mesh, "jwt-provider", "corp")

@@ -296,3 +296,12 @@ def test_a_jwt_rule_that_is_outranked_by_accident_is_reported(how, public, warni
     admin = rule("prefix", "/admin", JWT={"Providers": [{"Name": "corp"}]})
     route = valid("http-route", "r", Parents=EDGE, Rules=[rule(how, public), admin])
     assert len([*guards.unapplied_in({("http-route", "r"): route.fields})]) == warnings
+
+
+@pytest.mark.parametrize(("proxy_type", "warnings"), [("", 1), ("api-gateway", 0)])
+def test_an_optional_authorizer_that_a_gateway_skips_is_reported(proxy_type, warnings):
+    config = {"GrpcService": {"Target": {"URI": "127.0.0.1:9191"}}}
+    arguments = {"ProxyType": proxy_type, "Config": config}
+    own = {"EnvoyExtensions": [{"Name": "builtin/ext-authz", "Arguments": arguments}]}
+    entries = {("api-gateway", "edge"): {}, ("service-defaults", "edge"): own}
+    assert len([*guards.unapplied_in(entries)]) == warnings

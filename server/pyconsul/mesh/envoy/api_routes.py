@@ -8,6 +8,8 @@ import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from pyconsul.entry_kinds.api_gateway import APIGatewayListener
 from pyconsul.entry_kinds.http import ServiceRouteHTTPMatchHeader
 from pyconsul.entry_kinds.http_route import (
@@ -100,16 +102,18 @@ def virtual_hosts(
         for host, rules in by_host.items()
         if host.startswith("*")
         for rule, listener in rules
-        if not all(map(is_zero, rule.jwt_levels()))
+        if _has_own_jwt(rule)
     ]
     for host, rules in sorted(by_host.items()):
         inherited: list[tuple[HTTPMatch, Plain]] = []
+        guarded = [pair for pair in rules if _has_own_jwt(pair[0])]
         # Envoy uses only the most specific host, which would bypass the wildcard's JWT.
         if protected and not host.startswith("*"):
             served = {name for rule, _ in rules for name in route_guards.services(rule)}
             for rule, listener in protected:
                 if served & route_guards.services(rule):
                     inherited += _matching(rule, _denials(rule, listener), None)
+                    guarded.append((rule, listener))
         listed: list[tuple[HTTPMatch, Plain]] = []
         for rule, listener in rules:
             if inherited:
@@ -120,8 +124,26 @@ def virtual_hosts(
         yield {
             "name": f"{gateway}-{port.name}-{checksum:x}",
             "domains": [host, f"{host}:{port.port}"],
-            "routes": [route for _, route in listed],
+            "routes": [*_parameter_guards(guarded), *(route for _, route in listed)],
         }
+
+
+def _has_own_jwt(rule: HTTPRouteRule) -> bool:
+    return not all(map(is_zero, rule.jwt_levels()))
+
+
+def _parameter_guards(guarded: list[_Rule]) -> Iterator[Plain]:
+    """Yield the denials for paths whose ``;`` parameters hide them from a JWT rule."""
+    for rule, listener in guarded:
+        denials = _denials(rule, listener)
+        for match in rule.matches or [route_guards.ANY_REQUEST]:
+            if any(map(pattern_problem, match.patterns())):
+                continue
+            pattern = route_guards.with_parameters(match.path)
+            hidden = replace(match, path=HTTPPathMatch(match="regex", value=pattern))
+            conditions = routes.request_match(_match(hidden))
+            for denial in denials:
+                yield denial | {"match": conditions | denial.get("match", {})}
 
 
 def _guards(

@@ -45,6 +45,12 @@ class Listed(NamedTuple):
     """Why the item cannot be applied."""
     unknown_keys: tuple[str, ...] = ()
 
+    @property
+    def is_sidecar_filter(self) -> bool:
+        """Whether the item is meant for sidecars, and might reject traffic."""
+        is_filter = self.extension is None or self.extension.IS_FILTER
+        return is_filter and self.name != LAMBDA and self.proxy_kind == SIDECAR
+
 
 def listed(extensions: Any) -> list[Listed]:
     """Decode a stored list, whose items can be invalid or unknown."""
@@ -59,9 +65,7 @@ def for_gateway(extensions: Any) -> list[dict[str, Any]]:
     items: list[dict[str, Any]] = []
     for item in maps_in(extensions):
         found = _item(item)
-        is_filter = found.extension is None or found.extension.IS_FILTER
-        is_filter = is_filter and found.name != LAMBDA
-        if found.is_required and found.proxy_kind == SIDECAR and is_filter:
+        if found.is_required and found.is_sidecar_filter:
             given = as_map(merged_blocks(item.get("Arguments")))
             kept = {key: given[key] for key in given if plain_key(key) != "proxytype"}
             items.append(item | {"Arguments": kept | {"ProxyType": API_GATEWAY}})
