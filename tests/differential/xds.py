@@ -29,6 +29,8 @@ from differential.xds_runs import Datacenters
 from differential.xds_setups import generate
 
 RECORDING = Path(__file__).parents[1] / "data" / "consul-1.20" / "xds-generated.json.xz"
+REGRESSIONS = (110, 662913)
+"""Seeds with settings that once differed. They are the last cases of the recording."""
 _RANDOM_KINDS = (
     *("service-defaults", "service-resolver", "service-router", "service-splitter"),
     *("service-intentions", "proxy-defaults", "mesh"),
@@ -98,7 +100,8 @@ def main():
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         consul = Datacenters(stack, folder / "consul", NewConsul)
         ours = Datacenters(stack, folder / "pyconsul")
-        for seed in range(options.first, options.first + options.count):
+        seeds = range(options.first, options.first + options.count)
+        for seed in (*seeds, *REGRESSIONS) if options.record else seeds:
             case = record(consul, generate(seed), quiet_s=0.7)
             if found := problems(ours, case, folder):  # One side might have been slow.
                 case = record(consul, generate(seed), quiet_s=3)

@@ -194,7 +194,7 @@ def gateways_have_their_own_health(consul, ours, _):
 @intended
 def routes_of_upstreams_always_use_rds(consul, ours, _):
     if "route_config" in consul:
-        _only_ours(consul, ours, "initial_fetch_timeout", "9.100s")
+        _only_ours(consul, ours, "initial_fetch_timeout", "9.100s", "0s")
 
 
 @intended
@@ -381,11 +381,34 @@ def _remove_intended(consul, ours, place):
             _remove_intended(consul[key], ours[key], below)
 
 
+def _with_service_patches(setup, resources):
+    """Apply the patches for a service to its clusters whose names have a prefix.
+
+    Consul does not recognize those, such as the cluster of a customized upstream.
+    """
+    resources = copy.deepcopy(resources)
+    for patch in maps(setup["requests"]):
+        selected = patch.get("ResourceFilter", {})
+        if selected.get("ResourceType") != "cluster" or "Services" not in selected:
+            continue
+        service = selected["Services"][0]["Name"]
+        *parents, field = patch["Path"].strip("/").split("/")
+        for name, holder in resources["clusters"].items():
+            if re.search(rf"~(v\d\.)?{service}\.default\.", name):
+                for parent in parents:
+                    holder = holder.setdefault(parent, {})
+                holder[field] = patch["Value"]
+    return resources
+
+
 def compare(setup, consul, ours):
     """Return the differences between two results of ``Datacenters.resources``."""
     result = []
     for proxy, kind in setup["proxies"].items():
-        sides = comparable(consul[proxy]), comparable(ours[proxy])
+        theirs = consul[proxy]
+        if kind == "connect-proxy":
+            theirs = _with_service_patches(setup, theirs)
+        sides = comparable(theirs), comparable(ours[proxy])
         _remove_intended(*sides, _Place(kind))
         result += differences(*sides, f".{proxy}")
     return result

@@ -20,6 +20,26 @@ TRACING = {
     "random_sampling": {"value": 42},
     "custom_tags": [{"tag": "team", "literal": {"value": "shop"}}],
 }
+OWN_CLUSTER = {
+    "@type": "type.googleapis.com/envoy.config.cluster.v3.Cluster",
+    "name": "own",
+    "connect_timeout": "3s",
+}
+_TO_OWN_CLUSTER = {
+    "name": "envoy.filters.network.tcp_proxy",
+    "typed_config": {
+        "@type": "type.googleapis.com/envoy.extensions.filters.network."
+        "tcp_proxy.v3.TcpProxy",
+        "stat_prefix": "own",
+        "cluster": "own",
+    },
+}
+OWN_LISTENER = {
+    "@type": "type.googleapis.com/envoy.config.listener.v3.Listener",
+    "name": "own",
+    "address": {"socket_address": {"address": "127.0.0.1", "port_value": 9019}},
+    "filter_chains": [{"filters": [_TO_OWN_CLUSTER]}],
+}
 _SUITE = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"
 _HEADERS = {"Add": {"x-a": "1"}, "Set": {"x-b": "2"}, "Remove": ["x-c"]}
 _MODES = ({"Mode": "none"}, {"Mode": "local"}, {"Mode": "remote"})
@@ -465,7 +485,22 @@ class _Setup:
             proxy |= logs
         proxy |= {"Mode": "transparent"} if self.is_transparent else {}
         self.extensions(upstreams)
+        self.rare_settings(proxy)
         self.run(sidecar("web", 20000, proxy, **self.some(Address="127.0.6.4")))
+
+    def rare_settings(self, proxy):
+        """Add settings from a separate generator, which keeps the rest of each seed."""
+        random = Random(f"rare {self.seed}")
+        has_timeout = "fetch_timeout" in json.dumps([self.requests, proxy])
+        if random.random() < 0.2 and not has_timeout:
+            proxy["Config"]["xds_fetch_timeout_ms"] = 0
+        for upstream in proxy["Upstreams"]:
+            config = upstream["Config"]
+            if random.random() < 0.3 and not self.shares_clusters:
+                config["PassiveHealthCheck"] = {"MaxFailures": 9}
+            if "DestinationType" in upstream and random.random() < 0.5:
+                config["envoy_cluster_json"] = json.dumps(OWN_CLUSTER)
+                config["envoy_listener_json"] = json.dumps(OWN_LISTENER)
 
     def extensions(self, upstreams):
         """Add Envoy extensions to the sidecar's ``service-defaults`` entry."""

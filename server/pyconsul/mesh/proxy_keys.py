@@ -38,6 +38,18 @@ def normalized(config: Mapping[str, Any] | None) -> Plain:
     return result
 
 
+def normalized_upstream(config: Mapping[str, Any] | None) -> Plain:
+    """Return an upstream's normalized ``Config``, which can also use camel case.
+
+    ``PassiveHealthCheck`` overrides ``passive_health_check``, as in Consul (observed).
+    """
+    result = normalized(config)
+    for name in UPSTREAM_KEYS if result else ():
+        if _plain(name) in result:
+            result[name] = result.pop(_plain(name))
+    return result
+
+
 def as_block(value: Any) -> Plain | None:
     """Return a map, the merged items of a list of maps, or else ``None``."""
     items = cast("list[Any]", value) if isinstance(value, list) else [value]
@@ -228,4 +240,6 @@ def ignored_keys(proxy: ProxyConfig) -> Iterator[str]:
     for upstream in proxy.upstreams or ():
         if upstream.config:
             where = f"upstream {upstream.destination_name}: Config."
-            yield from ignored(normalized(upstream.config), UPSTREAM_KEYS, where)
+            yield from ignored(
+                normalized_upstream(upstream.config), UPSTREAM_KEYS, where
+            )

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from pyconsul.mesh.proxy_keys import normalized
+from pyconsul.mesh.proxy_keys import normalized, normalized_upstream
 from pyconsul_support.formats.host_port import join_host_port
 
 LOOPBACK = "127.0.0.1"
@@ -103,7 +103,7 @@ def plan_from_registration(service: Mapping[str, Any]) -> Plan:
 
 
 def _upstream_listener(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
-    config = normalized(upstream.get("Config"))
+    config = normalized_upstream(upstream.get("Config"))
     return UpstreamListener(
         host=upstream.get("LocalBindAddress") or LOOPBACK,
         port=int(upstream["LocalBindPort"]),

@@ -5,7 +5,7 @@ import json
 import lzma
 
 import pytest
-from differential.xds import RECORDING, problems
+from differential.xds import RECORDING, REGRESSIONS, problems
 from differential.xds_comparison import compare
 from differential.xds_runs import DEADLINE_S, Datacenters
 from real_envoy import ENVOY
@@ -21,7 +21,7 @@ COUNT = scaled(8, 32)
 def test_proxies_get_consuls_configuration_and_envoy_accepts_it(tmp_path):
     with contextlib.ExitStack() as stack:
         ours = Datacenters(stack, tmp_path)
-        for number, case in enumerate(CASES[:COUNT]):
+        for number, case in enumerate(CASES[:COUNT] + CASES[-len(REGRESSIONS) :]):
             assert problems(ours, case, tmp_path, DEADLINE_S) == [], number
 
 

@@ -217,6 +217,10 @@ def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     datacenter = result.datacenter if result else upstream.datacenter
     uris = [inputs.uri(ScopedName(service), datacenter) for service in sorted(services)]
     socket = tls.upstream_socket(inputs, caller, uris, name)
+    if upstream.cluster_json:
+        given = custom_cluster(upstream.cluster_json, "envoy_cluster_json")
+        state = {key: options[key] for key in options if key == COMPLETENESS}
+        return [given | state | {"transport_socket": socket}]
     timeout = upstream.timeout or CONNECT_TIMEOUT
     return [eds_cluster(name, timeout, **options, transport_socket=socket)]
 

@@ -21,8 +21,15 @@ from pyconsul.mesh.envoy.listeners import (
     member,
     with_managers,
 )
-from pyconsul.mesh.envoy.settings import milliseconds, seconds, table
-from pyconsul.mesh.proxy_keys import HEADERS_KB_MAX, ignored_keys, number, text
+from pyconsul.mesh.envoy.settings import seconds, table
+from pyconsul.mesh.proxy_keys import (
+    HEADERS_KB_MAX,
+    as_number,
+    ignored_keys,
+    number,
+    text,
+)
+from pyconsul.types.durations import MILLISECOND
 
 _TRACING = "envoy_listener_tracing_json"
 
@@ -30,7 +37,8 @@ _TRACING = "envoy_listener_tracing_json"
 class _Options(NamedTuple):
     tracing_json: str = ""
     max_headers_kb: int = 0
-    fetch_timeout: int = 0
+    fetch_timeout_ms: int | None = None
+    """With 0, Envoy waits indefinitely."""
 
 
 def with_proxy_options(
@@ -52,9 +60,9 @@ def with_proxy_options(
     options = _Options(
         tracing,
         number(config, "max_request_headers_kb", HEADERS_KB_MAX),
-        milliseconds(config, "xds_fetch_timeout_ms", 0),
+        as_number(config.get("xds_fetch_timeout_ms")),
     )
-    if not any(options):
+    if options == _Options():
         return parts
     return [Fragment(_applied, (options, part)) for part in parts]
 
@@ -76,8 +84,9 @@ def _check_tracing(
 
 def _applied(inputs: Inputs, options: _Options, part: Fragment) -> list[Plain]:
     source = ADS
-    if options.fetch_timeout:
-        source = ADS | {"initial_fetch_timeout": seconds(options.fetch_timeout)}
+    if options.fetch_timeout_ms is not None:
+        timeout = seconds(options.fetch_timeout_ms * MILLISECOND)
+        source = ADS | {"initial_fetch_timeout": timeout}
 
     def manager_fields(manager: Plain) -> Plain:
         fields: Plain = {}

@@ -13,7 +13,7 @@ from pyconsul.mesh.proxy_keys import (
     as_duration,
     as_number,
     fields,
-    normalized,
+    normalized_upstream,
     number,
     text,
 )
@@ -99,7 +99,7 @@ def protocol(config: Plain) -> str:
 
 def upstream(given: proxy_config.Upstream, default_gateway: str) -> Upstream:
     """Parse an upstream of a proxy whose mesh gateway mode is ``default_gateway``."""
-    config, mode = normalized(given.config), given.local_bind_socket_mode
+    config, mode = normalized_upstream(given.config), given.local_bind_socket_mode
     return Upstream(
         destination=given.destination,
         datacenter=given.datacenter,

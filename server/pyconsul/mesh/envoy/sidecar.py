@@ -326,7 +326,7 @@ def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
         return [
             Fragment(clusters.of_query, (caller, to)),
             Fragment(endpoints.of_query, (to,)),
-            Fragment(_query_listener, (to,)),
+            Fragment(_listener, (to,)),
         ]
     return [
         *upstream_fragments(caller, to),
@@ -395,6 +395,8 @@ def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
         given = parse_custom_json(to.listener_json, "envoy_listener_json")
         return [custom_listener(inputs, given, outbound=True)]
+    if to.is_query:
+        return _query_listener(inputs, to)
     chain = {"filters": [upstream_filter(inputs, to)]}
     return [_outgoing(to, chain) | {ROUTED_TO: _cluster_names(inputs, to)}]
 
@@ -415,6 +417,8 @@ def _cluster_names(inputs: Inputs, *upstreams: Upstream) -> list[str]:
 
 def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     cluster = query_name(inputs, to)
+    if to.cluster_json:
+        cluster = parse_custom_json(to.cluster_json, "envoy_cluster_json")["name"]
     name = f"upstream.prepared_query_{to.name}"
     if is_http(to.protocol):
         table = routes.inline(to.id, to.name, {"cluster": cluster})

@@ -47,6 +47,8 @@ from pyconsul.types.catalog_keys import ScopedName
 from pyconsul_support.bounded import memoize
 
 _INGRESS = "ingress-gateway"
+_OUTSIDE_MESH = ("original-destination", "destination.")
+"""The names of a transparent proxy's outbound resources that have no upstream."""
 _PER_REQUEST = ("builtin/ext-authz", "builtin/otel-access-logging")
 
 
@@ -148,8 +150,8 @@ def _items(plan: _Plan) -> Iterator[Listed]:
 
 def _direction(resource: Plain, upstream: Upstream | None) -> str:
     """Return the direction of a sidecar's resource, or ``""`` if it has none."""
-    name = str(resource.get("name"))
-    if upstream is not None:
+    name = str(resource.get("name") or resource.get("cluster_name"))
+    if upstream is not None or name.startswith(_OUTSIDE_MESH):
         return OUTBOUND
     if resource["@type"] != LISTENER:
         return INBOUND if name == "local_app" else ""
