@@ -150,6 +150,10 @@ def _set_fields(value):
         return [*map(_set_fields, value)]
     if not isinstance(value, dict):
         return value
+    if upstreams := value.get("Upstreams"):
+        # Each program derives its own form of a transparent proxy's default upstream.
+        named = [one for one in upstreams if one["DestinationName"] != "*"]
+        value = value | {"Upstreams": named}
     fields = {k: v if k == "Config" else _set_fields(v) for k, v in value.items()}
     return {name: item for name, item in fields.items() if item}
 
