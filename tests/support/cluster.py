@@ -142,6 +142,15 @@ class Namespaces:
                 "route", "del", "blackhole", f"{target.address}/32",
             )  # fmt: skip
 
+    def set_mtu(self, node: Node, own: int, switch: int) -> None:
+        """Set the MTUs of a node and of its switch port, which drops larger frames."""
+        # A virtual link would forward a batch of segments of any size.
+        self._ip(
+            "-n", f"{self._mark}{node.number}",
+            "link", "set", "eth0", "mtu", str(own), "gso_max_segs", "1",
+        )  # fmt: skip
+        self._ip("-n", self._hub, "link", "set", f"p{node.number}", "mtu", str(switch))
+
     def lossy(
         self, ways: Iterable[tuple[Node, Node]], share: float, seed: int
     ) -> LossyLink:

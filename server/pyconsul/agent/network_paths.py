@@ -133,7 +133,8 @@ async def ping_clients(
     clients = [one for one in _others_alive(pool) if server_info(one) is None]
     clients.sort(key=lambda member: member.name in responded)
     tests = [_test_gossip(pool, member) for member in clients[:MEMBERS_MAX]]
-    if not responded and any(chain(pool.tcp_only(HEARD_S), pool.suspected(HEARD_S))):
+    is_alone = all(name == pool.options.name for name in responded)
+    if is_alone and any(chain(pool.tcp_only(HEARD_S), pool.suspected(HEARD_S))):
         tests.append(_test_gossip(pool, pool.local_member(), "own-address"))
     return [path for path in await asyncio.gather(*tests) if path]
 

@@ -9,6 +9,7 @@ from scale import scaled
 
 from pyconsul.acl import weak_cache
 from pyconsul.calls import acl_cache
+from pyconsul.lib.garbage import collection_paused
 from pyconsul.net.rpc import reply_decoder
 from pyconsul.testing import run_cluster
 
@@ -20,7 +21,6 @@ BOUNDED = {"Entry", "Change", "Query", "ViewKey", "_Writes"}
 
 def count_objects():
     gc.unfreeze()
-    gc.collect()
     types = Counter(map(type, gc.get_objects()))
     return Counter(
         {
@@ -50,6 +50,8 @@ def test_no_kind_of_object_accumulates(monkeypatch):
                 run_cycles(address, ROOT, 2)
             return count_objects()
 
-        before = count_after(10)
-        growth = count_after(CYCLES) - before
+        # An agent rarely collects old objects, so reference cycles count as leaks.
+        with collection_paused():
+            before = count_after(10)
+            growth = count_after(CYCLES) - before
         assert {kind: n for kind, n in growth.items() if n >= CYCLES * 0.8} == {}

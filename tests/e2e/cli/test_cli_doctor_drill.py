@@ -10,6 +10,7 @@ import contextlib
 import datetime
 import json
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -23,6 +24,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from foreign import eventually, needs, running
 from full_disk import TinyDisk
+from scale import scaled
 
 pytestmark = [
     pytest.mark.skipif(
@@ -312,6 +314,90 @@ def test_certificates_from_another_ca(drill):
     files = {path.name: path.read_bytes() for path in drill.folder.glob("other/*")}
     with drill.tls_files(files):
         drill.expect("rpc", "TLS handshake.*unknown authority.*: c2", "same CA")
+        drill.expect("connections", "of s1, s2, s3 is rejected by c2", "ca_file")
+
+
+@contextlib.contextmanager
+def blocked_tcp_gossip(drill, rng):
+    source, target = rng.choice(
+        [(drill.c1, drill.c2), *((drill.c2, one) for one in drill.cluster.servers)]
+    )
+    with firewall(source, f"to {target.address} ipproto tcp dport 8301"):
+        yield f"from {source.name} to {target.name} at {target.address}:8301", "TCP"
+
+
+@contextlib.contextmanager
+def blocked_unused_rpc_path(drill, rng):
+    source, target = rng.sample(drill.followers(), 2)
+    with firewall(source, f"to {target.address} ipproto tcp dport 8300"):
+        yield f"New RPC connections from {source.name} to {target.name} fail", "8300"
+
+
+@contextlib.contextmanager
+def mtu_mismatch(drill, rng, switch_mtu):
+    """Let a server and ``c2`` send jumbo frames that the switch between them drops."""
+    server, network = rng.choice(drill.cluster.servers), drill.cluster.network
+    for node in (server, drill.c2):
+        network.set_mtu(node, rng.randint(6000, 9000), switch_mtu)
+    try:
+        yield server.name
+    finally:
+        for node in (server, drill.c2):
+            network.set_mtu(node, 1500, 1500)
+
+
+@contextlib.contextmanager
+def lost_large_replies(drill, rng):
+    with mtu_mismatch(drill, rng, 4000) as server:
+        yield f"Large RPC replies from {server} do not reach c2,", "MTU"
+
+
+@contextlib.contextmanager
+def lost_handshakes(drill, rng):
+    with mtu_mismatch(drill, rng, 1500) as server:
+        yield f"TLS handshakes from c2 to {server} time out", "MTU"
+
+
+@contextlib.contextmanager
+def untrusted_client_certificate(drill, rng):
+    folder = drill.folder / uuid.uuid4().hex
+    tls_settings(folder)
+    with drill.tls_files({one.name: one.read_bytes() for one in folder.glob("dc1-*")}):
+        yield (
+            "client certificate of c2 is rejected by s1, s2, s3",
+            "CA that the servers",
+        )
+        drill.expect("rpc", "close them.*: c2", "client certificate")
+
+
+@contextlib.contextmanager
+def unreachable_advertised_address(drill, rng):
+    address = f"10.77.0.{rng.randint(200, 250)}"
+    node = drill.new_client(advertise_addr=address)
+    node.start()
+    cause = f"{node.name} runs .* from {node.address}, .* address {address}:8301"
+    yield cause, "advertise_addr"
+    drill.expect("connections", f"own advertised address {address}", "", node=node)
+    drill.crash(node)
+    path = f"/v1/agent/force-leave/{node.name}?prune&token={ROOT}"
+    drill.c1.put(path)
+
+
+@pytest.mark.parametrize(
+    "breakage",
+    [
+        blocked_tcp_gossip,
+        lost_large_replies,
+        untrusted_client_certificate,
+        unreachable_advertised_address,
+        blocked_unused_rpc_path,
+        lost_handshakes,
+    ][: scaled(3, 6)],
+)
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
+def test_broken_path(drill, breakage, seed):
+    with breakage(drill, random.Random(seed)) as (cause, fix):
+        drill.expect("connections", cause, fix)
 
 
 def test_wrong_gossip_key(drill):

@@ -51,12 +51,14 @@ def test_stalling_leaders_are_reported_but_restarts_and_transfers_are_not(seed):
 
 def test_failing_logins_and_frequent_server_errors_are_reported(monkeypatch):
     monkeypatch.setattr(server_errors, "PERIOD_S", 1)
-    with run_agent(token="management-secret") as agent:
+    settings = {"connect": {"enabled": False}}
+    with run_agent(token="management-secret", settings=settings) as agent:
         config = {"Host": f"http://127.0.0.1:{free_port()}", "ServiceAccountJWT": "j"}
         method = {"Name": "pods", "Type": "kubernetes", "Config": config}
         agent.request("PUT", "/v1/acl/auth-method", method)
 
         def log_in(bearer):
+            assert not messages(agent, "certificates")  # Its request gets status 500.
             body = {"AuthMethod": "pods", "BearerToken": bearer}
             with pytest.raises(ApiError):
                 agent.request("POST", "/v1/acl/login", body, token="")
