@@ -205,6 +205,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
+	$(MAKE) test-dist-full
 
 # Measures requests through a client agent with ACLs and TLS, compared with Consul.
 bench-production: $(VENV)/.dev
