@@ -29,6 +29,18 @@ _LINKED_FROM_MANUAL = (
     "SECURITY.md",
     "contrib",
 )
+_SCRIPT = """\
+import os
+
+# The launcher has renamed these variables to hide them from CPython.
+for name in ("PYTHONEXECUTABLE", "__PYVENV_LAUNCHER__"):
+    if (value := os.environ.pop("_PYCONSUL_" + name, None)) is not None:
+        os.environ[name] = value
+
+from {module} import {function}
+
+raise SystemExit({function}())
+"""
 
 
 def build(variant: str, tree: Path) -> None:
@@ -88,7 +100,7 @@ def _add_project(build_tools: Path, runtime: Path, tree: Path) -> None:
 
 def _add_command(name: str, entry_point: str, runtime: Path, tree: Path) -> None:
     module, function = entry_point.split(":")
-    script = f"from {module} import {function}\n\nraise SystemExit({function}())\n"
+    script = _SCRIPT.format(module=module, function=function)
     write(runtime / "scripts" / name, script)
     (runtime / "bin" / name).symlink_to("python3")
     launcher = tree / "bin" / name

@@ -1,4 +1,4 @@
-/* Runs the script COMMAND with the bundled Python, and leaves the environment as it is.
+/* Runs the script COMMAND with the bundled Python, and passes the environment on to it.
  * A shell script cannot do this: dash drops variables such as "a.b", and adds others. */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -35,6 +35,16 @@ static char *resolve(const char *path) {
     return resolved;
 }
 
+/* CPython locates its library with some variables, even in isolated mode.
+ * The script removes the prefix again. */
+static void hide_from_python(const char *name) {
+    const char *value = getenv(name);
+    if (!value) return;
+    char *hidden;
+    if (asprintf(&hidden, "_PYCONSUL_%s", name) < 0) fail(name);
+    if (setenv(hidden, value, 1) < 0 || unsetenv(name) < 0) fail(name);
+}
+
 int main(int argc, char **argv) {
     char *self = realpath("/proc/self/exe", NULL);
     if (!self) self = resolve((const char *)getauxval(AT_EXECFN));
@@ -47,6 +57,9 @@ int main(int argc, char **argv) {
     arguments[1] = "-IB"; /* Ignore the PYTHON* variables, and write no bytecode. */
     arguments[2] = join(runtime, "scripts/" COMMAND);
     for (int i = 1; i < argc; i++) arguments[i + 2] = argv[i];
+
+    hide_from_python("PYTHONEXECUTABLE");
+    hide_from_python("__PYVENV_LAUNCHER__");
 
     /* This link to python3 gives the process the command's name in ps and top. */
     char *program = join(runtime, "bin/" COMMAND);

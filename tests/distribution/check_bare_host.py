@@ -124,7 +124,7 @@ LOCALES = [
 AWKWARD_NAMES = """
     PYTHONHOME PYTHONPATH PYTHONINSPECT PYTHONIOENCODING PYTHONMALLOC PYTHONUTF8
     PYTHONTZPATH VIRTUAL_ENV LD_LIBRARY_PATH SSL_CERT_FILE TZ PATH PWD
-    HOME IFS SHLVL _ spring.profile a-b 1st größe
+    HOME IFS SHLVL _ spring.profile a-b 1st größe PYTHONEXECUTABLE __PYVENV_LAUNCHER__
 """
 CHILD = "/bin/cp /proc/self/environ seen"
 PARENTS = (
@@ -145,6 +145,8 @@ def generated_environment(seed):
     names = [name for name in AWKWARD_NAMES.split() if seed == 0 or rng.random() < 0.5]
     names += ["x" + text(8).replace("=", "") for _ in range(5)]
     variables = {name: text(rng.choice((0, 1, 20, 200))) for name in names}
+    if seed == 0:
+        variables["PYTHONEXECUTABLE"] = "/srv/app/bin/python"
     return variables | LOCALES[seed % len(LOCALES)]
 
 
