@@ -17,6 +17,8 @@ from typing import IO
 import anyio
 import anyio.lowlevel
 
+from .linux_calls import pidfd_open
+
 POLL_S = 0.05
 """The longest time between checks, where the system sends no notification."""
 _CHUNK = 65536
@@ -96,8 +98,8 @@ async def wait_for_exit(pid: int, has_exited: Callable[[], bool]) -> None:
     else:
         while not has_exited():
             try:
-                watched = os.pidfd_open(pid)
-            except (AttributeError, OSError):
+                watched = pidfd_open(pid)
+            except OSError:
                 await anyio.sleep(POLL_S)
                 continue
             try:

@@ -6,11 +6,14 @@ holds open, such as a virus scanner, cannot be replaced or removed.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import time
 from _thread import allocate_lock
 from typing import TYPE_CHECKING
+
+from .linux_calls import memfd_create
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -144,8 +147,13 @@ def memory_file(data: bytes) -> tuple[int, str] | None:
 
     Return ``None`` if the system has no such files.
     """
-    if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        descriptor = os.memfd_create("secret")
+    if sys.platform == "linux":
+        try:
+            descriptor = memfd_create("secret")
+        except OSError as error:
+            if error.errno == errno.ENOSYS:
+                return None
+            raise
         os.fchmod(descriptor, 0o600)
         with open(descriptor, "wb", closefd=False) as file:
             file.write(data)

@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from running_agent import free_port
@@ -80,7 +81,7 @@ def test_gauges_can_be_asked_as_soon_as_telemetry_starts(
 
     async def main() -> None:
         async with contextlib.AsyncExitStack() as closing:
-            life = Lifecycle(config, cast(Any, None), lambda: config, signals=False)
+            life = Lifecycle(config, Mock(), lambda: config, signals=False)
             await life._start(closing)
 
     asyncio.run(main())

@@ -124,7 +124,7 @@ async def test_the_number_of_a_child_is_its_own_until_it_is_closed(
 
     for has_descriptors in (True, False):
         if not has_descriptors:
-            monkeypatch.setattr(os, "pidfd_open", none)
+            monkeypatch.setattr(os, "pidfd_open", none, raising=False)
         child = Child(["sh", "-c", "kill -9 $$"])
         assert await child.wait() == -9
         assert not child.running

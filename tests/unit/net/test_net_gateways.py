@@ -213,6 +213,8 @@ def test_the_configuration_is_checked_before_startup(
     }
     (tmp_path / "a.json").write_text(json.dumps(config | settings))
     flags = parse_flags([f"-config-file={tmp_path / 'a.json'}"], AGENT_FLAGS)
-    findings = {item.message: item.severity.name for item in check_configuration(flags)}
+    findings = {
+        item.message: item.severity.name for item in check_configuration(flags, {})
+    }
     assert set(findings.values()) == {"BLOCKER" if error else "NOTE"}, findings
     assert (error or "needs the name NODE.server.dc2.consul") in " ".join(findings)
