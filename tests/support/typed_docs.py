@@ -7,8 +7,10 @@ line (``# NAME``), or run by Python (``python``). Blocks without a language, or 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -39,7 +41,9 @@ def script(found: list[tuple[str, str]]) -> Iterator[str]:
             yield f"python3 - <<'END'\n{text}END\n"
 
 
-def typed(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
+def typed(
+    folder: Path, text: str, timeout_s: float = 100
+) -> subprocess.CompletedProcess[str]:
     """Run a script in a new network namespace, stopping at the first failure."""
     head = """
         set -e
@@ -57,12 +61,19 @@ def typed(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     # The developer's CONSUL_* variables might point to a real cluster.
     plain = {name: value for name, value in os.environ.items() if "CONSUL" not in name}
-    return subprocess.run(
+    with subprocess.Popen(
         ["unshare", "--net", "bash", "-c", head + text],
         cwd=folder,
         env={**plain, "PATH": path},
-        capture_output=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         text=True,
-        timeout=100,
-        check=False,
-    )
+        start_new_session=True,
+    ) as shell:
+        try:
+            output = shell.communicate(timeout=timeout_s)
+        finally:
+            # A killed shell does not run its trap, so its agents would keep running.
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+    return subprocess.CompletedProcess(shell.args, shell.returncode, *output)

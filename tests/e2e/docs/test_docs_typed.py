@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -255,3 +256,9 @@ def test_a_network_segment(tmp_path: Path) -> None:
     assert done.stdout.count("s1    127.0.0.1:8303  alive   server ") == 1
     assert done.stdout.count("s1    127.0.0.1:8301  alive   server ") == 1
     assert done.stdout.endswith('[\n    "",\n    "shops"\n]\n')
+
+
+def test_a_timeout_ends_the_background_programs(tmp_path: Path) -> None:
+    with pytest.raises(subprocess.TimeoutExpired):
+        typed(tmp_path, "flock held sleep 60 & wait", timeout_s=1)
+    subprocess.run(["flock", "--wait", "20", tmp_path / "held", "true"], check=True)
