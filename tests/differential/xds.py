@@ -29,7 +29,7 @@ from differential.xds_runs import Datacenters
 from differential.xds_setups import generate
 
 RECORDING = Path(__file__).parents[1] / "data" / "consul-1.20" / "xds-generated.json.xz"
-REGRESSIONS = (110, 662913)
+REGRESSIONS = (110, 662913, 662925)
 """Seeds with settings that once differed. They are the last cases of the recording."""
 _RANDOM_KINDS = (
     *("service-defaults", "service-resolver", "service-router", "service-splitter"),

@@ -8,6 +8,7 @@ import pytest
 from differential.xds import RECORDING, REGRESSIONS, problems
 from differential.xds_comparison import compare
 from differential.xds_runs import DEADLINE_S, Datacenters
+from differential.xds_setups import OWN_CLUSTER
 from real_envoy import ENVOY
 from recorded_xds import maps
 from scale import scaled
@@ -23,6 +24,25 @@ def test_proxies_get_consuls_configuration_and_envoy_accepts_it(tmp_path):
         ours = Datacenters(stack, tmp_path)
         for number, case in enumerate(CASES[:COUNT] + CASES[-len(REGRESSIONS) :]):
             assert problems(ours, case, tmp_path, DEADLINE_S) == [], number
+        check_query_with_only_a_custom_cluster(ours)
+
+
+def check_query_with_only_a_custom_cluster(ours):
+    """Consul's listener refers to the replaced cluster, so it has no recording."""
+    query = {"DestinationType": "prepared_query", "DestinationName": "nearest"}
+    query["Config"] = {"envoy_cluster_json": json.dumps(OWN_CLUSTER)}
+    proxy = {"DestinationServiceName": "web"}
+    proxy["Upstreams"] = [query | {"LocalBindPort": 9000}]
+    service = {"Kind": "connect-proxy", "Name": "p", "Port": 20000, "Proxy": proxy}
+    requests = [["/v1/agent/service/register", service]]
+    setup = {"requests": requests, "proxies": {"p": "connect-proxy"}, "node": "dc1"}
+    with ours.applied(setup):
+        got = ours.resources(
+            setup, lambda got: len(got["p"]["listeners"]) == 2, DEADLINE_S
+        )["p"]
+    used = {item["cluster"] for item in maps(got["listeners"]) if "cluster" in item}
+    assert used == {*got["clusters"]} == {"own", "local_app"}
+    assert "transport_socket" in got["clusters"]["own"]
 
 
 @pytest.mark.parametrize(
