@@ -140,9 +140,12 @@ def _remove_derived(service):
     tagged = service.get("TaggedAddresses") or {}
     service["TaggedAddresses"] = {k: tagged[k] for k in tagged if k != "consul-virtual"}
     if "Proxy" in service:
-        service["Proxy"] = _set_fields(service["Proxy"])
-        for upstream in service["Proxy"].get("Upstreams", ()):
-            upstream.pop("MeshGateway", None)
+        upstreams = [
+            upstream | {"MeshGateway": None}
+            for upstream in service["Proxy"].get("Upstreams") or ()
+            if upstream["DestinationName"] != "*"
+        ]
+        service["Proxy"] = _set_fields(service["Proxy"] | {"Upstreams": upstreams})
 
 
 def _set_fields(value):
@@ -150,10 +153,9 @@ def _set_fields(value):
         return [*map(_set_fields, value)]
     if not isinstance(value, dict):
         return value
-    if upstreams := value.get("Upstreams"):
-        # Each program derives its own form of a transparent proxy's default upstream.
-        named = [one for one in upstreams if one["DestinationName"] != "*"]
-        value = value | {"Upstreams": named}
+    if value.get("DestinationName") == "*":
+        # Each program has its own form of a transparent proxy's default upstream.
+        value = {name: value.get(name) for name in ("DestinationName", "MeshGateway")}
     fields = {k: v if k == "Config" else _set_fields(v) for k, v in value.items()}
     return {name: item for name, item in fields.items() if item}
 
@@ -196,7 +198,9 @@ def problems(control, subject, steps):
                 client.process.send_signal(number)
             subject.restart(next(name for name in PROGRAMS if name != subject.program))
             control.restart("consul")
-            found = _settled_differences(*clients, _unrequested_checks(steps[:at]))
+            is_consul = subject.program == "consul"
+            ignored = [] if is_consul else _unrequested_checks(steps[:at])
+            found = _settled_differences(*clients, ignored)
         else:
             url = f"/v1/agent/{quote(path, safe='/?=&:')}"
             theirs, ours = (client.request("PUT", url, body) for client in clients)

@@ -1,4 +1,4 @@
-"""An agent starts on files in the form that Consul 1.20 writes."""
+"""An agent reads and writes its files in the form that Consul 1.20 uses."""
 
 import json
 import signal
@@ -36,3 +36,32 @@ def test_what_consul_derives_from_its_files_is_restored(tmp_path):
     assert {*checks} == {drained, f"service:{name}:1", f"service:{name}:2"}
     assert checks[drained]["Status"] == "critical"
     assert checks[drained]["ServiceTags"] == ["new"]
+
+
+def test_sidecars_are_marked_for_consul_and_keep_their_checks(tmp_path):
+    ttl = {"TTL": "1h"}
+    sidecars = {"web": {}, "db": {"Check": ttl}, "two": {"Checks": [ttl, ttl]}}
+    data = tmp_path / "data"
+    agent = RunningAgent(tmp_path, "-server", "-bootstrap", f"-data-dir={data}")
+    try:
+        for name, sidecar in sidecars.items():
+            connect = {"SidecarService": sidecar | {"Port": free_port()}}
+            body = {"Name": name, "Port": free_port(), "Connect": connect}
+            agent.put("/v1/agent/service/register", body)
+        agent.stop(signal.SIGKILL)
+        deleted_by_consul = sha256(b"service:web-sidecar-proxy:1").hexdigest()
+        (data / "checks" / deleted_by_consul).unlink()
+        agent.start()
+        checks = agent.get("/v1/agent/checks")
+    finally:
+        agent.stop(signal.SIGKILL)
+    assert {name: check["Type"] for name, check in checks.items()} == {
+        "service:web-sidecar-proxy:1": "tcp",
+        "service:web-sidecar-proxy:2": "alias",
+        "service:db-sidecar-proxy": "ttl",
+        "service:two-sidecar-proxy:1": "ttl",
+        "service:two-sidecar-proxy:2": "ttl",
+    }
+    files = [json.loads(path.read_text()) for path in (data / "services").iterdir()]
+    marked = {f["Service"]["ID"] for f in files if f.get("LocallyRegisteredAsSidecar")}
+    assert marked == {"web-sidecar-proxy", "db-sidecar-proxy"}

@@ -208,7 +208,7 @@ class Agent(Registrations):
                 self._store.drop_service(stored.service.id)
                 continue
             self.local.add_service(stored.service, stored.token)
-            if stored.locally_registered_as_sidecar:
+            if stored.locally_registered_as_sidecar and not stored.has_own_checks:
                 node = self.config.node_name
                 derived += default_sidecar_checks(stored.service, stored.token, node)
         return derived

@@ -38,6 +38,7 @@ from pyconsul.agent.local.records import (
     PlannedCheck,
     PlannedService,
     check_record,
+    default_sidecar_checks,
     plan_service,
     planned_records,
     sidecar_definition,
@@ -313,7 +314,9 @@ class Registrations:
             for plan in plans:
                 self._add_service(plan, replace_checks=replace_checks)
 
-        services = [StoredService(token=p.token, service=p.service) for p in plans]
+        parent, *sidecars = plans
+        services = [StoredService(token=parent.token, service=parent.service)]
+        services += (_stored_sidecar(plan, self.node_name) for plan in sidecars)
         checks = [_stored_check(check) for plan in plans for check in plan.checks]
         return self._persist_and_apply([*services, *checks], apply)
 
@@ -725,6 +728,20 @@ def subscribe(
             callbacks.remove(callback)
 
     return end
+
+
+def _stored_sidecar(plan: PlannedService, node: str) -> StoredService:
+    defaults = default_sidecar_checks(plan.service, plan.token, node)
+    default_ids = {planned.check.check_id for planned in defaults}
+    own = [] if plan.checks == defaults else plan.checks
+    own_ids = {planned.check.check_id for planned in own}
+    return StoredService(
+        token=plan.token,
+        service=plan.service,
+        # After a rollback, the default checks must not replace the sidecar's own.
+        locally_registered_as_sidecar=own_ids.isdisjoint(default_ids),
+        has_own_checks=bool(own_ids),
+    )
 
 
 def _stored_check(plan: PlannedCheck) -> StoredCheck:

@@ -59,11 +59,13 @@ class StoredService(Record, frozen=True, kw_only=True):
     service: NodeService = NodeService()
     source: str = "remote"
     locally_registered_as_sidecar: bool | None = None
-    """Set by Consul, which derives a sidecar's default checks instead of storing them.
+    """Makes Consul deregister a sidecar along with its service.
 
-    pyconsul stores every check and omits the field, because Consul would add the
-    defaults even to a sidecar that has its own checks (observed).
+    Consul then also derives the default checks at each start, and deletes the stored
+    checks that have their IDs (observed).
     """
+    has_own_checks: bool | None = None
+    """Keeps pyconsul from deriving a sidecar's default checks. Consul ignores it."""
 
 
 @hide_secrets
