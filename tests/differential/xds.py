@@ -78,10 +78,10 @@ def with_random_entries(setup, seed):
     return setup | {"requests": setup["requests"] + added}
 
 
-def rejections(ours, setup, folder):
+def rejections(ours, setup, folder, quiet_s):
     """Return what Envoy rejects of the resources that pyconsul generates."""
     with ours.applied(setup):
-        resources = ours.resources(setup, quiet_s=0.4)
+        resources = ours.resources(setup, quiet_s=quiet_s)
     errors = (validation_error(own, folder) for own in resources.values())
     return [*filter(None, errors)]
 
@@ -106,7 +106,9 @@ def main():
             if found := problems(ours, case, folder):  # One side might have been slow.
                 case = record(consul, generate(seed), quiet_s=3)
                 found = problems(ours, case, folder, quiet_s=3)
-            found += rejections(ours, with_random_entries(case["setup"], seed), folder)
+            extended = with_random_entries(case["setup"], seed)
+            if rejections(ours, extended, folder, quiet_s=0.4):  # Endpoints can lag.
+                found += rejections(ours, extended, folder, quiet_s=3)
             cases.append(case)
             failed += bool(found)
             for problem in found:
