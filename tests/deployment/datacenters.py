@@ -67,6 +67,8 @@ def wait_until_ready(d, node):
 
 
 def start_server(d, name):
+    if "london" in d.nodes:
+        _join_through_link(d, name, ["london"])
     shutil.copytree(generated(d, name), d.root / name / "config")
     _start_agent(d, name, server_of="shops")
 
@@ -118,14 +120,18 @@ def _start_london(d):
             {"10.1.0.1": d.ip("london")},
         ),
     )
-    # The link between the datacenters has its own addresses, as with NAT.
-    file = generated(d, "london") / "pyconsul.hcl"
-    text = file.read_text()
-    for node in d.cluster.servers:
-        text = text.replace(f'"{node.ip}"', json.dumps(d.ip(f"wan-{node.name}")))
-    d.write(file, text)
-    shutil.copytree(file.parent, d.root / "london/config")
+    _join_through_link(d, "london", [node.name for node in d.cluster.servers])
+    shutil.copytree(generated(d, "london"), d.root / "london/config")
     _start_agent(d, "london", server_of="london")
+
+
+def _join_through_link(d, server, peers):
+    """The link between the datacenters has its own addresses, as with NAT."""
+    file = generated(d, server) / "pyconsul.hcl"
+    text = file.read_text()
+    for peer in peers:
+        text = text.replace(f'"{d.ip(peer)}"', json.dumps(d.ip(f"wan-{peer}")))
+    d.write(file, text)
 
 
 def _start_agent(d, name, server_of=""):

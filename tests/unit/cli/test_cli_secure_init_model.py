@@ -163,6 +163,11 @@ class Model:
                 if server and dc != "main":
                     assert config["retry_join_wan"] == self.servers["main"]
                     assert "initial_management" not in self.read(name)
+                elif server:
+                    others = set().union(*self.servers.values()) - set(servers)
+                    assert sorted(config.get("retry_join_wan", [])) == sorted(others)
+                else:
+                    assert "retry_join_wan" not in config
             words = shlex.split(self.script(dc).read_text(), comments=True)
             exports = dict(word.split("=") for word in words if "=" in word)
             urls = [f"https://{server}:8501" for server in servers]
@@ -181,3 +186,20 @@ def test_the_files_follow_the_servers_and_keep_edits(run, tmp_path, monkeypatch,
     for step in steps:
         getattr(model, step)(model.random.choice(list(model.servers)))
         model.check()
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        ('# retry_join_wan = ["old"]', ["10.1.0.1"]),
+        ('retry_join_wan = ["lb"]', ["lb", "10.1.0.1"]),
+        ("connect { enable_mesh_gateway_wan_federation = true }", None),
+    ],
+)
+def test_the_primary_joins_a_new_datacenter(run, tmp_path, monkeypatch, edit, expected):
+    monkeypatch.chdir(tmp_path)
+    model = Model(run, 0)
+    name = model.config("main", model.servers["main"][0])
+    (model.root / name).write_text(model.read(name) + edit)
+    model.command("london", "10.1.0.1")
+    assert hcl.loads(model.read(name)).get("retry_join_wan") == expected

@@ -13,6 +13,9 @@ _STRING_OR_PROSE = re.compile(
     _STRING + rb"|#.*|//.*|/\*(?s:.*?)\*/|<<-?(\w+)\s(?s:.*?)^[ \t]*\1\r?$", re.M
 )
 _BOOTSTRAPS_ALONE = re.compile(rb'\bbootstrap_expect"?\s*=\s*(?:1\b|"1")')
+_FEDERATES = re.compile(
+    rb'\bretry_join_wan"?\s*=|\benable_mesh_gateway_wan_federation"?\s*=\s*"?true'
+)
 _EXPORT = re.compile(
     r"""^[ \t]*export[ \t]+(\w+)=((?:'[^']*'|"[^"\\]*"|[^\s'";\\])+)""", re.M
 )
@@ -34,6 +37,13 @@ def listed(config: bytes, key: str) -> list[bytes] | None:
     """Return the quoted entries of the list ``key``, or ``None`` if it is absent."""
     found = _find_list(config, key)
     return re.findall(_STRING, found[1]) if found else None
+
+
+def with_wan_joins(config: bytes) -> bytes:
+    """Add an empty ``retry_join_wan``, unless the file already sets up federation."""
+    if _FEDERATES.search(_code(config)):
+        return config
+    return config.removesuffix(b"\n") + b"\nretry_join_wan = []\n"
 
 
 def with_entries(config: bytes, key: str, entries: Iterable[str]) -> bytes:

@@ -108,6 +108,19 @@ class Cluster:
         lists = self.secondaries[name]
         return replace(self, datacenter=name, secondaries={}, primary=self, **lists)
 
+    def wan_peers(self) -> list[Cluster]:
+        """Return the datacenters that this one joins, and that join this one.
+
+        Both sides must join: a server stops after its first success, so a datacenter
+        that has lost its data must find the others itself.
+        """
+        return [self.primary] if self.primary else self.datacenters()[1:]
+
+    @property
+    def wan_servers(self) -> list[str]:
+        """The addresses for ``retry_join_wan`` on this datacenter's servers."""
+        return [address for peer in self.wan_peers() for address in peer.servers]
+
     def server_folder(self, address: str) -> str:
         """Return the relative path of a server's directory."""
         return self._folder(server_directory(address))
@@ -271,8 +284,8 @@ def _common(cluster: Cluster, address: str) -> Iterator[str]:
     yield f"retry_join = {json.dumps(cluster.servers)}"
     if cluster.primary:
         yield f"primary_datacenter = {_text(cluster.primary.datacenter)}"
-        if address:
-            yield f"retry_join_wan = {json.dumps(cluster.primary.servers)}"
+    if address and cluster.wan_servers:
+        yield f"retry_join_wan = {json.dumps(cluster.wan_servers)}"
     yield ""
     yield "# Gossip is encrypted, and agents verify each other with TLS certificates."
     yield f"encrypt = {_text(cluster.encrypt)}"

@@ -70,6 +70,11 @@ class Steps:
             f"  {path}/{cluster.client_folder}  for its client agents",
         )
         self._create_datacenter(cluster)
+        self.directory.say("")
+        for folder in map(self.primary.server_folder, self.primary.servers):
+            if config := self.directory.read(f"{folder}/{_CONFIG}"):
+                self.directory.replace(folder, {_CONFIG: edits.with_wan_joins(config)})
+        self._update_wan_joins(cluster, addresses, ())
         self._say_ports(cluster)
 
     def change_servers(
@@ -98,15 +103,11 @@ class Steps:
         if cluster.servers:
             for folder in (cluster.client_folder, *map(cluster.server_folder, kept)):
                 self._update_joins(folder, "retry_join", cluster, added, removed)
-            for other in cluster.datacenters()[1:]:
-                for folder in map(other.server_folder, other.servers):
-                    self._update_joins(
-                        folder, "retry_join_wan", cluster, added, removed
-                    )
             self._update_address(cluster, removed)
         else:
             del self.primary.secondaries[cluster.datacenter]
             say(f"Removed the datacenter {cluster.datacenter}, which has no servers.")
+        self._update_wan_joins(cluster, added, removed)
         for address in removed:
             when = "Once the new servers are voters, run" if added else "Run"
             say(
@@ -229,6 +230,14 @@ class Steps:
             )
         return words[0]
 
+    def _update_wan_joins(
+        self, cluster: Cluster, added: Sequence[str], removed: Sequence[str]
+    ) -> None:
+        """Update the addresses of ``cluster`` in the datacenters that join it."""
+        for peer in cluster.wan_peers():
+            for folder in map(peer.server_folder, peer.servers):
+                self._update_joins(folder, "retry_join_wan", cluster, added, removed)
+
     def _update_joins(
         self,
         folder: str,
@@ -239,7 +248,7 @@ class Steps:
     ) -> None:
         directory, name = self.directory, f"{self.directory.path}/{folder}/{_CONFIG}"
         before = directory.read(f"{folder}/{_CONFIG}")
-        if edits.listed(before, key) is None:
+        if cluster.servers and edits.listed(before, key) is None:
             directory.say(
                 f"Found no {key} in {name}. The agents that use it must join "
                 f"{', '.join(cluster.servers)}."
