@@ -61,6 +61,8 @@ def test_captured_calls_are_answered_as_consul_does(agent: RunningAgent) -> None
         if call["id"] == "rpc-status-raftstats":
             # Our servers compare their clocks through these fields.
             del found["SystemTime"], found["ClockSteady"]
+            # Followers report this as metrics, once the leader has evaluated it.
+            found.pop("Autopilot", None)
         assert shape(found) == shape(body), call["id"]
         if call["id"] in MAKES_AN_ID:
             ids[body.encode()] = found.encode()
