@@ -13,10 +13,12 @@ from contextlib import ExitStack
 import pytest
 from chart_pods import NETWORK, PATH, SERVERS, SERVICE, Pod
 from foreign import eventually, needs
+from scale import soak_only
 from typed_docs import ROOT, blocks, script
 
 pytestmark = [
     pytest.mark.interop,
+    soak_only(),
     pytest.mark.timeout(300),
     needs("etcd", "kube-apiserver", "helm", "kubectl", "dig"),
 ]

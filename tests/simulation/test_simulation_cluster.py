@@ -59,7 +59,7 @@ def test_scenarios(name: str, seed: int) -> None:
     run_cluster(name, seed)
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 16)))
+@pytest.mark.parametrize("seed", range(scaled(2, 16)))
 def test_anything_may_happen(seed: int) -> None:
     run_cluster("chaos", seed)
 

@@ -392,7 +392,7 @@ def unreachable_advertised_address(drill, rng):
         unreachable_advertised_address,
         blocked_unused_rpc_path,
         lost_handshakes,
-    ][: scaled(3, 6)],
+    ][: scaled(2, 6)],
 )
 @pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_broken_path(drill, breakage, seed):
