@@ -47,14 +47,18 @@ def rotate_token(d, target):
     old = d.tokens[name]
     accessor = d.accessor(name)
     clone = d.admin(
-        printed("pyconsul acl token clone -id=ACCESSOR", {"ACCESSOR": accessor})
+        printed(
+            "pyconsul acl token clone -accessor-id=ACCESSOR", {"ACCESSOR": accessor}
+        )
     )
     d.tokens[name] = new = re.search(r"^SecretID: +(\S+)", clone, re.M)[1]
     for node in d.nodes.values():
         node.token = d.tokens["management"]
     for node in _replace_secret(d, old, new):
         d.admin(printed("pyconsul reload"), node)
-    d.admin(printed('pyconsul acl token delete -id="$old"', {"$old": accessor}))
+    d.admin(
+        printed('pyconsul acl token delete -accessor-id="$old"', {"$old": accessor})
+    )
     d.snapshot = None  # It would restore the old token.
 
 
