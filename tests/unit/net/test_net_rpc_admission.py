@@ -13,7 +13,7 @@ from pyconsul.lib.request_queue import request_queue
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc import dispatch
-from pyconsul.net.rpc.admission import HandshakeQueue, Listener
+from pyconsul.net.rpc.admission import HANDSHAKES_MAX, HandshakeQueue, Listener
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.server import RpcServerLimits
 from pyconsul.net.tls import OutgoingTls
@@ -82,16 +82,16 @@ def test_the_newest_handshake_is_admitted_first():
     async def main():
         async with asyncio.TaskGroup() as group:
             queue = HandshakeQueue(group.create_task)
-            for number in range(7):
+            for number in range(67):
                 queue.add(Handshake(number))
-            await until(lambda: len(admitted) == 7)
+            await until(lambda: len(admitted) == 67)
         queue.close()
 
     asyncio.run(main())
-    assert admitted == [0, 1, 2, 3, 6, 5, 4]
+    assert admitted == [*range(64), 66, 65, 64]
 
 
-def test_each_thread_adds_slots_and_runs_in_parallel():
+def test_the_threads_share_the_slots_and_run_in_parallel():
     together, finished = threading.Barrier(3, timeout=15), []
 
     class Handshake:
@@ -101,10 +101,10 @@ def test_each_thread_adds_slots_and_runs_in_parallel():
     async def main():
         async with asyncio.TaskGroup() as group:
             queue = HandshakeQueue(group.create_task, threads=3)
-            for _ in range(15):
+            for _ in range(66):
                 queue.add(Handshake())
-            assert len(queue) == 3
-            await until(lambda: len(finished) == 15)
+            assert len(queue) == 2
+            await until(lambda: len(finished) == 66)
         queue.close()
 
     asyncio.run(main())
@@ -114,11 +114,11 @@ def test_a_client_that_gives_up_leaves_the_queue(files):
     async def scenario():
         async with loopback(tls=files) as there:
             gate = Gate(there)
-            stalled = await dial(there, 4)
+            stalled = await dial(there, HANDSHAKES_MAX)
             waiting = await dial(there, 3)
             await until(lambda: there.server.waiting_handshakes == 3)
             close(waiting)
-            await until(lambda: there.server.connections == 4)
+            await until(lambda: there.server.connections == HANDSHAKES_MAX)
             assert there.server.waiting_handshakes == 0
             gate.open()
             close(stalled)
@@ -132,7 +132,7 @@ def test_servers_do_not_wait_behind_client_agents(files):
         async with loopback(tls=files, server_limits=limits) as there:
             there.server.is_server = "127.0.0.2".__eq__
             gate = Gate(there)
-            stalled = await dial(there, 5)
+            stalled = await dial(there, HANDSHAKES_MAX + 1)
             await until(lambda: there.server.waiting_handshakes == 1)
             assert await call_over_tls(there, files, "127.0.0.2") == 1
             assert there.server.waiting_handshakes == 1
@@ -146,7 +146,7 @@ def test_idle_peers_do_not_keep_their_slots(files):
     async def scenario():
         limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)
         async with loopback(tls=files, server_limits=limits) as there:
-            stalled = await dial(there, 4)
+            stalled = await dial(there, HANDSHAKES_MAX)
             assert await call_over_tls(there, files) == 1
             close(stalled)
 
@@ -158,14 +158,14 @@ def test_the_handshake_timeout_does_not_run_in_the_queue(files):
         loop = asyncio.get_running_loop()
         async with loopback(tls=files) as there:
             gate = Gate(there)
-            stalled = await dial(there, 4)
+            stalled = await dial(there, HANDSHAKES_MAX)
             sent = ssl.MemoryBIO()
             with pytest.raises(ssl.SSLWantReadError):
                 files.client_context().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
             reader, writer = await there.dial(b"\x03" + sent.read())
             await until(lambda: there.server.waiting_handshakes == 1)
             now = loop.time
-            loop.time = lambda: now() + 6  # The four running handshakes time out.
+            loop.time = lambda: now() + 6  # The running handshakes time out.
             await until(lambda: there.server.connections == 1)
             gate.open()
             assert await reader.read(1) == b"\x16"

@@ -20,9 +20,12 @@ from pyconsul_support.limits import Limit
 
 _log = logging.getLogger(__name__)
 
-HANDSHAKES_MAX = Limit(4, "rpc_tls_handshakes")
-"""TLS handshakes on the RPC port that use or wait for the CPU, per handshake thread;
-additional connections wait, and their handshake timeout starts when they are admitted.
+# The event loop admits handshakes between its other work, so the threads need a backlog
+# that outlasts a busy iteration. This one takes a thread less than 0.2 s.
+HANDSHAKES_MAX = Limit(64, "rpc_tls_handshakes")
+"""TLS handshakes on the RPC port that use or wait for the CPU, counted separately for
+servers and client agents; additional connections wait, and their handshake timeout
+starts when they are admitted.
 """
 _HELLO_BYTES_MAX = 1 << 16
 _BACKLOG = 4096
@@ -130,7 +133,6 @@ class HandshakeQueue:
 
     def __init__(self, spawn: Spawn, threads: int = 1) -> None:
         self._spawn = spawn
-        self._threads = threads
         self._waiting: dict[PendingHandshake, None] = {}
         self._running = 0
         self._pool = ThreadPoolExecutor(threads, "tls-handshakes")
@@ -141,7 +143,7 @@ class HandshakeQueue:
     def add(self, handshake: PendingHandshake) -> None:
         """Start a TLS handshake, or queue it if too many handshakes are running."""
         self._waiting[handshake] = None
-        if not HANDSHAKES_MAX.is_full(self._running // self._threads):
+        if not HANDSHAKES_MAX.is_full(self._running):
             self._admit()
 
     def discard(self, handshake: PendingHandshake) -> None:
@@ -154,7 +156,7 @@ class HandshakeQueue:
         self._pool.shutdown(wait=False)
 
     def _admit(self) -> None:
-        while self._waiting and self._running < HANDSHAKES_MAX * self._threads:
+        while self._waiting and self._running < HANDSHAKES_MAX:
             self._running += 1
             self._spawn(self._run(self._waiting.popitem()[0]))
 

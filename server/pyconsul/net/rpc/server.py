@@ -369,10 +369,10 @@ class RpcServer:
         Without TLS, only its address identifies another server, whose first requests
         can be a burst of large forwarded writes. Their tokens come last.
         """
-        if self.service.is_authenticated(""):
-            return True
         if self._tls is not None and self._tls.verify_incoming:
             return False  # The account has checked the certificate.
+        if self.service.is_authenticated(""):
+            return True
         ip = self._transports.get(transport, "")
         own_ip = peer_address(transport.get_extra_info("sockname") or ("",))
         return ip != own_ip and self.is_server(ip)
