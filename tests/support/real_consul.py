@@ -26,8 +26,8 @@ class RealConsul(RunningAgent):
 
     PROGRAM = ("consul",)
 
-    def start(self):
-        super().start()
+    def _finish_start(self):
+        super()._finish_start()
         # Consul names its leader before the leader has set itself up, and rejects a
         # restore until then. A consistent read waits for the same condition.
         eventually(lambda: self.request("GET", "/v1/kv/ready?consistent")[0] != 500)

@@ -97,6 +97,15 @@ class RunningAgent:
             self.process = subprocess.Popen(
                 self._argv, stdout=log, stderr=subprocess.STDOUT
             )
+        try:
+            self._finish_start()
+        except BaseException:  # pytest's timeout is not an ``Exception``.
+            self.stop(signal.SIGKILL)
+            raise
+
+    def _finish_start(self) -> None:
+        """Wait until the agent is usable. If this fails, the agent is killed."""
+        assert self.process is not None
         deadline = time.monotonic() + START_S
         while time.monotonic() < deadline:
             if self.process.poll() is not None:

@@ -51,9 +51,9 @@ class SecuredAgent(RunningAgent):
         self._tokens: dict[str, str] = {}
         super().__init__(folder, ACL, *flags, node=node)
 
-    def start(self) -> None:
-        """Start the agent, and create the tokens that a ``-dev`` agent has lost."""
-        super().start()
+    def _finish_start(self) -> None:
+        """Also create the tokens that a ``-dev`` agent has lost."""
+        super()._finish_start()
         deadline = time.monotonic() + START_S
         while not self._accepts(MANAGEMENT):
             assert time.monotonic() < deadline, self.output()
