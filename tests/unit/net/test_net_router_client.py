@@ -416,3 +416,28 @@ async def test_an_agent_moves_only_to_a_replica_that_has_caught_up(agent: Agent)
     agent.pool.lag_ms.clear()
     await asyncio.sleep(60)
     assert agent.caller.servers.first in replicas
+
+
+@client
+async def test_a_new_certificate_ends_the_pause_after_failed_pings(
+    agent: Agent,
+) -> None:
+    agent.pool.down |= {A, B, C}
+    await agent.caller.rebalance()
+    assert not agent.caller.servers.first
+    agent.caller.retry_servers()
+    assert agent.caller.servers.first
+
+
+@client
+async def test_pings_from_before_a_change_do_not_block_calls(agent: Agent) -> None:
+    ping: Future[Reply] = Future()
+    agent.pool.call = lambda *args, **options: ping
+    rebalance = asyncio.create_task(agent.caller.rebalance())
+    await settle()
+    agent.caller.add_server("a", A)
+    ping.set_exception(RpcConnectionError("EOF", sent=True))
+    await rebalance
+    assert agent.caller.servers.first
+    await agent.caller.rebalance()
+    assert not agent.caller.servers.first

@@ -85,6 +85,7 @@ class ClientDelegate:
             times=rpc_timeouts(config),
             datacenter=config.datacenter,
         )
+        own.on_change.append(self.caller.retry_servers)
         self.snapshots = ClientSnapshots(
             self.caller.servers,
             SnapshotClient(

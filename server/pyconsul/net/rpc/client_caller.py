@@ -87,6 +87,7 @@ class ClientCaller:
         self._checking = Tasks()
         self._moving = Tasks()
         self._is_check_due = False
+        self._are_pings_outdated = False
         self._settled_at = math.inf
         self._stopped = False
         self.servers = ServerList(random)
@@ -143,9 +144,15 @@ class ClientCaller:
             self._plan_move(address)
         if old:
             self.routed.abandon_server(old)
-        self.routed.wake()
+        self.retry_servers()
         for callback in list(self.on_server):
             callback()
+
+    def retry_servers(self) -> None:
+        """Disregard failed and pending pings, because a server or TLS has changed."""
+        self._are_pings_outdated = True
+        self.servers.offline = False
+        self.routed.wake()
 
     def remove_server(self, name: str) -> None:
         """Remove a server that failed or left, and retry its calls elsewhere."""
@@ -233,13 +240,15 @@ class ClientCaller:
         to the front of the server list.
         """
         order = self.servers.shuffle()
+        self._are_pings_outdated = False
         healthy = ""
         for address in order:
             if await self._ping(address):
                 healthy = address
                 break
         before = self.servers.offline
-        self.servers.finish_rebalance(order, healthy)
+        if healthy or not self._are_pings_outdated:
+            self.servers.finish_rebalance(order, healthy)
         if self.servers.offline and not before:
             log.warning("router: no server responded to a ping: servers=%d", len(order))
         if not self._stopped:
