@@ -1,4 +1,4 @@
-"""Read the expiry time of PEM certificates.
+"""Read the validity period of PEM certificates.
 
 Importing ``cryptography.x509`` for this one field would block the event loop for 40 ms
 and add 3 MiB to every client agent.
@@ -16,6 +16,7 @@ _CERTIFICATE = re.compile(
 )
 _VERSION_TAG = 0xA0
 _UTC_TIME_TAG = 0x17
+_NOT_BEFORE, _NOT_AFTER = 0, 1
 
 
 class Certificate(NamedTuple):
@@ -36,16 +37,20 @@ def earliest_expiry(pem: bytes) -> float:
 
     Raises ``ValueError`` if there is no certificate or one is malformed.
     """
-    return min(
-        _not_after(base64.b64decode(block)) for block in _CERTIFICATE.findall(pem)
-    )
+    return min(_validity(block, _NOT_AFTER) for block in _CERTIFICATE.findall(pem))
 
 
-def _not_after(der: bytes) -> float:
+def issued_at(pem: bytes) -> float:
+    """Return the latest ``notBefore`` in ``pem``; raises ``ValueError``."""
+    return max(_validity(block, _NOT_BEFORE) for block in _CERTIFICATE.findall(pem))
+
+
+def _validity(block: bytes, bound: int) -> float:
+    der = base64.b64decode(block)
     # RFC 5280 §4.1: an optional version, serial number, signature, issuer, validity.
     fields = _elements(_elements(_elements(der, 1)[0][1], 1)[0][1], 5)
     validity = fields[4 if fields[0][0] == _VERSION_TAG else 3][1]
-    tag, value = _elements(validity, 2)[1]
+    tag, value = _elements(validity, 2)[bound]
     text = value.decode("ascii")
     if tag == _UTC_TIME_TAG:
         text = ("19" if text >= "50" else "20") + text

@@ -4,12 +4,17 @@ import json
 import re
 import shutil
 import ssl
+import time
+from datetime import UTC, datetime, timedelta
 
 import httpx
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from scale import scaled, soak_only
 from secure_site import SecureSite, page_blocks, until
 
+from pyconsul.agent.cluster.bootstrap_guard import LISTEN_S
 from pyconsul_client.errors import ApiError
 
 CREATE = "pyconsul secure-init -datacenter=shops "
@@ -145,24 +150,83 @@ def test_backup_outage_recovery_and_the_loss_of_all_servers(site):
     assert value(client, "app") == "saved"
 
 
-@pytest.mark.timeout(300)
-def test_the_first_server_rejoins_with_its_old_file(site):
+def grow_and_lose_the_first_disk(site, *, was_updated=False):
+    """Return both servers. The first one is stopped, and has its original file."""
     site.type(CREATE + "10.0.0.1")
     first = site.start("10.0.0.1")
     until(lambda: first.request("PUT", "/v1/kv/app", b"kept"))
     site.type("pyconsul secure-init -dir=shops 10.0.0.2")
     second = site.start("10.0.0.2")
     wait_for_voters(second, [first, second])
+    if was_updated:
+        original = (first.config / "pyconsul.hcl").read_text()
+        site.copy_files()
+        restart(site, [first])
+        second.wait_for("/v1/agent/members", lambda m: "bootstrap" not in str(m), 60)
+        (first.config / "pyconsul.hcl").write_text(original)
     # After this, neither Raft nor gossip contacts the first server.
     site.type(". shops/keep/env.sh; pyconsul leave")
     wait_for_voters(second, [second])
     site.lose_disk(first)
     assert "bootstrap_expect = 1" in (first.config / "pyconsul.hcl").read_text()
+    return first, second
+
+
+def log_of(node):
+    return (node.process.directory / "log").read_text()
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("was_updated", [True, False][: scaled(1, 2)])
+def test_the_first_server_rejoins_with_its_old_file(site, was_updated):
+    first, _ = grow_and_lose_the_first_disk(site, was_updated=was_updated)
     first.process.start()
     assert value(first, "app") == "kept"
-    assert (
-        "Ignoring bootstrap_expect = 1" in (first.process.directory / "log").read_text()
-    )
+    assert "Ignoring bootstrap_expect = 1" in log_of(first)
+
+
+def backdate_certificate(site, node):
+    file = node.config / "tls/cert.pem"
+    old = x509.load_pem_x509_certificate(file.read_bytes())
+    [key] = (site.root / "shops/keep").rglob("ca*key*")
+    new = x509.CertificateBuilder(
+        old.issuer,
+        old.subject,
+        old.public_key(),
+        old.serial_number,
+        datetime.now(UTC) - timedelta(hours=2),
+        datetime.now(UTC) + timedelta(days=365),
+        list(old.extensions),
+    ).sign(load_pem_private_key(key.read_bytes(), None), old.signature_hash_algorithm)
+    file.write_bytes(new.public_bytes(Encoding.PEM))
+
+
+@pytest.mark.timeout(300)
+def test_a_first_server_with_an_old_certificate_waits_for_late_peers(site):
+    first, second = grow_and_lose_the_first_disk(site)
+    backdate_certificate(site, first)
+    second.process.close()
+    first.process.start()
+    until(lambda: log_of(first).count("Checking for an existing cluster") == 2)
+    time.sleep(LISTEN_S + 1)
+    second.process.start()
+    assert value(first, "app") == "kept"
+
+
+@soak_only()
+def test_a_second_cluster_is_reported_until_it_is_repaired(site):
+    first, second = grow_and_lose_the_first_disk(site)
+    second.process.close()
+    first.process.start()
+    until(lambda: first.request("PUT", "/v1/kv/app", b"split"))
+    second.process.start()
+    path = "/v1/operator/diagnostics"
+    second.wait_for(path, lambda reports: "single-cluster" in str(reports), 60)
+    site.lose_disk(first)
+    site.copy_files()
+    first.process.start()
+    assert value(first, "app") == "kept"
+    second.wait_for(path, lambda reports: "single-cluster" not in str(reports), 60)
 
 
 @soak_only()

@@ -17,7 +17,6 @@ _INPUT = "It reads one connection; an error is about one message or an idle peri
 _HELPER = "It only computes a delay for a loop that reports."
 _REQUEST = "It retries within one request, whose caller gets the error."
 EXEMPT = {
-    "agent/cluster/bootstrap_guard.py:announce_cluster": "the host can be retired",
     "agent/api/remote_exec.py:call": "It copies the output of one job.",
     "agent/cluster/pools.py:retry_delay_s": _HELPER,
     "agent/dataplane/tokens.py:_call_as_group": _REQUEST,

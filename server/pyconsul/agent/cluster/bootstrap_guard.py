@@ -15,15 +15,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from pyconsul.agent.join_providers import is_provider
-from pyconsul.agent.tls_files import server_names
+from pyconsul.agent.tls_files import server_names, tls_files
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.operations import Operation
+from pyconsul.lib.pem_expiry import issued_at
+from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.tls import source_address
-from pyconsul.serf.member import Member
+from pyconsul.serf.member import Member, Status
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul.types.messages import EmptyRequest
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
@@ -35,6 +39,10 @@ FILE = "existing-cluster"
 ANNOUNCE_S = 1.0
 LISTEN_S = 3.0
 """Longer than an announcement that times out plus the pause that follows it."""
+LONG_LISTEN_S = 30.0
+"""Allows for a network or peers that start late; ``pyconsul wait`` waits for 60 s."""
+NEW_FILES_S = 3600.0
+"""The certificate age up to which an empty disk is probably a first installation."""
 _QUERY_S = 5.0
 _MAX_HOSTS = 256
 
@@ -85,21 +93,47 @@ def _earlier_result(file: Path) -> list[str] | None:
     return [] if file.with_name("log").exists() else None
 
 
+def listen_time_s(config: AgentConfig) -> float:
+    """Return how long to search, which is longer if the server might have run before.
+
+    ``secure-init`` writes ``acl.first_tokens``, which no Consul configuration has.
+    """
+    if config.raw.get("acl", {}).get("first_tokens"):
+        with contextlib.suppress(OSError, ValueError):
+            pem = Path(tls_files(config, "internal_rpc").cert_file).read_bytes()
+            if time.time() - issued_at(pem) > NEW_FILES_S:
+                return LONG_LISTEN_S
+    return LISTEN_S
+
+
+async def _peers(pool: RpcPool, address: str, timeout_s: float) -> list[str]:
+    """Return a server's Raft peers, or none if it does not respond."""
+    args = EmptyRequest(allow_stale=True)
+    try:
+        reply = await pool.call(address, "Status.Peers", args, timeout_s=timeout_s)
+    except ConsulError:
+        return []
+    return list(reply.value or ())
+
+
 async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[str]:
     port = config.ports.server
-    queries: dict[str, asyncio.Task[bool]] = {}
+    queried: set[str] = set()
+    found: list[str] = []
+    ended = asyncio.Event()
 
-    async def has_peers(host: str) -> bool:
-        address, args = join_host_port(host, port), EmptyRequest(allow_stale=True)
-        try:
-            reply = await pool.call(address, "Status.Peers", args, timeout_s=_QUERY_S)
-        except ConsulError:
-            return False
-        return bool(reply.value)
+    async def poll(host: str) -> None:
+        # A server that is starting reports no peers until it has loaded its log.
+        while not ended.is_set():
+            if await _peers(pool, join_host_port(host, port), _QUERY_S):
+                found.append(host)
+                ended.set()
+            await wait_for_event(ended, ANNOUNCE_S)
 
     def query(host: str) -> None:
-        if host not in queries and len(queries) < _MAX_HOSTS:
-            queries[host] = group.create_task(has_peers(host))
+        if host not in queried and len(queried) < _MAX_HOSTS:
+            queried.add(host)
+            group.create_task(poll(host))
 
     class Listener(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -108,7 +142,8 @@ async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[
             if peer and server.is_serving():
                 query(peer[0])
 
-    log.info("Checking for an existing cluster before bootstrapping")
+    wait_s = await asyncio.to_thread(listen_time_s, config)
+    log.info("Checking for an existing cluster before bootstrapping: wait=%ds", wait_s)
     server = await asyncio.get_running_loop().create_server(
         Listener, config.bind_addr.strip("[]"), port, start_serving=False
     )
@@ -117,28 +152,64 @@ async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[
             await server.start_serving()
             for host in hosts:
                 query(host)
-            await asyncio.sleep(LISTEN_S)
-    return [host for host, task in queries.items() if task.result()]
+            await wait_for_event(ended, wait_s)
+            ended.set()
+    return found
 
 
 async def announce_cluster(
-    config: AgentConfig, members: Callable[[], Iterable[Member]]
+    config: AgentConfig,
+    pool: RpcPool,
+    members: Callable[[], Iterable[Member]],
+    is_leader: Callable[[], bool],
 ) -> None:
     """On an added server, keep connecting to the first host in ``retry_join``.
 
-    This ends once gossip shows that host without the bootstrap setting.
+    This only pauses while that host is alive without the bootstrap setting, because a
+    reinstallation can bring its old file back. If the host has bootstrapped anyway, the
+    leader reports it. Only the operator can tell which cluster has the data to keep.
     """
     hosts = _join_hosts(config)
     if not hosts or config.bootstrap or config.bootstrap_expect:
         return
     first = ip = hosts[0]
-    loop, source = asyncio.get_running_loop(), source_address(config.bind_addr, first)
-    while not any(one.host == ip and "bootstrap" not in one.tags for one in members()):
-        with contextlib.suppress(OSError, UnicodeError):
-            async with asyncio.timeout(ANNOUNCE_S):
-                transport, _ = await loop.create_connection(
-                    asyncio.Protocol, first, config.ports.server, local_addr=source
-                )
-            ip = (transport.get_extra_info("peername") or (ip,))[0]
-            transport.close()
+    port = config.ports.server
+    own = join_host_port(config.advertise_addr, port)
+    check = Operation(
+        "single-cluster",
+        "The datacenter has a second cluster",
+        f"server={first}",
+        log=log,
+        level=logging.ERROR,
+        reveals="node",
+    )
+    while True:
+        alive = [m for m in members() if m.host == ip and m.status is Status.ALIVE]
+        peers: list[str] = []
+        is_safe = any("bootstrap" not in member.tags for member in alive)
+        if not is_safe and (reached := await _announce(config, first)):
+            ip = reached
+            if is_leader():
+                peers = await _peers(pool, join_host_port(ip, port), ANNOUNCE_S)
+        if peers == [join_host_port(ip, port)] and own not in peers:
+            check.failed(
+                "the server has started a second cluster; stop it, and see "
+                "'Protection against a second cluster' in the manual"
+            )
+        else:
+            check.succeeded()
         await asyncio.sleep(ANNOUNCE_S)
+
+
+async def _announce(config: AgentConfig, host: str) -> str:
+    """Connect to a host's RPC port, and return its IP address, or "" on failure."""
+    source = source_address(config.bind_addr, host)
+    try:
+        async with asyncio.timeout(ANNOUNCE_S):
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                asyncio.Protocol, host, config.ports.server, local_addr=source
+            )
+    except (OSError, UnicodeError):
+        return ""
+    with contextlib.closing(transport):
+        return (transport.get_extra_info("peername") or ("",))[0]

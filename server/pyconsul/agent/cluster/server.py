@@ -431,7 +431,11 @@ class ServerDelegate:
         self._bootstrap.start()
         tasks = Tasks()
         tasks.start(self.areas.run())
-        tasks.start(announce_cluster(self._config, self._pools.lan.members))
+        tasks.start(
+            announce_cluster(
+                self._config, self.rpc_pool, self._pools.lan.members, self.is_leader
+            )
+        )
         tasks.start(self.server.history_copies.run())
         tasks.start(watch_clocks(self.server))
         if history_file is not None:
