@@ -210,6 +210,8 @@ class Diagnostics:
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",
+            lacks_wan_join=self._pools.lacks_wan_join(),
+            has_stalled=self._agent.telemetry.has_stalled(),
             time=int(self._system_time()),
             clock_jump=self._clock_jump(),
         )

@@ -213,6 +213,15 @@ _gossip_encryption = _precautions(
         "Set encrypt_verify_outgoing and then encrypt_verify_incoming to true.",
     ),
 )
+_wan_join = _precautions(
+    (
+        lambda report: report.lacks_wan_join,
+        "Servers without retry_join_wan cannot find the other datacenters if this "
+        "datacenter is rebuilt from a snapshot",
+        "Set retry_join_wan to servers of the other datacenters, which 'pyconsul "
+        "members -wan' lists, and restart the servers one at a time.",
+    ),
+)
 
 
 def _backup(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
@@ -305,6 +314,7 @@ CHECKS: dict[str, Check] = {
     "mesh-settings": mesh_settings.check,
     "rollouts": rollouts.check,
     "wan-gateways": self_tests.wan_gateways,
+    "wan-join": _wan_join,
     "backup": _backup,
     "limits": _limits,
 }

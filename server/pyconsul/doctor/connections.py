@@ -23,6 +23,11 @@ _MTU_FIX = (
     "The network probably drops large packets. Lower the MTU to that of the path, or "
     "allow the ICMP messages of path MTU discovery."
 )
+_OVERLOAD_FIX = (
+    "These agents recently stalled or sent no report, and might lack CPU time: {}. "
+    "Check the load of their hosts and runtime.loop_lag. If the finding remains "
+    "without load, check the MTU of the path."
+)
 _EXPLANATIONS = {
     "advertised": Explanation(
         "critical",
@@ -116,4 +121,9 @@ def _finding(
         addresses=name_list(join_host_port(one.addr, one.port) for one in members),
         detail=detail,
     )
-    return Finding(severity, message, fix, tuple(sorted({*sources, *targets})))
+    nodes, reports = tuple(sorted({*sources, *targets})), cluster.reports
+    # A report fits in one small packet, so the MTU does not explain a missing one.
+    stalled = [one for one in nodes if one not in reports or reports[one].has_stalled]
+    if stalled and kind in ("handshake", "large-reply"):
+        fix = _OVERLOAD_FIX.format(name_list(stalled))
+    return Finding(severity, message, fix, nodes)

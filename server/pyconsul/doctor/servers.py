@@ -21,6 +21,7 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
     """Check the leader, the health of each server and the failure tolerance."""
     if not cluster.leader:
         yield _no_leader(cluster)
+        yield from _bootstrap_risk(cluster, set())
         return
     servers = cluster.health.servers or []
     if not servers:
@@ -38,14 +39,7 @@ def quorum(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         "Servers are alive but are not Raft peers",
         "The operations check and the leader's log give the reason.",
     )
-    yield from on_nodes(
-        "warning",
-        _bootstrapping(cluster) if len(servers) > 1 else (),
-        "Servers with bootstrap_expect = 1 or bootstrap = true start a second cluster "
-        "if they lose their data",
-        "Remove the setting, list the other servers in retry_join, and restart the "
-        "server.",
-    )
+    yield from _bootstrap_risk(cluster, {server.name for server in servers})
     if cluster.health.failure_tolerance < 1:
         voters = [server for server in servers if server.voter]
         healthy = sum(server.healthy for server in voters)
@@ -79,10 +73,26 @@ def elections(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
         )
 
 
-def _bootstrapping(cluster: Cluster) -> list[str]:
-    with contextlib.suppress(UnavailableError):
-        return [member.name for member in cluster.alive if "bootstrap" in member.tags]
-    return []
+def _bootstrap_risk(cluster: Cluster, peers: set[str]) -> Iterator[Finding]:
+    """Name the servers in bootstrap mode, also while they are down for a repair."""
+    try:
+        risky = {one.name for one in cluster.members if "bootstrap" in one.tags}
+    except UnavailableError:
+        return
+    servers = peers.union(
+        _servers_with(cluster, Status.ALIVE), _servers_with(cluster, Status.FAILED)
+    )
+    if risky - servers and not cluster.rpc_error:
+        with contextlib.suppress(UnavailableError):
+            servers.update(server.name for server in cluster.lost_servers)
+    yield from on_nodes(
+        "warning",
+        risky & servers if len(servers) > 1 else (),
+        "Servers with bootstrap_expect = 1 or bootstrap = true start a second cluster "
+        "if they lose their data",
+        "Remove the setting, list the other servers in retry_join, and restart the "
+        "server.",
+    )
 
 
 def _kept_out(cluster: Cluster, assessed: list[ServerHealth]) -> set[str]:

@@ -101,6 +101,10 @@ class AgentReport(
     """The index of the last Raft log entry that a server has applied."""
     openssl: str = msgspec.field(name="OpenSSL", default="")
     """The TLS library of a server, such as ``OpenSSL 3.0.17``."""
+    lacks_wan_join: bool = msgspec.field(name="LacksWANJoin", default=False)
+    """Whether a server of a federated primary datacenter has no ``retry_join_wan``."""
+    has_stalled: bool = False
+    """Whether the event loop has recently run a timer much too late."""
     time: int = 0
     """The agent's clock as a Unix time."""
     clock_jump: tuple[int, int] | None = None

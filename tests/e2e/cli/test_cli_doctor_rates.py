@@ -76,3 +76,12 @@ def test_failing_logins_and_frequent_server_errors_are_reported(monkeypatch):
         (message,) = eventually(lambda: messages(agent, "operations"))
         assert "login (auth_method=pods) fails" in message
         assert config["Host"] in message
+
+
+def test_an_agent_that_got_no_cpu_time_reports_a_stall():
+    with run_agent(process=True) as agent:
+        agent.pause()
+        time.sleep(0.3)
+        agent.resume()
+        path = "/v1/operator/diagnostics"
+        eventually(lambda: agent.request("GET", path)["node-1"].get("HasStalled"))

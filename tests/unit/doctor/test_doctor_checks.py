@@ -226,3 +226,44 @@ def test_paths_and_server_errors_fit_in_a_report_and_are_filtered_by_acls():
     authz = Authorizer(parse('agent "s1" { policy = "read" }'), default_allow=False)
     seen = visible_reports({"s1": full}, authz)["s1"]
     assert (seen.paths, seen.server_errors[0].error) == (paths[1:2], "")
+
+
+@pytest.mark.parametrize("leader", ["", "127.0.0.1:8300"])
+@pytest.mark.parametrize(
+    ("status", "is_lost", "warns"),
+    [(1, False, True), (4, False, True), (3, True, True), (3, False, False)],
+    ids=["alive", "failed", "lost", "retired"],
+)
+def test_bootstrap_mode_is_reported_during_an_outage(leader, status, is_lost, warns):
+    tags, servers = {"role": "consul"}, [{"Name": "b", "Healthy": True, "Voter": True}]
+    lost = {"Name": "a", "Address": "", "FailedAt": "2020-01-01T00:00:00Z"}
+    responses = {
+        "status/leader": leader,
+        "operator/autopilot/health": {"FailureTolerance": 1, "Servers": servers},
+        "operator/autopilot/lost-servers": [lost] * is_lost,
+        "agent/members": [
+            {"Name": "a", "Status": status, "Tags": tags | {"bootstrap": "1"}},
+            {"Name": "b", "Status": 1, "Tags": tags},
+        ],
+    }
+    found = findings("quorum", responses)
+    assert [one.nodes for one in found if "bootstrap" in one.message] == [
+        ("a",)
+    ] * warns
+
+
+@pytest.mark.parametrize("kind", ["handshake", "large-reply"])
+@pytest.mark.parametrize("stalled", ["c1", "s1", "other"])
+def test_a_timeout_is_attributed_to_load_if_either_end_has_stalled(kind, stalled):
+    reports = {"c1": report(paths=(BrokenPath(kind, "s1"),)), "s1": report()}
+    reports[stalled] = msgspec.structs.replace(
+        reports.get(stalled, report()), has_stalled=True
+    )
+    responses = {"status/leader": "", "operator/diagnostics": reports}
+    responses["agent/members"] = [{"Name": "s1", "Status": 1, "Tags": {}}]
+    (finding,) = findings("connections", responses)
+    cause = "drops large packets" if stalled == "other" else f"CPU time: {stalled}"
+    assert finding.fix.partition(".")[0].endswith(cause)
+    del reports["s1"]
+    (finding,) = findings("connections", responses)
+    assert finding.fix.partition(".")[0].endswith("s1")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.lib.request_queue import request_queue
 
 SAMPLE_INTERVAL_S = 0.1
+STALL_S = 0.1
+STALL_WINDOW_S = 60.0
 
 
 class LoopMonitor:
@@ -24,7 +27,12 @@ class LoopMonitor:
         self._lag = metrics.samples("runtime.loop_lag")
         self._requests = request_queue(self._loop)
         self._requests.on_delayed = metrics.samples("runtime.request_delay").add
+        self._stalled_at = -math.inf
         self._schedule()
+
+    def has_stalled(self) -> bool:
+        """Return whether a timer was ``STALL_S`` late within ``STALL_WINDOW_S``."""
+        return time.perf_counter() - self._stalled_at < STALL_WINDOW_S
 
     def stop(self) -> None:
         """Stop sampling."""
@@ -36,5 +44,8 @@ class LoopMonitor:
         self._timer = self._loop.call_later(SAMPLE_INTERVAL_S, self._sample, due)
 
     def _sample(self, due: float) -> None:
-        self._lag.add(max(time.perf_counter() - due, 0.0) * 1000)
+        now = time.perf_counter()
+        self._lag.add(max(now - due, 0.0) * 1000)
+        if now - due >= STALL_S:
+            self._stalled_at = now
         self._schedule()

@@ -90,6 +90,10 @@ class Telemetry:
         self._loop_monitor = LoopMonitor(self.metrics)
         self._schedule()
 
+    def has_stalled(self) -> bool:
+        """Return whether the event loop has recently stalled."""
+        return self._loop_monitor is not None and self._loop_monitor.has_stalled()
+
     def _schedule(self) -> None:
         delay = INTERVAL_S - self._clock() % INTERVAL_S
         self._timer.start(delay, self._due)
