@@ -8,8 +8,9 @@ from importlib.metadata import PathDistribution
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .common import ROOT, BuildError, copy, regular_files, write
-from .inputs import GPL_TEXT_PACKAGE, LIBRARIES
+from . import embedded
+from .common import FILES, ROOT, BuildError, copy, regular_files, write
+from .inputs import LIBRARIES, NOTICES
 
 # A wheel's SBOM lists the libraries that are compiled into it.
 _NOTICE = re.compile(r"licen[cs]e|copying|notice|authors|sboms/", re.IGNORECASE)
@@ -25,26 +26,38 @@ class Component(NamedTuple):
     texts: dict[str, Path]
 
 
-def conda_components(records: dict[str, Any]) -> Iterator[Component]:
-    """Yield Python and the shared libraries."""
-
-    def texts_of(name: str) -> dict[str, Path]:
-        package = Path(records[name]["extracted_package_dir"])
-        return _files(package / "info/licenses") | _files(package / "share/licenses")
-
-    for name in ("python", *LIBRARIES):
-        record, texts = records[name], texts_of(name)
-        if record["license"].startswith("GPL-3.0"):
-            texts |= texts_of(GPL_TEXT_PACKAGE)
-        yield Component(
-            name, record["version"], record["license"], "conda-forge", texts
-        )
+def collect(
+    records: dict[str, Any], site_packages: Path, build_tools: Path, target: Path
+) -> None:
+    """Write the lists and the texts that ``files/licenses.txt`` describes."""
+    components = [*_conda_components(records), *wheel_components(site_packages)]
+    libraries: list[embedded.Library] = []
+    for component in components:
+        if not (component.texts and component.license):
+            raise BuildError(f"{component.name} has no licence text or licence name")
+        for name, path in component.texts.items():
+            copy(path, target / component.name / name)
+        if source := NOTICES.get(component.name.lower()):
+            for name, path in _conda_texts(records[source]).items():
+                copy(path, target / component.name / "notices" / name)
+        sboms = (target / component.name).glob("sboms/*.json")
+        libraries += embedded.libraries(component.name, sboms)
+    embedded.write_standard_texts(libraries, build_tools, target / "spdx")
+    rows = [row[:4] for row in (Component._fields, *components)]
+    _write_table(target / "components.tsv", rows)
+    _write_table(target / "embedded.tsv", [embedded.Library._fields, *libraries])
+    copy(FILES / "licenses.txt", target / "README.txt")
 
 
 def wheel_components(site_packages: Path) -> Iterator[Component]:
     """Yield the installed Python packages."""
     for info in sorted(site_packages.glob("*.dist-info")):
         wheel = PathDistribution(info)
+        is_compiled = "Root-Is-Purelib: true" not in (info / "WHEEL").read_text()
+        if is_compiled and wheel.name.lower() not in embedded.DECLARED:
+            raise BuildError(
+                f"list the libraries in {wheel.name} in standalone/embedded.toml"
+            )
         texts = {
             name.removeprefix("licenses/"): path
             for name, path in _files(info).items()
@@ -55,16 +68,21 @@ def wheel_components(site_packages: Path) -> Iterator[Component]:
         yield Component(wheel.name, wheel.version, _license(wheel), "PyPI", texts)
 
 
-def collect(components: Iterable[Component], target: Path) -> None:
-    """Write ``components.tsv``, and a directory of texts for each component."""
-    rows = ["name\tversion\tlicense\torigin\n"]
-    for component in components:
-        if not (component.texts and component.license):
-            raise BuildError(f"{component.name} has no licence text or licence name")
-        for name, path in component.texts.items():
-            copy(path, target / component.name / name)
-        rows.append("\t".join(component[:4]) + "\n")
-    write(target / "components.tsv", "".join(rows))
+def _conda_components(records: dict[str, Any]) -> Iterator[Component]:
+    for name in ("python", *LIBRARIES):
+        record, texts = records[name], _conda_texts(records[name])
+        yield Component(
+            name, record["version"], record["license"], "conda-forge", texts
+        )
+
+
+def _conda_texts(record: dict[str, Any]) -> dict[str, Path]:
+    package = Path(record["extracted_package_dir"])
+    return _files(package / "info/licenses") | _files(package / "share/licenses")
+
+
+def _write_table(path: Path, rows: Iterable[Iterable[str]]) -> None:
+    write(path, "".join("\t".join(row) + "\n" for row in rows))
 
 
 def _files(directory: Path) -> dict[str, Path]:

@@ -67,13 +67,7 @@ def _build_base(variant: str, conda: Path, base: Path) -> None:
     inputs.install_wheels(variant, site_packages)
     for pattern in _UNUSED_IN_WHEELS.split():
         remove(site_packages.glob(pattern))
-    licenses.collect(
-        [
-            *licenses.conda_components(records),
-            *licenses.wheel_components(site_packages),
-        ],
-        base / "licenses",
-    )
+    licenses.collect(records, site_packages, base / "build-tools", base / "licenses")
     for binary in (
         runtime / "bin/python3",
         *runtime.rglob("*.so"),

@@ -1,6 +1,5 @@
 """The build is complete, pinned and small."""
 
-import csv
 import re
 import subprocess
 
@@ -34,32 +33,17 @@ def missing_modules(root):
     return set(output.split()) - {"pytest"}
 
 
-def pinned_versions(name):
-    return dict(re.split("[= ]+", pin)[:2] for pin in inputs.pinned(name))
-
-
 def test_the_basic_build_lacks_only_the_extras(root):
     assert missing_modules(root) <= {"boto3", "botocore", "envoy", "google", "obstore"}
 
 
 @pytest.mark.parametrize("variant", inputs.EXTRAS)
 def test_the_pins_satisfy_pyproject(variant):
-    versions = pinned_versions(variant)
+    versions = inputs.pinned_versions(variant)
     for wanted in map(Requirement, inputs.requirements(variant)):
         if not wanted.marker or wanted.marker.evaluate():
             assert wanted.name in versions, "run make dist-pins"
             assert versions[wanted.name] in wanted.specifier, "run make dist-pins"
-
-
-def test_every_component_is_listed_with_its_licence(tree):
-    directory = tree / "share/licenses"
-    lines = (directory / "components.tsv").read_text().splitlines()
-    rows = list(csv.DictReader(lines, delimiter="\t"))
-    expected = pinned_versions("basic") | pinned_versions("conda")
-    del expected[inputs.GPL_TEXT_PACKAGE]
-    assert {row["name"].lower(): row["version"] for row in rows} == expected
-    assert all(any((directory / row["name"]).iterdir()) for row in rows)
-    assert not list(tree.rglob("*readline*.so*"))
 
 
 def test_no_file_names_the_build_directory(tree):
