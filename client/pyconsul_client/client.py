@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from .api.session import SessionApi
     from .api.status import StatusApi
     from .api.txn import TxnApi
+    from .lock_keys import Claim
     from .mesh.connect import Connect
     from .records import KVPair
     from .registration import Registration
@@ -303,16 +304,7 @@ class Client:
         from .lock_keys import Mutex
 
         claim = Mutex(self.kv, key, payload("value", value))
-        waiters = self._waiters.setdefault((key, 0), Waiters())
-        return Lock(
-            self.session,
-            claim,
-            name=name,
-            timeout=timeout,
-            rules=rules,
-            waiters=waiters,
-            alarms=self._alarms,
-        )
+        return self._new_lock(claim, (key, 0), name, timeout, rules)
 
     def semaphore(
         self,
@@ -333,14 +325,23 @@ class Client:
         from .lock_keys import Semaphore
 
         claim = Semaphore(self.kv, prefix, limit, payload("value", value))
-        waiters = self._waiters.setdefault((prefix, limit), Waiters())
+        return self._new_lock(claim, (prefix, limit), name, timeout, rules)
+
+    def _new_lock(
+        self,
+        claim: Claim,
+        queue: tuple[str, int],
+        name: str,
+        timeout: float | None,
+        rules: LockRules | None,
+    ) -> Lock:
         return Lock(
             self.session,
             claim,
             name=name,
             timeout=timeout,
             rules=rules,
-            waiters=waiters,
+            waiters=self._waiters.setdefault(queue, Waiters()),
             alarms=self._alarms,
         )
 
