@@ -2,11 +2,11 @@
 
 import os
 import random
-import re
 import shlex
 import shutil
 
 import pytest
+import readme_examples
 from scale import scaled, soak_only
 from typed_docs import blocks, script
 
@@ -17,19 +17,14 @@ pytestmark = pytest.mark.timeout(300)
 
 def test_the_readme_examples_run_including_the_secure_cluster(root):
     root.add_programs("curl dig mktemp uname")
-    typed = script(blocks("README.md"))
-    examples = "".join(t for t in typed if not re.search(r"(?m)pip install|^make ", t))
     output = root.run(f"""
         fails command -v python3
         fails touch /file
         fails touch '{MOUNT}/file'
         [ $(id -u) != 0 ]
-        {examples}
+        {readme_examples.commands()}
     """)
-    for expected in ("server web1 127.0.0.1:8080", "the limit is 10", "Linux"):
-        assert expected in output
-    assert len(re.findall(r"127\.0\.0\.[123]:8301 +alive +server", output)) == 3
-    assert "Permission denied" in output
+    readme_examples.check_output(output)
 
 
 @soak_only()
@@ -50,14 +45,28 @@ def test_a_command_works_through_a_link_and_a_copy_explains_itself(root):
     assert "needs the whole pyconsul directory" in output
 
 
-def test_envconsul_as_pid_1_restarts_reaps_and_stops_its_child(root):
+SUPERVISORS = [
+    pytest.param("envconsul", "-prefix=app sh /app", id="envconsul"),
+    pytest.param(
+        "pyconsul-template",
+        "-template=/in.ctmpl:variables -exec='exec sh /app'",
+        id="template",
+        marks=soak_only(),
+    ),
+]
+
+
+@pytest.mark.parametrize(("tool", "flags"), SUPERVISORS)
+def test_a_tool_as_pid_1_restarts_reaps_and_stops_its_child(root, tool, flags):
+    root.path("in.ctmpl").write_text('limit={{ key "app/limit" }}')
     root.path("app").write_text("""
+        if [ -e variables ]; then . ./variables; fi
         trap 'echo "stopped $limit"; exit 0' INT TERM
         (sleep 0.2 & echo $! > orphan)
         touch started-$limit
         while :; do sleep 0.1; done
     """)
-    steps = """
+    steps = f"""
         start_agent
         pyconsul kv put app/limit 1 >&2
         (
@@ -68,9 +77,9 @@ def test_envconsul_as_pid_1_restarts_reaps_and_stops_its_child(root):
             pyconsul kv put app/limit 2 >&2
             eventually test -e started-2
         ) &
-        exec envconsul -prefix=app sh /app
+        exec {tool} {flags}
     """
-    assert root.run(steps, "--as-pid-1") == "envconsul\nstopped 1\nstopped 2\n"
+    assert root.run(steps, "--as-pid-1") == f"{tool[:15]}\nstopped 1\nstopped 2\n"
 
 
 def test_the_hosts_cas_are_trusted(root):

@@ -4,10 +4,13 @@ import shutil
 import subprocess
 
 import pytest
+import readme_examples
 from scale import soak_only
 from standalone import packages
-from standalone.common import SITE_PACKAGES, remove, write
+from standalone.common import SITE_PACKAGES, VERSION, remove, write
 from standalone.tree import make_current
+
+from .roots import DIST
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -105,9 +108,35 @@ def host(root):
     return root
 
 
-def test_upgrading_the_deb_breaks_no_running_program(host, builds):
+def add_dpkg(host):
     host.add_programs("diff dpkg dpkg-deb dpkg-split ldconfig start-stop-daemon")
     host.path("var/lib/dpkg/status").write_text(BASE_PACKAGE)
+
+
+@soak_only()
+def test_apt_installs_the_deb_with_valid_units_and_removes_it(host):
+    add_dpkg(host)
+    host.add_programs("apt dig kill mktemp systemd-analyze uname")
+    for directory in ("/usr/share/dpkg", "/usr/lib/apt/methods"):
+        shutil.copytree(directory, host.path(directory))
+    host.add_file("/lib/systemd/system/sysinit.target")
+    shutil.copy(DIST / f"pyconsul_{VERSION}-1_amd64.deb", host.directory)
+    output = host.run_as_root(f"""
+        PATH=/usr/bin
+        rm /usr/bin/envconsul
+        mkdir -p /etc/apt/apt.conf.d /run /var/{{cache,lib,log}}/apt
+        apt install --yes /pyconsul_*.deb
+        systemd-analyze verify /lib/systemd/system/pyconsul*.service 2> verify.log
+        [ ! -s verify.log ]
+        {readme_examples.commands()}
+        apt purge --yes pyconsul
+        [ ! -e /opt/pyconsul -a ! -L /usr/bin/envconsul ]
+    """)
+    readme_examples.check_output(output)
+
+
+def test_upgrading_the_deb_breaks_no_running_program(host, builds):
+    add_dpkg(host)
     for number, tree in builds.items():
         packages.deb(tree, host.directory, number, compress=False)
     functions = """

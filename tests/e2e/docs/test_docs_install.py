@@ -2,6 +2,7 @@
 
 import configparser
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -9,6 +10,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import readme_examples
 from cluster import Namespaces
 from running_agent import RunningAgent
 from scale import soak_only
@@ -92,25 +94,50 @@ def test_a_git_url_runs_the_main_job(tmp_path):
     run_the_main_job(tmp_path / "bin", tmp_path)
 
 
+def install_with_the_pip_of_debian_12(argument, work):
+    # Debian patches pip, so its own copy is used if this host has it.
+    patched = Path("/usr/share/python-wheels/pip-23.0.1-py3-none-any.whl")
+    pip = patched if patched.exists() else "pip==23.0.1"
+    shell(f"uv venv -q -p {sys.executable} v; uv pip install -q -p v {pip}", work)
+    install = f"v/bin/pip install --no-compile {argument}; v/bin/pip check"
+    shell(install, work, REPO=f"file://localhost{ROOT}")
+
+
+def run_the_readme_examples(programs, work):
+    # The checkout's commands must not replace one that the installation lacks.
+    for name in ("pyconsul", "pyconsul-template", "envconsul"):
+        assert os.access(programs / name, os.X_OK)
+    head = f"unset PYTHONPATH; export PATH={programs}:$PATH TMPDIR={work}\n"
+    done = typed(work, head + readme_examples.commands(), timeout_s=300)
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    readme_examples.check_output(done.stdout)
+
+
+@soak_only()
+def test_the_wheel_runs_the_readme_with_the_pip_of_debian_12(tmp_path):
+    # Without --wheel, uv builds the wheel from the sdist, which tests both.
+    shell(f"uv build --quiet --out-dir {tmp_path}/dist", ROOT)
+    install_with_the_pip_of_debian_12("dist/*.whl", tmp_path)
+    run_the_readme_examples(tmp_path / "v/bin", tmp_path)
+
+
+GIT_URLS = {
+    '"git+$REPO"': "pyconsul",
+    '"git+$REPO#subdirectory=client"': "pyconsul_client",
+    '"pyconsul-suite[mesh,aws] @ git+$REPO"': "pyconsul, envoy, boto3",
+}
+
+
 @soak_only()
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
-def test_the_git_urls_work_with_the_pip_of_debian_12(tmp_path):
-    lines = (ROOT / "docs/getting-started/install.md").read_text().splitlines()
-    urls = [
-        line.split("install ")[1] for line in lines if '"' in line and "git+" in line
-    ]
-    assert len(urls) == 3
-    shell(
-        f"uv venv -q -p {sys.executable} v; uv pip install -q -p v pip==23.0.1",
-        tmp_path,
-    )
-    for url in urls:
-        shell(
-            f"v/bin/pip install --no-compile {url}",
-            tmp_path,
-            REPO=f"file://localhost{ROOT}",
-        )
-    run_the_main_job(tmp_path / "v" / "bin", tmp_path)
+@pytest.mark.parametrize("url", GIT_URLS, ids=["suite", "client", "extras"])
+def test_each_git_url_works_with_the_pip_of_debian_12(tmp_path, url):
+    page = (ROOT / "docs/getting-started/install.md").read_text()
+    assert re.findall(r'(?m)install (".*git\+.*")$', page) == list(GIT_URLS)
+    install_with_the_pip_of_debian_12(url, tmp_path)
+    shell(f"v/bin/python -Ic 'import {GIT_URLS[url]}'", tmp_path)
+    if "client" not in url:
+        run_the_readme_examples(tmp_path / "v/bin", tmp_path)
 
 
 EVERY_MODULE = """

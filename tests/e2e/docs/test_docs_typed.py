@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import readme_examples
 from cluster import Namespaces
 from typed_docs import ROOT, blocks, script, typed
 
@@ -15,30 +16,16 @@ pytestmark = pytest.mark.skipif(
 
 
 def test_the_readme_works_in_one_shell_and_cleans_up(tmp_path: Path) -> None:
-    _install, start = blocks("README.md", "Quick start")
-    examples = blocks("README.md", "Examples")
-    cluster, use, stop = blocks("README.md", "A secure three-server cluster")
     checkout, temporary = tmp_path / "checkout", tmp_path / "tmp"
     checkout.mkdir()
     temporary.mkdir()
-    text = f"""export TMPDIR={temporary}\n{"".join(script([start, *examples]))}
-        {cluster[1]}
-        {use[1]}
-        {stop[1]}
+    text = f"""export TMPDIR={temporary}\n{readme_examples.commands()}
         echo "left over: [$(jobs -pr)$(env | grep CONSUL)] in $PWD"
         """
     done = typed(checkout, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
-    for expected in (
-        "\n1 1 8080 ",
-        "  server web1 127.0.0.1:8080\n",
-        "the limit is 10\n",
-        '"Service":"web"',
-        ": Linux\n",
-        "Permission denied",
-        f"left over: [] in {checkout}\n",
-    ):
-        assert expected in done.stdout
+    readme_examples.check_output(done.stdout)
+    assert f"left over: [] in {checkout}\n" in done.stdout
     assert [*checkout.iterdir(), *temporary.iterdir()] == []
 
 

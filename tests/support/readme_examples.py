@@ -1,0 +1,26 @@
+"""The README's examples, which every kind of installation must be able to run."""
+
+import re
+
+from typed_docs import blocks, script
+
+
+def commands():
+    """Return everything that a reader types after the installation."""
+    install, *examples = script(blocks("README.md"))
+    assert "pip install" in install
+    return "".join(examples)
+
+
+def check_output(output):
+    for expected in (
+        "\n1 1 8080 ",
+        "  server web1 127.0.0.1:8080\n",
+        "the limit is 10\n",
+        '"Service":"web"',
+        ": Linux\n",
+        "Permission denied",
+    ):
+        assert expected in output, output
+    servers = re.findall(r"127\.0\.0\.[123]:8301 +alive +server", output)
+    assert len(servers) == 3, output
