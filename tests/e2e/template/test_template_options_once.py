@@ -226,8 +226,18 @@ def test_a_failed_command_and_the_file(tmp_path: Path, agent: dict[str, str]) ->
         assert "rolled back" in done.stderr
         assert (tmp_path / "out").read_text() == "before"
     config = write(tmp_path, block | {"command": "false"}, on_command_error="log")
-    assert run(tmp_path, config, **agent).returncode == 14
+    done = run(tmp_path, config, **agent)
+    assert done.returncode == 14
+    assert "retrying" not in done.stderr
     assert (tmp_path / "out").read_text() == "new"
+
+
+def test_the_signal_that_ends_the_child_is_named(tmp_path, agent):
+    block = {"contents": "x", "destination": "out"}
+    config = write(tmp_path, block, exec={"command": ["sh", "-c", "kill -HUP $$"]})
+    done = run(tmp_path, config, **agent)
+    assert done.returncode == 255
+    assert "a signal ended the child: hangup" in done.stderr
 
 
 def test_no_file_outside_the_root(tmp_path: Path, agent: dict[str, str]) -> None:

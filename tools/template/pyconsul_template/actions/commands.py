@@ -228,7 +228,10 @@ class Commands:
             delay = backoff_delay(failures, COMMAND_RETRY_S, COMMAND_RETRY_MAX_S)
             at = anyio.current_time() + delay
             self._retries[command] = _Retry(failures, at, environment, due)
-            log.error("command %s; retrying in %gs", error, delay)
+            if due.is_fatal or self._once:
+                log.error("command %s", error)
+            else:
+                log.error("command %s; retrying in %gs", error, delay)
             return error
         self._retries.pop(command, None)
         self._forget_changes(command)
