@@ -123,6 +123,11 @@ def _start_london(d):
     _join_through_link(d, "london", [node.name for node in d.cluster.servers])
     shutil.copytree(generated(d, "london"), d.root / "london/config")
     _start_agent(d, "london", server_of="london")
+    for node in d.cluster.servers:
+        _join_through_link(d, node.name, ["london"])
+        shutil.copy(generated(d, node.name) / "pyconsul.hcl", node.config)
+        wait_until_ready(d, node)
+        node.process.reload()
 
 
 def _join_through_link(d, server, peers):

@@ -481,6 +481,7 @@ class Components:
             fresh = self._load_config()
             entries = BootstrapEntries(fresh)
             self._config = self._reloader.reload(self._config, fresh)
+            self._pools.next_config = fresh
             self._entries.replace(entries)
             if self._advice is not None:
                 self._advice.reconfigure(self._config)

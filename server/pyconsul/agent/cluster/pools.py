@@ -75,6 +75,8 @@ class Pools:
         gateways: WanGateways | None = None,
     ) -> None:
         self._config = config
+        self.next_config = config
+        """The last loaded configuration, including settings that need a restart."""
         self.gateways = gateways
         """The mesh gateways, if the WAN pool must use them."""
         self._on_lan = on_lan
@@ -318,7 +320,7 @@ class Pools:
 
     def lacks_wan_join(self) -> bool:
         """Return whether this primary server knows its WAN peers only from its disk."""
-        config = self._config
+        config = self.next_config
         return (
             config.primary_datacenter == config.datacenter
             and not (config.retry_join_wan or config.start_join_wan or self.gateways)
