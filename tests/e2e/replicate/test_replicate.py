@@ -278,6 +278,7 @@ def test_two_directions_are_a_loop(sides: Sides) -> None:
     back = run(destination, source, "-once", "-prefix=copy/@dc2:app/")
     assert back.returncode == 14
     assert "a loop" in back.stderr
+    assert "delete its status key service/consul-replicate/statuses/" in back.stderr
     allowed = ("-once", "-prefix=copy/@dc2:app/", "-allow-loop")
     assert run(destination, source, *allowed).returncode == 0
     token = source.agent.new_token('agent_prefix "" { policy = "read" }')

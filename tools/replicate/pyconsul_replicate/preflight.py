@@ -83,6 +83,6 @@ async def check_loop(
         ):
             raise SetupError(
                 f'a loop: "{pair.source}" of {source} is itself replicated from '
-                f'"{status.source}" of {into} ({entry.key}); use -allow-loop if that '
-                "is no longer true"
+                f'"{status.source}" of {into}; stop that replicator, and delete its '
+                f"status key {entry.key} in {source}"
             )
