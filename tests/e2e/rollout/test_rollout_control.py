@@ -224,17 +224,24 @@ def test_a_halt_reaches_the_monitors(tmp_path, agent, start, pyconsul):
 
 
 def test_the_status_lists_each_host_once_and_warns_about_older_ones(
-    agent, start, pyconsul
+    agent, start, pyconsul, tmp_path
 ):
     (killed,) = start("a")
     until_statuses(agent, "current")
     killed.process.kill()
     start("a")
+
+    def has_restarted():
+        # The exit status is 4 while the new process starts its child.
+        done = run_pyconsul(agent, tmp_path, "rollout", "status", PREFIX)
+        return done.returncode == 0 and "2 sessions" in done.stdout
+
+    until("both sessions", has_restarted)
     session = agent.put("/v1/session/create", {"Name": f"rollout {PREFIX}"})["ID"]
     older = f"/v1/kv/{PREFIX}/{session}?acquire={session}"
     agent.put(older, {"Host": "old", "Version": 1})
-    until("both sessions", lambda: "2 sessions" in pyconsul(f"rollout status {PREFIX}"))
     status = pyconsul(f"rollout status {PREFIX}")
+    assert "2 sessions" in status
     assert ("of 2 hosts updated" in status, status.count("\na  ")) == (True, 1)
     assert re.search("Warning: Hosts with an older release.*: old", status)
     assert "Not updated: old" in pyconsul(f"rollout wait -timeout=2s {PREFIX}", 3)
