@@ -347,8 +347,6 @@ class Components:
             for error in errors.exceptions:
                 log.error("%s", error)
             self._end.now(1)
-        else:
-            await self._pools.rejoin_primary()
         await asyncio.Event().wait()
 
     def _ready_if_leading(self) -> None:

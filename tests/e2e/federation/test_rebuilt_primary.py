@@ -2,11 +2,12 @@
 
 import contextlib
 import json
+import time
 
-from foreign import eventually
 from running_agent import RunningAgent
 
 FAST = '-hcl=performance { leave_drain_time = "10ms" }'
+ENTRIES = "/v1/config/service-defaults?stale"
 
 
 def warned(agent):
@@ -14,7 +15,7 @@ def warned(agent):
     return [finding["Nodes"] for finding in checks["wan-join"]["Findings"]]
 
 
-def test_doctor_warns_and_the_secondary_finds_the_rebuilt_primary(tmp_path):
+def test_doctor_warns_and_the_secondary_keeps_its_data_until_the_join(tmp_path):
     with contextlib.ExitStack() as stack:
         primary = RunningAgent(tmp_path, "-dev", FAST)
         stack.callback(primary.stop)
@@ -32,11 +33,20 @@ def test_doctor_warns_and_the_secondary_finds_the_rebuilt_primary(tmp_path):
         stack.callback(secondary.stop)
         secondary.put("/v1/kv/app", b"remote")
         primary.eventually("/v1/catalog/datacenters", lambda names: "dc2" in names)
+        primary.put("/v1/config", {"Kind": "service-defaults", "Name": "db"})
+        secondary.eventually(ENTRIES, bool)
+        backup = str(tmp_path / "backup.snap")
+        assert primary.run("snapshot", "save", backup).returncode == 0
         primary.put("/v1/agent/leave")  # Gossip does not reconnect after this.
         primary.process.wait(60)
-        eventually(lambda: secondary.output().count("Failed to join") > 2)
         primary.start()
+        # A secondary that joined the empty primary would delete its replicated data.
+        time.sleep(3)
+        assert primary.get("/v1/catalog/datacenters") == ["dc1"]
+        assert primary.run("snapshot", "restore", backup).returncode == 0
+        primary.put(f"/v1/agent/join/127.0.0.1:{secondary.ports['serf_wan']}?wan=1")
         primary.eventually("/v1/catalog/datacenters", lambda names: "dc2" in names)
         assert primary.get("/v1/kv/app?raw&dc=dc2") == "remote"
         secondary.eventually("/v1/catalog/datacenters", lambda names: "dc1" in names)
+        assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db"]
         assert (warned(primary), warned(secondary)) == ([["n1"]], [])

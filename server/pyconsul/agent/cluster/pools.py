@@ -292,28 +292,6 @@ class Pools:
             left -= round(delay_s * SECOND)
             await asyncio.sleep(delay_s)
 
-    async def rejoin_primary(self) -> None:
-        """Repeat ``retry_join_wan`` whenever the primary datacenter has been lost.
-
-        A rebuilt primary knows no other datacenter, and gossip does not reconnect to
-        servers that left or moved. Unlike the first join, this never stops the agent.
-        """
-        config, wan = self._config, self.wan
-        primary = config.primary_datacenter
-        if wan is None or not config.retry_join_wan or primary == config.datacenter:
-            return
-        joining = Operation(
-            "retry-join", "Join cluster failed, will retry", "cluster=WAN", reveals=""
-        )
-        while wan.local_member().status is Status.ALIVE:
-            if primary in self._live_datacenters():
-                joining.succeeded()
-            else:
-                with joining.attempt():
-                    found = await discover_addresses(config.retry_join_wan, "WAN")
-                    await self.join(found, wan=True)
-            await asyncio.sleep(max(config.retry_interval_wan / SECOND, FIRST_RETRY_S))
-
     def _live_datacenters(self) -> set[str]:
         members = self.wan.members() if self.wan is not None else ()
         return {one.tags.get("dc", "") for one in members if one.status is Status.ALIVE}
