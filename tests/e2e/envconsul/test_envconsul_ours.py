@@ -472,3 +472,10 @@ def test_only_a_change_that_reaches_the_child_restarts_it(agent, start, tmp_path
     put(agent, app__A="2")
     tool.until("A=2 B=fixed")
     assert status()["child"]["restarts"] == 1
+
+
+@pytest.mark.parametrize("delay", ["", "sleep 1;"])
+def test_the_signal_that_ends_the_child_is_named(start, delay):
+    tool = start("-prefix=app", "sh", "-c", f"{delay} kill -KILL $$")
+    tool.said("a signal ended the child: killed")
+    assert tool.wait() == 255

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.lifecycle import Lifecycle
-from pyconsul_toolkit.supervised_child import ChildProcess
+from pyconsul_toolkit.supervised_child import ChildProcess, fatal_signal_message
 
 from .environment import filtered
 from .fetch import Blocking
@@ -107,6 +107,8 @@ class Runner:
                     self._state.reload_settings()
             child = self._start_child() if is_fetched else None
             if child and (status := child.poll()) is not None and not self._signals:
+                if message := fatal_signal_message(status):
+                    self._state.log_at("error", message)
                 return exits.KILLED if status < 0 else status
             from .service import supervise
 

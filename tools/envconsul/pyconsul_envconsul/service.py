@@ -60,6 +60,7 @@ class Service:
             lambda text: state.log_at("debug", text),
             lambda text: state.log_at("error", text),
         )
+        self.child.on_fatal_signal = lambda text: state.log_at("error", text)
         self._report = Report(state, self.child)
         self.coordinator: Coordinator | None = None
         self._coordinated = state.config.coordination

@@ -208,3 +208,10 @@ class ChildProcess:
         if self._popen is not None:
             self._popen.poll()
             processes.release(self.pid)
+
+
+def fatal_signal_message(status: int) -> str:
+    """Return a message if the exit status means an unexpected signal, or else ""."""
+    if status >= 0 or -status == signal.SIGINT:  # Ctrl+C can reach the child first.
+        return ""
+    return f"a signal ended the child: {signals.describe(-status)}"

@@ -15,7 +15,7 @@ from pyconsul_support.runtime.daemon import cancel
 from pyconsul_support.runtime.exits import STOPPED, ToolError
 
 from .signalling.reload_pacing import ReloadPacing
-from .supervised_child import SHELL, ChildProcess, Program
+from .supervised_child import SHELL, ChildProcess, Program, fatal_signal_message
 from .supervisor_rules import (
     DRAIN,
     EXIT,
@@ -59,8 +59,8 @@ class Supervisor:
         """Called to start a drain, if the rules ask for one."""
         self.on_kill: Callable[[], None] = lambda: None
         """Called before the child is sent SIGKILL."""
-        self.on_fatal_signal: Callable[[int], None] = lambda _: None
-        """Called with the signal that has ended a child which was not being stopped."""
+        self.on_fatal_signal: Callable[[str], None] = lambda _: None
+        """Called with a message if a signal ends a child that was not being stopped."""
         self._spawn = spawn
         self._say = say
         self._report = report
@@ -179,8 +179,8 @@ class Supervisor:
         for task in self._tasks.values():
             task.cancel()
         self._say(f"the child exited with status {status}")
-        if status < 0 and not self.core.is_ending:
-            self.on_fatal_signal(-status)
+        if not self.core.is_ending and (message := fatal_signal_message(status)):
+            self.on_fatal_signal(message)
         self.on_running(False)
         self._do(self.core.exited(status, self._loop.time()), ended=process)
         process.close()

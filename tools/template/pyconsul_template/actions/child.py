@@ -10,12 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 from collections.abc import Mapping
 
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.process import start_failure
-from pyconsul_support.platform import processes, signals
+from pyconsul_support.platform import processes
 from pyconsul_support.platform.shell import command_of
 from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_template.actions.processes import run_command
@@ -51,7 +50,7 @@ class Child(Supervisor):
             runs_command=plan.reload_command is not None,
         )
         super().__init__(self._open, rules, log.info, log.error)
-        self.on_fatal_signal = _log_fatal_signal
+        self.on_fatal_signal = log.error
         self._consul = consul
         self._configured = plan.command.environment({**os.environ, **consul})
         self._variables: dict[str, str] = {}
@@ -138,8 +137,3 @@ class Child(Supervisor):
             else:
                 failures, self.reload_error = 0, ""
                 log.info("ran %s", command)
-
-
-def _log_fatal_signal(number: int) -> None:
-    if number != signal.SIGINT:  # Ctrl+C can reach the child before the tool.
-        log.error("a signal ended the child: %s", signals.describe(number))
