@@ -49,7 +49,7 @@ data:
 
 {{/*
 The role's resources, with memory unless the values set it. In the manual's sizing table,
-a server uses about 80 MiB plus 0.13 MiB per agent. The request adds 302 MiB for caches
+a server uses about 80 MiB plus 0.13 MiB per agent. The request adds 330 MiB for caches
 and unfinished requests, and the limit leaves room to restore a snapshot.
 */}}
 {{- define "pyconsul.resources" -}}
@@ -59,7 +59,7 @@ and unfinished requests, and the limit leaves room to restore a snapshot.
 {{- $request := 128 }}
 {{- $limit := 512 }}
 {{- if eq .role "server" }}
-{{- $request = add 382 (div (mul (int ($values.agents | default 1000)) 130) 1000) }}
+{{- $request = add 410 (div (mul (int ($values.agents | default 1000)) 130) 1000) }}
 {{- $limit = mul 2 $request }}
 {{- end }}
 {{- $_ := merge $resources (dict "requests" (dict "memory" (printf "%dMi" $request)) "limits" (dict "memory" (printf "%dMi" $limit))) }}
