@@ -26,6 +26,7 @@ import contextlib
 import copy
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from random import Random
 from typing import Any, Protocol, TypeVar, cast
 
@@ -100,6 +101,7 @@ from pyconsul.endpoints.connect.ca_manager import CAManager
 from pyconsul.endpoints.connect.ca_secondary import CAReplicator
 from pyconsul.endpoints.connect.ca_signer import LeafSigner
 from pyconsul.endpoints.connect.intention_migration import IntentionMigration
+from pyconsul.endpoints.connect.rebuilt_primary import reject_rebuilt_primary
 from pyconsul.endpoints.context import Log, ServerOptions
 from pyconsul.endpoints.coordinate import CoordinateBatches
 from pyconsul.endpoints.federation import areas, federation_state
@@ -333,7 +335,9 @@ class Server:
         self.leaf_signer = LeafSigner(self, self.ca)
         self.intentions = IntentionMigration(self)
         mesh = (CAReplicator(self.ca), federation_state.FederationStateReplicator())
-        self.replication = Replication(self, self._replicators(), mesh)
+        self.replication = Replication(
+            self, self._replicators(), mesh, partial(reject_rebuilt_primary, self.ca)
+        )
         self.gateways = GatewaySync(self)
         self.peering = PeeringManager(self)
         self.kv_history = kv_history.HistoryTasks(self)

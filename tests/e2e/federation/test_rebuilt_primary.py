@@ -4,6 +4,7 @@ import contextlib
 import json
 import time
 
+from foreign import eventually
 from running_agent import RunningAgent
 
 FAST = '-hcl=performance { leave_drain_time = "10ms" }'
@@ -40,7 +41,7 @@ def test_doctor_warns_and_the_secondary_keeps_its_data_until_the_join(tmp_path):
         primary.put("/v1/agent/leave")  # Gossip does not reconnect after this.
         primary.process.wait(60)
         primary.start()
-        # A secondary that joined the empty primary would delete its replicated data.
+        # Without the mesh, a secondary could not tell that this primary is empty.
         time.sleep(3)
         assert primary.get("/v1/catalog/datacenters") == ["dc1"]
         assert primary.run("snapshot", "restore", backup).returncode == 0
@@ -50,3 +51,44 @@ def test_doctor_warns_and_the_secondary_keeps_its_data_until_the_join(tmp_path):
         secondary.eventually("/v1/catalog/datacenters", lambda names: "dc1" in names)
         assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db"]
         assert (warned(primary), warned(secondary)) == ([["n1"]], [])
+
+
+def test_a_secondary_that_reaches_the_empty_primary_waits_for_the_restore(tmp_path):
+    with contextlib.ExitStack() as stack:
+        primary = RunningAgent(tmp_path, "-dev", FAST)
+        stack.callback(primary.stop)
+        secondary = RunningAgent(
+            tmp_path,
+            "-dev",
+            "-datacenter=dc2",
+            '-hcl=primary_datacenter = "dc1"',
+            node="n2",
+        )
+        stack.callback(secondary.stop)
+        join = f"/v1/agent/join/127.0.0.1:{secondary.ports['serf_wan']}?wan=1"
+        primary.put(join)
+        primary.put("/v1/config", {"Kind": "service-defaults", "Name": "db"})
+        secondary.eventually(ENTRIES, bool)
+        eventually(lambda: 'replicated: what="authority"' in secondary.output())
+        roots = secondary.get("/v1/connect/ca/roots")
+        backup = str(tmp_path / "backup.snap")
+        assert primary.run("snapshot", "save", backup).returncode == 0
+
+        primary.process.kill()
+        primary.process.wait(60)
+        primary.start()
+        primary.put("/v1/config", {"Kind": "service-defaults", "Name": "unrelated"})
+        primary.put(join)
+
+        def report():
+            return secondary.run("operator", "replication").stdout
+
+        eventually(lambda: report().count("is a new cluster") == 3)
+        assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db"]
+        assert secondary.get("/v1/connect/ca/roots") == roots
+
+        assert primary.run("snapshot", "restore", backup).returncode == 0
+        primary.put("/v1/config", {"Kind": "service-defaults", "Name": "web"})
+        secondary.eventually(ENTRIES, lambda entries: len(entries) == 2)
+        assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db", "web"]
+        eventually(lambda: "is a new cluster" not in report())

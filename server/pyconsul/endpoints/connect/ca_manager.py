@@ -141,6 +141,14 @@ class CAManager:
             raise ConsulError("CA has not finished initializing")
         return root
 
+    def has_external_root(self) -> bool:
+        """Return whether another datacenter or Vault holds the active root's key."""
+        active = self._active()
+        return active is not None and not any(
+            state.root_cert == active.root_cert and not state.intermediate_cert
+            for state in self.provider_states()
+        )
+
     def _active(self) -> CARoot | None:
         return next((root for root in self.roots() if root.active), None)
 
@@ -247,13 +255,17 @@ class CAManager:
         """Return the CA configuration from the agent's config files."""
         given = self._server.options.connect
         config = from_file(given.ca_config)
-        cluster = next((config[k] for k in _CLUSTER_ID if config.get(k)), None)
         return CAConfiguration(
-            cluster_id=str(cluster or uuid.uuid4()),
+            cluster_id=self.configured_cluster_id() or str(uuid.uuid4()),
             provider=given.provider,
             config=config,
             state=initial_state(config) if given.provider == BUILT_IN else None,
         )
+
+    def configured_cluster_id(self) -> str:
+        """Return the cluster ID in the agent's config files, or ``""``."""
+        config = from_file(self._server.options.connect.ca_config)
+        return next((str(config[key]) for key in _CLUSTER_ID if config.get(key)), "")
 
     def provider(self) -> Vault | None:
         """Return the external CA provider, or ``None`` for the built-in CA."""

@@ -25,7 +25,7 @@ from pyconsul.lib.operations import Operation
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_ROOTS
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
-from pyconsul.types.messages import QueryOptions, WriteOptions
+from pyconsul.types.messages import QueryOptions, Reply, WriteOptions
 from pyconsul.types.operator import ReplicationStatus, ReplicatorStatus
 from pyconsul_client.backoff import Backoff
 
@@ -93,6 +93,7 @@ class Replication:
         server: FederationContext,
         groups: Sequence[Sequence[Replicator]],
         mesh: Sequence[Replicator] = (),
+        check_primary: Callable[[PrimaryCall], Awaitable[None]] | None = None,
     ) -> None:
         """Create the replication routine from groups of replicators.
 
@@ -101,8 +102,10 @@ class Replication:
         records, as roles refer to policies.
 
         The ``mesh`` replicators run only while the service mesh is enabled.
+        Nothing is replicated while ``check_primary`` raises ``ConsulError``.
         """
         self._server = server
+        self._check_primary = check_primary
         self._groups = groups
         self._mesh = mesh
         self._optional: set[str] = set()
@@ -216,7 +219,7 @@ class Replication:
             reveals="acl service",
         )
         watch = Watch(
-            self._server,
+            self,
             method,
             self._for_primary(request),
             on_error=partial(self._record_failure, replicator.name, rounds),
@@ -224,6 +227,8 @@ class Replication:
             wake=self._retry_now,
         )
         async for reply in watch:
+            if not watch.index:
+                continue  # The index went back, so check the primary and read again.
             behind = asyncio.get_running_loop().call_later(
                 BEHIND_AFTER_S, self._record_behind, replicator.name
             )
@@ -238,6 +243,20 @@ class Replication:
                 done.set()
             finally:
                 behind.cancel()
+
+    def call(self, method: str, args: QueryOptions) -> Future[Reply]:
+        """Run one query of a replicator's watch."""
+        return asyncio.ensure_future(self._list(method, args))
+
+    async def _list(self, method: str, args: QueryOptions) -> Reply:
+        # The check after the read is not enough, because a restore can come between the
+        # two. A blocking query directly follows the previous round's check.
+        if self._check_primary is not None and not args.min_query_index:
+            await self._check_primary(self._ask)
+        return await await_call(self._server, method, args)
+
+    async def _ask(self, method: str, args: QueryOptions | WriteOptions) -> Any:
+        return (await await_call(self._server, method, self._for_primary(args))).value
 
     def _record_behind(self, name: str) -> None:
         """Set the status of the replicator ``name`` to "not up to date".
@@ -274,15 +293,13 @@ class Replication:
         records.
         """
         server = self._server
-
-        async def ask(method: str, args: QueryOptions | WriteOptions) -> Any:
-            return (await await_call(server, method, self._for_primary(args))).value
-
         filtered: FilteredByAclError | None = None
         try:
-            commands = await replicator.changes(server.state, remote, ask)
+            commands = await replicator.changes(server.state, remote, self._ask)
         except FilteredByAclError as error:
             filtered, commands = error, error.commands
+        if self._check_primary is not None:
+            await self._check_primary(self._ask)
         batch: list[Future[object]] = []
         size = 0
         for number, command in enumerate(commands, 1):

@@ -1,0 +1,52 @@
+"""Detect that the primary datacenter has lost its data.
+
+A rebuilt primary is empty until its snapshot is restored. A secondary that replicated
+that state would delete its intentions and tokens, which might be the last copies.
+
+The CA's cluster ID identifies the primary: snapshots contain it, Consul serves it too,
+and a secondary already stores it, so the check also holds after a restart.
+"""
+
+from __future__ import annotations
+
+from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.federation.replication import PrimaryCall
+from pyconsul.types.errors import ConnectDisabledError, ConsulError
+from pyconsul.types.mesh import CARoots
+from pyconsul.types.messages import DCSpecificRequest
+from pyconsul_client.mesh.names import cluster_of, trust_domain
+
+_PAUSED = (
+    "the primary datacenter is a new cluster, so this datacenter keeps its replicated "
+    "data; restore the primary's snapshot"
+)
+
+
+async def reject_rebuilt_primary(authority: CAManager, ask: PrimaryCall) -> None:
+    """Raise ``ConsulError`` if a new cluster has replaced the primary datacenter."""
+    config = authority.config()
+    if config is None or not authority.has_external_root():
+        return  # This datacenter has not replicated a CA yet.
+    known_root = authority.active_root()
+    try:
+        authority.check_enabled()
+        remote: CARoots = await ask("ConnectCA.Roots", DCSpecificRequest())
+    except ConnectDisabledError:
+        return
+    if not remote.roots:
+        raise ConsulError(_PAUSED)
+    accepted = (
+        config.cluster_id,
+        cluster_of(known_root.external_trust_domain),
+        authority.configured_cluster_id(),
+    )
+    if remote.trust_domain.lower() in map(trust_domain, accepted):
+        return
+    # A new cluster cannot have generated an older root, so that came from a restore.
+    if any(root.not_before < known_root.not_before for root in remote.roots):
+        return
+    raise ConsulError(
+        f"{_PAUSED}, or, to discard the data, set connect.ca_config.cluster_id to "
+        f"{cluster_of(remote.trust_domain)} on this datacenter's servers and restart "
+        "them"
+    )
