@@ -4,6 +4,7 @@ import copy
 import json
 import re
 import shutil
+import signal
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -11,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from deployment import datacenters, outages
 from deployment.changes import protect_lost_keys
 from deployment.manual import printed
-from deployment.registry import operation, require
+from deployment.registry import Violation, operation, require
 from deployment.world import CLIENTS, WEB
 
 AGENT_TOKENS = ("agents", "dns", "replication", "agent-watch", *CLIENTS)
@@ -184,6 +185,38 @@ def restore_snapshot(d):
         d.model.versions |= before.versions
     d.admin(printed("pyconsul snapshot restore backup.snap"))
     protect_lost_keys(d, before.replicated)
+
+
+@operation(when_settled=True, weight=0)
+def rebuild_primary(d):
+    """Lose all servers' disks, and let the secondary read the empty cluster."""
+    london, servers = d.nodes["london"], d.cluster.servers
+    save_snapshot(d)
+    tokens = london.request("GET", "/v1/acl/tokens")
+    d.period.disturbed |= {"quorum", *(node.name for node in servers)}
+    recovery = {
+        "bootstrap_expect": len(servers),
+        "acl": {"tokens": {"initial_management": d.tokens["management"]}},
+    }
+    for node in servers:
+        node.process.stop(signal.SIGKILL)
+        shutil.rmtree(node.process.directory / "data")
+        d.write(node.config / "recovery.json", json.dumps(recovery))
+    for node in servers:
+        node.process.start()
+    rights = [{"Name": "global-management"}]
+    d.api("PUT", "acl/token", {"SecretID": d.tokens["replication"], "Policies": rights})
+
+    def is_paused():
+        if london.request("GET", "/v1/acl/tokens") != tokens:
+            raise Violation({"operation": "the secondary has lost its tokens"})
+        status = london.request("GET", "/v1/acl/replication")
+        return "is a new cluster" in status["LastErrorMessage"]
+
+    d.wait("the secondary to pause replication", is_paused)
+    restore_snapshot(d)
+    for node in servers:
+        (node.config / "recovery.json").unlink()
 
 
 @operation(when_settled=True, weight=0)

@@ -87,6 +87,9 @@ REGRESSIONS = {
     "doctor-wrong-server-certificate": Regression(
         "doctor", "install_wrong_certificate observe"
     ),
+    "empty-primary-erases-secondary": Regression(
+        "operation", "rebuild_primary settle put:app/a"
+    ),
 }
 
 EXPECTED_FAILURES: dict[str, str] = {}

@@ -106,14 +106,14 @@ class Federation:
         call = asyncio.ensure_future(self.primary.ask(method, args))
         self.calls.add(call)
         call.add_done_callback(self.calls.discard)
-        await asyncio.wait([call])
+        await asyncio.gather(call, return_exceptions=True)
         if call.cancelled():
             raise ConsulError("connection reset")
         self.after_reply(method)
         return call.result()
 
-    async def write(self):
-        name = f"s{self.random.randrange(5)}"
+    async def write(self, name=""):
+        name = name or f"s{self.random.randrange(5)}"
         exists = name in data(self.primary)
         op, method = ("delete", "Delete") if exists else ("upsert", "Apply")
         entry = ConfigEntry(kind="service-defaults", name=name)
@@ -219,9 +219,12 @@ def test_a_blocking_query_that_is_retried_on_the_new_cluster_is_not_applied():
             kept = data(wan.secondary)
             new = wan.cluster()
             await eventually(new.server.ca.roots)
-            new.server.stop()
-            wan.restore(wan.primary, snapshot(new))  # No connection is dropped.
-            await wan.write()
+            await eventually(lambda: len(wan.calls) == len(wan.statuses()))
+            old, wan.primary = wan.primary, new
+            new.log.index = new.log.applied_index = 10**6  # The index does not go back.
+            await wan.write("unrelated")
+            wan.restore(old, snapshot(new))  # This completes the waiting queries.
+            old.server.stop()
             await wan.paused(kept)
 
     asyncio.run(main())
