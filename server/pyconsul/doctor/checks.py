@@ -219,7 +219,8 @@ _wan_join = _precautions(
         "Servers without retry_join_wan cannot find the other datacenters if this "
         "datacenter is rebuilt from a snapshot",
         "Set retry_join_wan to servers of the other datacenters, which 'pyconsul "
-        "members -wan' lists, and run 'pyconsul reload' on each server.",
+        "members -wan' lists, and run 'pyconsul reload' on each server. Before a "
+        "rebuild, read 'Rebuild a lost primary datacenter' in the manual.",
     ),
 )
 

@@ -46,7 +46,8 @@ _EXPLANATIONS = {
         "critical",
         "The token acl.tokens.{} was deleted, has expired or never existed",
         "Create a token, and set it with 'pyconsul acl set-agent-token {} TOKEN' on "
-        "each node or in the agents' configuration.",
+        "each node or in the agents' configuration. If the primary datacenter has "
+        "lost its data, restore that first.",
     ),
     ("token", "denied"): Explanation(
         "warning",

@@ -150,6 +150,65 @@ def test_backup_outage_recovery_and_the_loss_of_all_servers(site):
     assert value(client, "app") == "saved"
 
 
+@pytest.mark.timeout(300)
+def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
+    site.type(CREATE + "10.0.0.1 10.0.0.2")
+    servers = [site.start("10.0.0.1"), site.start("10.0.0.2")]
+    site.wait()
+    client = add_london(site)
+    london = [node for node in site.nodes if node not in (*servers, client)]
+    site.type(
+        ". shops/keep/env.sh; pyconsul intention create -deny web db\n"
+        "pyconsul acl role create -name=ops -policy-name=replication\n"
+        "pyconsul acl token create -role-name=ops -expires-ttl=1h"
+    )
+
+    def contents(node):
+        tokens = {
+            token["SecretID"]: [
+                link["Name"]
+                for key in ("Policies", "Roles")
+                for link in token.get(key) or ()
+            ]
+            for token in node.request("GET", "/v1/acl/tokens")
+        }
+        intentions = node.request("GET", "/v1/connect/intentions")
+        return tokens, [(one["SourceName"], one["Action"]) for one in intentions]
+
+    def wait_for_status(is_expected):
+        command = ". shops/keep/env-london.sh; pyconsul operator replication"
+        return until(lambda: is_expected(site.type(command)))
+
+    def is_current(status):
+        return status.count("up to date") == 6
+
+    before = contents(servers[0])
+    until(lambda: contents(london[0]) == before)
+    wait_for_status(is_current)
+    body = {"Local": True, "Roles": [{"Name": "ops"}]}
+    local = london[0].request("PUT", "/v1/acl/token", body)
+    for server in servers:
+        site.lose_disk(server)
+    site.type(page_blocks("docs/how-to/operate/backup-and-restore.md")[3])
+    site.copy_files()
+    for server in servers:
+        shutil.copy(site.root / "recovery.hcl", server.config)
+        server.process.start()
+    cluster_id = wait_for_status(re.compile(r"cluster_id to (\S+)").search)[1]
+    *copy, link = page_blocks("docs/how-to/operate/lost-primary.md")
+    assert site.type("".join(copy) * 2) == ""  # The steps are safe to repeat.
+    for server in london:
+        setting = f'connect {{ ca_config {{ cluster_id = "{cluster_id}" }} }}'
+        (server.config / "accept.hcl").write_text(setting)
+        server.process.restart()
+        value(server, "shop/greeting")
+    wait_for_status(is_current)
+    assert site.type(link) == ""
+    assert contents(servers[0]) == before
+    before[0][local["SecretID"]] = ["ops"]
+    assert contents(london[0]) == before
+
+
 def grow_and_lose_the_first_disk(site, *, was_updated=False):
     """Return both servers. The first one is stopped, and has its original file."""
     site.type(CREATE + "10.0.0.1")

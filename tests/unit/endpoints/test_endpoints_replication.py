@@ -75,3 +75,35 @@ def test_a_stuck_round_is_not_up_to_date(monkeypatch):
         running.stop()
 
     asyncio.run(run())
+
+
+def test_the_restore_of_a_consul_primary_arrives_without_a_timeout():
+    async def run():
+        state, applied = Reply("newer", 20), asyncio.Queue()
+
+        def call(method, args):
+            nonlocal state
+            if not args.min_query_index:
+                return state
+            if state.value == "restored":
+                return asyncio.Future()
+            # Consul 1.20 completes a waiting query with the state before the restore.
+            before, state = state, Reply("restored", 10)
+            return before
+
+        async def changes(_, remote, ask):
+            applied.put_nowait(remote)
+            return []
+
+        options = SimpleNamespace(datacenter="dc2", primary_datacenter="dc1")
+        server = SimpleNamespace(options=options, call=call, state=None)
+        replicator = SimpleNamespace(
+            name="x", list_call=("X.List", DCSpecificRequest()), changes=changes
+        )
+        running = Replication(server, [[replicator]])
+        running.start()
+        async with asyncio.timeout(30):
+            assert [await applied.get(), await applied.get()] == ["newer", "restored"]
+        running.stop()
+
+    asyncio.run(run())

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import time
 from random import Random
 
 import pytest
@@ -14,6 +15,8 @@ from test_endpoints_ca_secondary import eventually
 from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.endpoints.federation import replication
 from pyconsul.lib.system_clock import SystemClock
+from pyconsul.mesh.certificates import make_root
+from pyconsul.mesh.settings import Settings
 from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import ConsulError
@@ -39,6 +42,11 @@ def data(cluster):
 
 def snapshot(cluster):
     return list(cluster.state.snapshot().chunks())
+
+
+def old_root():
+    root = make_root("other.consul", Settings(), 1, time.time_ns() - 10**15)
+    return {"private_key": root.private_key, "root_cert": root.certificate}
 
 
 class Federation:
@@ -77,10 +85,10 @@ class Federation:
         cluster.state.restore(saved)
         cluster.log.index = cluster.log.applied_index = 1000 * next(self.numbers)
 
-    async def start_primary(self, saved=(), mesh=True):
+    async def start_primary(self, saved=(), mesh=True, ca_config=None):
         if self.primary:
             self.primary.server.stop()
-        self.primary = self.cluster(saved, mesh)
+        self.primary = self.cluster(saved, mesh, ca_config)
         self.drop_connections()
         if mesh:
             await eventually(self.primary.server.ca.roots)
@@ -174,7 +182,7 @@ def test_data_stays_until_a_restore_or_an_explicit_choice(seed):
                 await wan.start_primary()
                 cluster_id = await wan.paused(kept)
                 for _ in range(wan.random.randrange(5)):
-                    match wan.random.randrange(4):
+                    match wan.random.randrange(5):
                         case 0:
                             await wan.write()
                         case 1:
@@ -183,6 +191,8 @@ def test_data_stays_until_a_restore_or_an_explicit_choice(seed):
                             await wan.start_primary()
                         case 3:
                             await wan.start_primary(snapshot(wan.primary))
+                        case 4:
+                            await wan.start_primary(ca_config=old_root())
                     cluster_id = await wan.paused(kept)
                 if wan.random.random() < 0.3:
                     wan.start_secondary(cluster_id=cluster_id)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from pyconsul.endpoints.connect.ca_manager import CAManager
 from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.types.errors import ConnectDisabledError, ConsulError
-from pyconsul.types.mesh import CARoots
+from pyconsul.types.mesh import CARoot, CARoots
 from pyconsul.types.messages import DCSpecificRequest
 from pyconsul_client.mesh.names import cluster_of, trust_domain
 
@@ -34,7 +34,7 @@ async def reject_rebuilt_primary(authority: CAManager, ask: PrimaryCall) -> None
     except ConnectDisabledError:
         return
     if not remote.roots:
-        raise ConsulError(_PAUSED)
+        raise ConsulError(f"{_PAUSED} (the primary has no cluster ID yet)")
     accepted = (
         config.cluster_id,
         cluster_of(known_root.external_trust_domain),
@@ -42,11 +42,24 @@ async def reject_rebuilt_primary(authority: CAManager, ask: PrimaryCall) -> None
     )
     if remote.trust_domain.lower() in map(trust_domain, accepted):
         return
-    # A new cluster cannot have generated an older root, so that came from a restore.
-    if any(root.not_before < known_root.not_before for root in remote.roots):
-        return
+    if _existed_before(remote, known_root):
+        return  # The operator has restored the snapshot of an older cluster.
     raise ConsulError(
         f"{_PAUSED}, or, to discard the data, set connect.ca_config.cluster_id to "
         f"{cluster_of(remote.trust_domain)} on this datacenter's servers and restart "
         "them"
+    )
+
+
+def _existed_before(remote: CARoots, known_root: CARoot) -> bool:
+    """Return whether a root proves that the primary is older than ``known_root``.
+
+    The age alone proves nothing, because a new cluster can import an old root.
+    """
+    from pyconsul.mesh.certificates import names_trust_domain
+
+    return any(
+        root.not_before < known_root.not_before
+        and names_trust_domain(root.root_cert, remote.trust_domain)
+        for root in remote.roots or ()
     )

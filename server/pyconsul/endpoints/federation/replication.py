@@ -227,8 +227,6 @@ class Replication:
             wake=self._retry_now,
         )
         async for reply in watch:
-            if not watch.index:
-                continue  # The index went back, so check the primary and read again.
             behind = asyncio.get_running_loop().call_later(
                 BEHIND_AFTER_S, self._record_behind, replicator.name
             )
@@ -249,9 +247,15 @@ class Replication:
         return asyncio.ensure_future(self._list(method, args))
 
     async def _list(self, method: str, args: QueryOptions) -> Reply:
+        if args.min_query_index:
+            reply = await await_call(self._server, method, args)
+            if reply.index > args.min_query_index:
+                return reply
+            # At a restore, Consul repeats its old reply, and then has a lower index.
+            args = replace(args, min_query_index=0, max_query_time=0)
         # The check after the read is not enough, because a restore can come between the
         # two. A blocking query directly follows the previous round's check.
-        if self._check_primary is not None and not args.min_query_index:
+        if self._check_primary is not None:
             await self._check_primary(self._ask)
         return await await_call(self._server, method, args)
 
