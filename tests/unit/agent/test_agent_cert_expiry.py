@@ -33,6 +33,7 @@ class Gauges:
 def test_it_warns_once_a_day_from_thirty_days_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.WARNING)
     [files] = server_files(tmp_path, "dc1")
     paths = {"ca_file": files.ca_file, "cert_file": files.cert_file}
     flags = parse_flags(["-dev", "-hcl", json.dumps(paths)], AGENT_FLAGS)

@@ -182,6 +182,24 @@ def test_a_method_the_client_lacks_is_not_sent() -> None:
     run(scenario)
 
 
+@pytest.mark.parametrize("is_listening", [True, False])
+@pytest.mark.parametrize("iterations", range(12))
+def test_the_pool_closes_at_any_step_of_a_dial(iterations, is_listening):
+    async def scenario():
+        async with loopback() as rpc:
+            if not is_listening:
+                await rpc.server.stop()
+            pool = RpcPool(methods=METHODS)
+            call = pool.call(rpc.address, "KVS.Get", {"Value": 1}, timeout_s=60)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await pool.close()
+            error = call.exception()
+            assert isinstance(error, RpcConnectionError) or call.result().value == 1
+
+    run(scenario)
+
+
 def test_a_cancelled_call_is_cancelled_at_the_server() -> None:
     async def scenario() -> None:
         async with loopback() as rpc:

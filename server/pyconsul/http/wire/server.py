@@ -103,8 +103,11 @@ class HttpServer(ServerContext):
             server.close()
         for connection in list(self._connections):
             connection.abort()
-        for server in self._servers:
-            await server.wait_closed()
+        # Since Python 3.12, asyncio also waits for a client that it has just accepted.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                for server in self._servers:
+                    await server.wait_closed()
         self._servers.clear()
         for path in self._sockets:
             with contextlib.suppress(OSError):

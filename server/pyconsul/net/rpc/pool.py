@@ -269,7 +269,8 @@ class RpcPool:
         link = _ClientLink(self, loop, address)
         self._by_address[address] = link
         self._links.add(link)
-        self._dials.start(self._connect(link))
+        # A task that is cancelled before its first step runs none of its own code.
+        self._dials.start(self._connect(link)).add_done_callback(link.on_dial_done)
         if self._timer is None:
             self._tick_in(loop, self.limits.tick_s)
         return link
@@ -285,9 +286,6 @@ class RpcPool:
             link.not_connected(dial_error(link.address, error))
         except ValueError as error:
             link.not_connected(dial_error(link.address, OSError(str(error))))
-        except asyncio.CancelledError:
-            link.not_connected(broken_call("rpc: pool is closed", sent=False))
-            raise
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
@@ -435,10 +433,17 @@ class _ClientLink(YamuxLink):
         super().connection_lost(exc)
         succeed(self.lost, None)
 
+    def on_dial_done(self, dial: asyncio.Task[None]) -> None:
+        """Fail the queued calls if the dial was cancelled."""
+        if dial.cancelled():
+            self.not_connected(broken_call("rpc: pool is closed", sent=False))
+
     def not_connected(self, error: RpcConnectionError) -> None:
         """Fail the queued calls after the dial has failed."""
         if self.transport is not None:
-            return  # It connected during cancellation; connection_lost follows.
+            # It connected during cancellation. uvloop then skips ``connection_lost``.
+            self.transport.abort()
+            self.connection_lost(None)
         self._pool.lost(self)
         self.closed = True
         self._fail_waiting(error)
