@@ -45,9 +45,9 @@ _EXPLANATIONS = {
     ("token", "invalid"): Explanation(
         "critical",
         "The token acl.tokens.{} was deleted, has expired or never existed",
-        "Create a token, and set it with 'pyconsul acl set-agent-token {} TOKEN' on "
-        "each node or in the agents' configuration. If the primary datacenter has "
-        "lost its data, restore that first.",
+        "If the primary datacenter has lost its data, restore that. Otherwise, create "
+        "a token, and set it with 'pyconsul acl set-agent-token {} TOKEN' on each "
+        "node or in the agents' configuration.",
     ),
     ("token", "denied"): Explanation(
         "warning",

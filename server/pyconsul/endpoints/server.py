@@ -336,7 +336,10 @@ class Server:
         self.intentions = IntentionMigration(self)
         mesh = (CAReplicator(self.ca), federation_state.FederationStateReplicator())
         self.replication = Replication(
-            self, self._replicators(), mesh, partial(reject_rebuilt_primary, self.ca)
+            self,
+            self._replicators(),
+            mesh,
+            partial(reject_rebuilt_primary, self, self.ca),
         )
         self.gateways = GatewaySync(self)
         self.peering = PeeringManager(self)

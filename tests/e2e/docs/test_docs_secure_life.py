@@ -182,6 +182,9 @@ def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
     def is_current(status):
         return status.count("up to date") == 6
 
+    tokens = servers[0].request("GET", "/v1/acl/tokens")
+    [revoked] = [one["AccessorID"] for one in tokens if one["Description"] == "dns"]
+    servers[0].request("DELETE", f"/v1/acl/token/{revoked}")
     before = contents(servers[0])
     until(lambda: contents(london[0]) == before)
     wait_for_status(is_current)
@@ -195,8 +198,10 @@ def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
         shutil.copy(site.root / "recovery.hcl", server.config)
         server.process.start()
     cluster_id = wait_for_status(re.compile(r"cluster_id to (\S+)").search)[1]
-    *copy, link = page_blocks("docs/how-to/operate/lost-primary.md")
+    *copy, unlink, link = page_blocks("docs/how-to/operate/lost-primary.md")
     assert site.type("".join(copy) * 2) == ""  # The steps are safe to repeat.
+    assert site.type(unlink) == ""
+    assert contents(london[0]) == before  # No token outlives its deny rules.
     for server in london:
         setting = f'connect {{ ca_config {{ cluster_id = "{cluster_id}" }} }}'
         (server.config / "accept.hcl").write_text(setting)

@@ -159,9 +159,11 @@ class Federation:
 async def federation(seed=0, acls=True):
     wan = Federation(seed, acls)
     await wan.start_primary()
+    wan.standby = snapshot(wan.primary)  # It is empty, and has an older root.
+    await wan.start_primary()
     wan.start_secondary()
     try:
-        await wan.write()
+        await wan.write("first")
         await wan.converged()
         yield wan
     finally:
@@ -182,7 +184,7 @@ def test_data_stays_until_a_restore_or_an_explicit_choice(seed):
                 await wan.start_primary()
                 cluster_id = await wan.paused(kept)
                 for _ in range(wan.random.randrange(5)):
-                    match wan.random.randrange(5):
+                    match wan.random.randrange(6):
                         case 0:
                             await wan.write()
                         case 1:
@@ -193,6 +195,8 @@ def test_data_stays_until_a_restore_or_an_explicit_choice(seed):
                             await wan.start_primary(snapshot(wan.primary))
                         case 4:
                             await wan.start_primary(ca_config=old_root())
+                        case 5 if "first" in kept:
+                            await wan.start_primary(wan.standby)
                     cluster_id = await wan.paused(kept)
                 if wan.random.random() < 0.3:
                     wan.start_secondary(cluster_id=cluster_id)
@@ -242,7 +246,7 @@ def test_a_blocking_query_that_is_retried_on_the_new_cluster_is_not_applied():
 
 def test_a_new_federation_follows_the_snapshot_of_an_older_cluster():
     async def main():
-        async with federation() as wan:
+        async with federation(acls=False) as wan:
             backup = snapshot(wan.primary)
             wan.secondary.server.stop()
             wan.secondary = None
@@ -251,6 +255,17 @@ def test_a_new_federation_follows_the_snapshot_of_an_older_cluster():
             await wan.converged()
             await wan.start_primary(backup)
             await wan.converged()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("acls", [True, False])
+def test_an_empty_standby_with_an_older_root_is_not_followed(acls):
+    async def main():
+        async with federation(acls=acls) as wan:
+            kept = data(wan.secondary)
+            await wan.start_primary(wan.standby)
+            await wan.paused(kept)
 
     asyncio.run(main())
 

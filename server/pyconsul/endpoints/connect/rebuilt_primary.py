@@ -10,6 +10,8 @@ and a secondary already stores it, so the check also holds after a restart.
 from __future__ import annotations
 
 from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.connect.config_entry import ConfigEntryReplicator
+from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.types.errors import ConnectDisabledError, ConsulError
 from pyconsul.types.mesh import CARoot, CARoots
@@ -22,7 +24,9 @@ _PAUSED = (
 )
 
 
-async def reject_rebuilt_primary(authority: CAManager, ask: PrimaryCall) -> None:
+async def reject_rebuilt_primary(
+    server: Context, authority: CAManager, ask: PrimaryCall
+) -> None:
     """Raise ``ConsulError`` if a new cluster has replaced the primary datacenter."""
     config = authority.config()
     if config is None or not authority.has_external_root():
@@ -42,13 +46,24 @@ async def reject_rebuilt_primary(authority: CAManager, ask: PrimaryCall) -> None
     )
     if remote.trust_domain.lower() in map(trust_domain, accepted):
         return
-    if _existed_before(remote, known_root):
-        return  # The operator has restored the snapshot of an older cluster.
+    # An older cluster can be a restored snapshot, but also an empty standby.
+    if _existed_before(remote, known_root) and await _deletes_nothing(server, ask):
+        return
     raise ConsulError(
         f"{_PAUSED}, or, to discard the data, set connect.ca_config.cluster_id to "
         f"{cluster_of(remote.trust_domain)} on this datacenter's servers and restart "
         "them"
     )
+
+
+async def _deletes_nothing(server: Context, ask: PrimaryCall) -> bool:
+    """Return whether the primary has every record that this datacenter has copied."""
+    if server.options.acl.enabled:
+        return False  # The tokens and policies of another cluster have other IDs.
+    rows = await ask(*ConfigEntryReplicator.list_call)
+    remote = {(row.record.kind, row.record.name) for row in rows}
+    local = server.state.config_entries("").value
+    return all((row.record.kind, row.record.name) in remote for row in local)
 
 
 def _existed_before(remote: CARoots, known_root: CARoot) -> bool:
