@@ -214,6 +214,10 @@ def rebuild_primary(d):
         return "is a new cluster" in status["LastErrorMessage"]
 
     d.wait("the secondary to pause replication", is_paused)
+    d.wait(
+        "the diagnostics to report the pause",
+        lambda: "new cluster" in str(london.request("GET", "/v1/operator/diagnostics")),
+    )
     restore_snapshot(d)
     for node in servers:
         (node.config / "recovery.json").unlink()

@@ -15,6 +15,7 @@ import threading
 import time
 from asyncio import AbstractEventLoop, Task
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 
 from pyconsul.acl.rules import Level
@@ -142,7 +143,9 @@ class Diagnoses:
 
         # The checks wait for responses. Unlike an executor's thread, a daemon thread
         # does not delay the agent's exit meanwhile.
-        threading.Thread(target=run, name="ui-doctor", daemon=True).start()
+        threading.Thread(
+            target=copy_context().run, args=(run,), name="ui-doctor", daemon=True
+        ).start()
 
 
 def _diagnose(cluster: Cluster) -> Diagnosis:

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from foreign import eventually
-from running_agent import free_port
+from running_agent import RunningAgent, free_port
 from scale import scaled
 
 from pyconsul.doctor.checks import CHECKS
@@ -85,3 +85,15 @@ def test_an_agent_that_got_no_cpu_time_reports_a_stall():
         agent.resume()
         path = "/v1/operator/diagnostics"
         eventually(lambda: agent.request("GET", path)["node-1"].get("HasStalled"))
+
+
+def test_the_failures_of_a_leader_that_a_disk_write_elected_are_reported(tmp_path):
+    flags = "-server", "-bootstrap-expect=1", f"-data-dir={tmp_path / 'data'}"
+    agent = RunningAgent(tmp_path, *flags, '-hcl=primary_datacenter = "absent"')
+    try:
+        eventually(
+            lambda: agent.run("doctor").stdout,
+            lambda report: "operation replication" in report,
+        )
+    finally:
+        agent.stop()

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 from contextlib import suppress
+from contextvars import copy_context
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -73,7 +74,10 @@ class Sink:
         self._batches = SimpleQueue[list[bytes] | None]()
         # A daemon thread cannot keep the process alive if the disk never responds.
         self._thread = threading.Thread(
-            target=self._write_batches, args=(output,), name="audit", daemon=True
+            target=copy_context().run,
+            args=(self._write_batches, output),
+            name="audit",
+            daemon=True,
         )
         self._thread.start()
 

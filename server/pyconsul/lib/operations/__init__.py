@@ -63,7 +63,8 @@ class Registry:
     def install(self) -> None:
         """Make this the registry of the current task and of the tasks that it starts.
 
-        It is a context variable because a test process can run several agents.
+        It is a context variable because a test process can run several agents. A thread
+        that schedules callbacks on the event loop must therefore pass the context on.
         """
         _current.set(self)
 

@@ -10,6 +10,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Iterable
+from contextvars import copy_context
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -89,6 +90,7 @@ class RaftDriver(RaftPump):
         applied once they are committed, which is immediate for a single voter.
         """
         self._loop = asyncio.get_running_loop()
+        self._context = copy_context()
         self.watch_disk_space()
         recovered = await open_store(self.store, self._startup, self.durably)
         if recovered.snapshot is not None:

@@ -12,6 +12,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, Protocol
 
@@ -88,6 +89,8 @@ class RaftPump:
     """
 
     _loop: asyncio.AbstractEventLoop
+    _context: Context
+    """The context of the disk thread's callbacks, which can start leader tasks."""
 
     def __init__(
         self,
@@ -307,7 +310,7 @@ class RaftPump:
 
     def _call_on_loop(self, callback: Callable[..., None], *args: Any) -> None:
         try:
-            self._loop.call_soon_threadsafe(callback, *args)
+            self._loop.call_soon_threadsafe(callback, *args, context=self._context)
         except RuntimeError:
             pass  # The loop was closed without stop(), so there is no waiter.
 
