@@ -454,6 +454,10 @@ class CachingAclResolver:
         policies = await self._fetch_linked(
             self._policies, links, find_policies, max_age_s
         )
+        linked = (*roles.values(), *policies.values())
+        if max_age_s > -math.inf and any(record is None for _, record in linked):
+            # The links have changed meanwhile, so a deny rule might be missing.
+            return await self._resolve(secret, -math.inf)
         rules = TokenRules(
             token,
             lambda policy: policies[policy][1],
@@ -465,7 +469,7 @@ class CachingAclResolver:
             authorizer = await building
         else:
             authorizer = rules.shared_authorizer(known, default_allow=default_allow)
-        times = [at for at, _ in (*roles.values(), *policies.values())]
+        times = [at for at, _ in linked]
         records: list[object] = [token, *(role for _, role in roles.values())]
         # Each fetch makes a new copy of the rules, so a token keeps only their hash.
         records += [

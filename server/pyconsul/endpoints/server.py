@@ -395,7 +395,9 @@ class Server:
                 now=self.clock.now_s,
             )
             self.stored_tokens = own
-            return acl_secondary.SecondaryAclResolver(self.state, own, remote)
+            return acl_secondary.SecondaryAclResolver(
+                self.state, own, remote, lambda: self.log.has_leader_contact
+            )
         resolver = TokenResolver(
             self.state,
             datacenter,
@@ -420,8 +422,9 @@ class Server:
             [config_entry.ConfigEntryReplicator(self.intentions)]
         ]
         if acl.enabled:
-            groups.append([PolicyReplicator(), RoleReplicator()])
-            if acl.replicates_tokens:
+            with_tokens = acl.replicates_tokens
+            groups.append([PolicyReplicator(with_tokens), RoleReplicator(with_tokens)])
+            if with_tokens:
                 groups[-1].append(TokenReplicator())
         return groups
 
@@ -440,7 +443,10 @@ class Server:
         if self._is_secondary and self.options.acl.enabled:
             reads_locally = acl_secondary.READS.get(method)
             if reads_locally is not None and not reads_locally(self, args):
-                return self._forward_to_primary(method, args)
+                # A server that has just started must not relay "ACL not found".
+                is_early = self.stored_tokens and not self.log.has_leader_contact
+                lookup = self.resolver.prepare(args.token) if is_early else None
+                return then(lookup, lambda _: self._forward_to_primary(method, args))
         if (lookup := self.resolver.prepare(args.token)) is not None:
             return then(lookup, lambda _: self.call(method, args))
         log = self.log

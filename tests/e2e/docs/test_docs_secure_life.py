@@ -190,6 +190,13 @@ def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
     wait_for_status(is_current)
     body = {"Local": True, "Roles": [{"Name": "ops"}]}
     local = london[0].request("PUT", "/v1/acl/token", body)
+    prune, *copy, unlink, link = page_blocks("docs/how-to/operate/lost-primary.md")
+    site.type(". shops/keep/env.sh; pyconsul snapshot save backup.snap")
+    policy = servers[0].request("PUT", "/v1/acl/policy", {"Name": "newer"})
+    body |= {"Policies": [{"ID": policy["ID"]}]}
+    newer = until(lambda: london[0].request("PUT", "/v1/acl/token", body))
+    assert newer["AccessorID"] in site.type(prune)
+    assert contents(london[0])[0] == before[0] | {local["SecretID"]: ["ops"]}
     for server in servers:
         site.lose_disk(server)
     site.type(page_blocks("docs/how-to/operate/backup-and-restore.md")[3])
@@ -198,7 +205,6 @@ def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
         shutil.copy(site.root / "recovery.hcl", server.config)
         server.process.start()
     cluster_id = wait_for_status(re.compile(r"cluster_id to (\S+)").search)[1]
-    *copy, unlink, link = page_blocks("docs/how-to/operate/lost-primary.md")
     assert site.type("".join(copy) * 2) == ""  # The steps are safe to repeat.
     assert site.type(unlink) == ""
     assert contents(london[0]) == before  # No token outlives its deny rules.

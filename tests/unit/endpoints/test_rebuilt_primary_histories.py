@@ -55,6 +55,7 @@ class Federation:
     def __init__(self, seed, acls=True):
         self.random = Random(seed)
         self.acls = acls
+        self.replicates_tokens = True
         self.numbers = itertools.count()
         self.calls = set()
         self.primary = self.secondary = None
@@ -69,7 +70,7 @@ class Federation:
                 enabled=self.acls,
                 default_allow=False,
                 initial_management=ROOT,
-                replicates_tokens=True,
+                replicates_tokens=self.replicates_tokens,
             ),
             connect=ConnectOptions(enabled=mesh, ca_config=ca_config or {}),
             **options,

@@ -19,10 +19,11 @@ from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.endpoints.acl.replication import tokens_are_replicated
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, TokenResolver
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.futures import then
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.acl import ACLToken, ACLTokenGetRequest, ACLTokenSetRequest
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import AclNotFoundError, ConsulError, NoLeaderError
 from pyconsul.types.messages import Cell
 
 DISABLED: Final = "Local tokens are disabled: they need acl.enable_token_replication"
@@ -34,12 +35,21 @@ def _resolves_locally(state: StateStore, secret: str) -> bool:
     return bool(tokens) or tokens_are_replicated(state)
 
 
+def _as_retryable(error: BaseException) -> BaseException:
+    return NoLeaderError() if isinstance(error, AclNotFoundError) else error
+
+
 class SecondaryAclResolver:
     """A ``Resolver`` that uses local state and falls back to the primary datacenter."""
 
     def __init__(
-        self, state: StateStore, own: TokenResolver, primary: CachingAclResolver
+        self,
+        state: StateStore,
+        own: TokenResolver,
+        primary: CachingAclResolver,
+        has_caught_up: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_caught_up = has_caught_up
         self._state = state
         self._local = own
         self._primary = primary
@@ -68,7 +78,14 @@ class SecondaryAclResolver:
         """
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.prepare_rules(token)
-        return self._primary.prepare(token)
+        if self._has_caught_up():
+            return self._primary.prepare(token)
+        # A token that the primary lacks can be in log entries that are not applied yet.
+        try:
+            lookup = self._primary.prepare(token)
+        except AclNotFoundError:
+            raise NoLeaderError from None
+        return lookup and then(lookup, lambda authz: authz, _as_retryable)
 
     def resolve(self, token: str) -> Authorizer:
         """Return a token's authorizer.

@@ -40,6 +40,8 @@ unreachable servers itself.
 """
 BEHIND_AFTER_S = 1.0
 """Seconds after which a replicator with unapplied changes is no longer up to date."""
+DEFERRED_S, DEFERRED_ROUNDS = 0.1, 10
+"""The delay in seconds after a deferred change, and the rounds until it is an error."""
 BATCH_BYTES = 128 << 10
 """The total size in bytes of the Raft commands to propose in one batch."""
 
@@ -48,15 +50,20 @@ PrimaryCall = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
 """Calls an RPC method in the primary datacenter and returns the reply's value."""
 
 
-class FilteredByAclError(ConsulError):
-    """The replication token may not read some records in the primary datacenter.
-
-    ``commands`` holds the Raft commands that replicate the readable records.
-    """
+class PartialReplicationError(ConsulError):
+    """Only the changes in ``commands`` can be replicated now."""
 
     def __init__(self, text: str, commands: Sequence[bytes]) -> None:
         super().__init__(text)
         self.commands = commands
+
+
+class FilteredByAclError(PartialReplicationError):
+    """The replication token may not read some records in the primary datacenter."""
+
+
+class DeferredError(PartialReplicationError):
+    """Some changes must wait for another replicator of the same group."""
 
 
 class Replicator(Protocol):
@@ -80,7 +87,7 @@ class Replicator(Protocol):
         ``remote`` is the primary datacenter's list of records. If that list has only
         summaries of the records, an implementation fetches the changed records in full
         with ``ask``, a function that makes an RPC call to the primary. Raises
-        ``FilteredByAclError`` if ACLs removed records from the list.
+        ``PartialReplicationError`` if only some of the changes can be made.
         """
         ...
 
@@ -99,7 +106,8 @@ class Replication:
 
         Within a group, a replicator starts only after the previous replicator has
         succeeded once. The order matters because later records refer to earlier
-        records, as roles refer to policies.
+        records, as roles refer to policies. They also apply their changes one at a
+        time, so that each can check those references against the local state.
 
         The ``mesh`` replicators run only while the service mesh is enabled.
         Nothing is replicated while ``check_primary`` raises ``ConsulError``.
@@ -130,12 +138,15 @@ class Replication:
         loop = asyncio.get_running_loop()
         for row in self._groups:
             earlier: asyncio.Event | None = None
+            lock = asyncio.Lock()
             for replicator in row:
                 begun = ReplicatorStatus(name=replicator.name, since=time.time_ns())
                 self.progress[replicator.name] = begun
                 done = asyncio.Event()
                 self._tasks.append(
-                    loop.create_task(self._run_replicator(replicator, earlier, done))
+                    loop.create_task(
+                        self._run_replicator(replicator, earlier, done, lock)
+                    )
                 )
                 earlier = done
         self._tasks += [loop.create_task(self._run_mesh(task)) for task in self._mesh]
@@ -147,7 +158,7 @@ class Replication:
         if self._server.options.connect.by_default and not has_ca:
             self._optional.add(name)
         self.progress[name] = ReplicatorStatus(name=name, since=time.time_ns())
-        await self._run_replicator(replicator, None, asyncio.Event())
+        await self._run_replicator(replicator, None, asyncio.Event(), asyncio.Lock())
 
     def use_token(self, secret: str) -> None:
         """Set the replication token, restarting replication if the token changed."""
@@ -206,7 +217,11 @@ class Replication:
         )
 
     async def _run_replicator(
-        self, replicator: Replicator, earlier: asyncio.Event | None, done: asyncio.Event
+        self,
+        replicator: Replicator,
+        earlier: asyncio.Event | None,
+        done: asyncio.Event,
+        lock: asyncio.Lock,
     ) -> None:
         if earlier is not None:
             await earlier.wait()
@@ -226,15 +241,25 @@ class Replication:
             backoff=Backoff(RETRY_MIN_S, RETRY_MAX_S),
             wake=self._retry_now,
         )
+        deferred_rounds = 0
         async for reply in watch:
             behind = asyncio.get_running_loop().call_later(
                 BEHIND_AFTER_S, self._record_behind, replicator.name
             )
             try:
-                await self._replicate(replicator, reply.value)
+                async with lock:
+                    await self._replicate(replicator, reply.value)
+            except DeferredError as error:
+                done.set()  # A deletion waits for the later replicators.
+                deferred_rounds += 1
+                if deferred_rounds < DEFERRED_ROUNDS:
+                    watch.poll(DEFERRED_S)
+                else:
+                    watch.fail(error)
             except Exception as error:
                 watch.fail(error)  # The next round also repairs local changes.
             else:
+                deferred_rounds = 0
                 self._record_status(replicator.name, watch.index)
                 rounds.succeeded()
                 self._optional.discard(replicator.name)
@@ -297,11 +322,11 @@ class Replication:
         records.
         """
         server = self._server
-        filtered: FilteredByAclError | None = None
+        incomplete: PartialReplicationError | None = None
         try:
             commands = await replicator.changes(server.state, remote, self._ask)
-        except FilteredByAclError as error:
-            filtered, commands = error, error.commands
+        except PartialReplicationError as error:
+            incomplete, commands = error, error.commands
         if self._check_primary is not None:
             await self._check_primary(self._ask)
         batch: list[Future[object]] = []
@@ -319,8 +344,8 @@ class Replication:
             _log.info(
                 'replicated: what="%s" changes=%d', replicator.name, len(commands)
             )
-        if filtered is not None:
-            raise filtered
+        if incomplete is not None:
+            raise incomplete
 
     def _for_primary(self, args: _Args) -> _Args:
         """Return a copy of a request for the primary, with the replication token.
