@@ -437,10 +437,11 @@ def test_full_disk(drill):
 def test_lagging_follower(drill):
     server, other = drill.followers()
     (leader,) = set(drill.cluster.servers) - {server, other}
-    with firewall(server, f"to {leader.address} ipproto tcp sport 8300"):
+    # The rule covers both peers, because a busy host can cause an election.
+    with firewall(server, "ipproto tcp sport 8300"):
         for number in range(300):
             drill.put(f"kv/load/{number}", b"x", leader)
-        cause = rf"{server.name} is unhealthy: it lags \d{{3}} log entries behind"
+        cause = rf"{server.name} is unhealthy: it lags \d{{3,}} log entries behind"
         drill.expect("quorum", cause, "port 8300", node=leader)
 
 

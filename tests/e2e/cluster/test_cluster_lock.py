@@ -271,11 +271,10 @@ def test_the_keeper_killed_takes_its_child_along(
     keeper.kill()
     keeper.wait()
     deadline = time.monotonic() + 60
-    while child.exists() and "(Z)" not in (child / "status").read_text():
-        if "zombie" in (child / "status").read_text():
-            break
-        assert time.monotonic() < deadline, "the child outlives the lock"
-        time.sleep(0.05)
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It was reaped.
+        while "zombie" not in (child / "status").read_text():
+            assert time.monotonic() < deadline, "the child outlives the lock"
+            time.sleep(0.05)
     assert keeper.stdout is not None
     keeper.stdout.close()
 
