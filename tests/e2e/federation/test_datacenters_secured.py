@@ -83,14 +83,21 @@ def made(node: Node, rules: str, **more: Any) -> str:
     return node.put("/v1/acl/token", {"Policies": [{"Name": name}], **more})["SecretID"]
 
 
+def wait_for_replication(server: Node, secret: str) -> None:
+    """Wait for the stored copy. A lookup by secret could be answered by the primary."""
+    server.eventually(
+        "/v1/acl/tokens", lambda tokens: secret in [t["SecretID"] for t in tokens], 30
+    )
+
+
 def test_requests_pass_with_a_certificate_and_a_token(
     world: dict[str, Cluster],
 ) -> None:
     first, client = world["dc1"].nodes[0], world["dc2"].clients[0]
     secret = made(first, 'key_prefix "a" { policy = "write" }')
+    wait_for_replication(world["dc2"].nodes[0], secret)
     for asked, datacenter in ((first, "dc2"), (client, "dc1")):
         path = f"/v1/kv/a?dc={datacenter}&token={secret}"
-        asked.eventually(f"/v1/acl/token/self?token={secret}", bool, 10)
         assert asked.put(path, b"1") is True
         status, answer, _ = asked.request(
             "PUT", f"/v1/kv/b?dc={datacenter}&token={secret}", b"1"
@@ -102,7 +109,7 @@ def test_requests_pass_with_a_certificate_and_a_token(
 def test_rights_are_known_while_the_primary_is_away(world: dict[str, Cluster]) -> None:
     first, second = world["dc1"].nodes[0], world["dc2"].nodes[0]
     secret = made(first, 'key_prefix "a" { policy = "write" }')
-    second.eventually(f"/v1/acl/token/self?token={secret}", bool, 10)
+    wait_for_replication(second, secret)
     # The mesh is enabled by default, so its two replicators appear once they succeed.
     copies = second.eventually(
         "/v1/operator/replication", lambda status: len(status["Copies"]) == 6, 30
