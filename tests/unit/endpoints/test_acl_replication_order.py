@@ -5,12 +5,18 @@ import itertools
 import os
 
 import pytest
+from endpoints_fakes import Cluster
 from msgspec.structs import replace
 from test_endpoints_acl import ROOT
 from test_endpoints_ca_secondary import eventually
 from test_rebuilt_primary_histories import federation, snapshot
 
 from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
+from pyconsul.endpoints.acl.replication import (
+    PolicyReplicator,
+    TokenReplicator,
+    tokens_are_replicated,
+)
 from pyconsul.endpoints.federation import replication
 from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
 from pyconsul.types import acl
@@ -164,5 +170,32 @@ def test_a_restarted_server_does_not_call_a_token_unknown_before_it_has_its_data
             with pytest.raises(AclNotFoundError):
                 await restarted.ask("KVS.Get", calls["KVS.Get"])
             restarted.server.stop()
+
+    asyncio.run(main())
+
+
+def test_the_first_replication_is_incomplete_while_a_token_waits_for_its_policy():
+    async def main():
+        async with federation() as wan:
+            await restrict(wan.primary, "token")
+            empty = Cluster()
+
+            async def ask(method, args):
+                return (await wan.primary.ask(method, replace(args, token=ROOT))).value
+
+            async def replicate(replicator):
+                remote = await ask(*replicator.list_call)
+                try:
+                    commands = await replicator.changes(empty.state, remote, ask)
+                except replication.DeferredError as error:
+                    commands = error.commands
+                for command in commands:
+                    await empty.log.propose(command)
+                return tokens_are_replicated(empty.state)
+
+            empty.log.lead(True)
+            steps = (TokenReplicator(), PolicyReplicator(), TokenReplicator())
+            assert [await replicate(step) for step in steps] == [False, False, True]
+            empty.server.stop()
 
     asyncio.run(main())

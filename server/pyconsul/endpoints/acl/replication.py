@@ -313,9 +313,12 @@ class TokenReplicator:
                 response.tokens or (),
                 key=lambda token: token.accessor_id == ANONYMOUS_ID,
             )
-            if ready := [token for token in tokens if _has_link_targets(state, token)]:
-                changes.append(self._writer.write(ready))
+            ready = [token for token in tokens if _has_link_targets(state, token)]
             deferred += len(tokens) - len(ready)
+            if deferred and not tokens_are_replicated(state):
+                ready = [token for token in ready if token.accessor_id != ANONYMOUS_ID]
+            if ready:
+                changes.append(self._writer.write(ready))
             await asyncio.sleep(0)
         return _unless_deferred(changes, deferred)
 
