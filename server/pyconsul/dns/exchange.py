@@ -7,11 +7,12 @@ import secrets
 import struct
 
 from pyconsul.lib.futures import fail, succeed
+from pyconsul_support.runtime.udp import UdpEndpoint
 
 _HEADER_BYTES = 12
 
 
-class _Exchange(asyncio.DatagramProtocol):
+class _Exchange(UdpEndpoint):
     def __init__(self, request: bytes) -> None:
         self._request = request
         self.reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -54,9 +55,8 @@ async def exchange(question: bytes, host: str, port: int, *, tcp: bool) -> bytes
         if not _matches(reply, request):
             raise OSError("the response does not match the query")
     else:
-        transport, waiting = await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: _Exchange(request), remote_addr=(host, port)
-        )
+        waiting = _Exchange(request)
+        transport = await waiting.open(remote_addr=(host, port))
         try:
             transport.sendto(request)
             reply = await waiting.reply

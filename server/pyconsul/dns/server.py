@@ -212,7 +212,7 @@ class DnsServer:
             self._tcp = await asyncio.start_server(
                 self._serve_tcp, **listen_arguments(host, bound)
             )
-        except OSError:
+        except BaseException:
             udp.close()
             raise
         self._socket = udp

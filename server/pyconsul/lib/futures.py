@@ -1,9 +1,18 @@
-"""Helpers that chain futures with callbacks, without creating tasks."""
+"""Helpers that chain and wait for futures, without creating tasks."""
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Future
+from asyncio import (
+    AbstractEventLoop,
+    CancelledError,
+    Future,
+    get_running_loop,
+    shield,
+    to_thread,
+    wait,
+)
 from collections.abc import Callable, Iterable
+from contextvars import copy_context
 from typing import Any, TypeVar, cast, overload
 
 from pyconsul.types.errors import CommandError
@@ -268,3 +277,15 @@ def log_failure(future: Future[Any], log: Callable[..., object], message: str) -
             log('%s: error="%s"', message, error)
 
     future.add_done_callback(report)
+
+
+async def open_in_thread(open_: Callable[[], T], close: Callable[[T], object]) -> T:
+    """Open a resource in a thread. A cancellation waits for it, and closes it."""
+    opening = get_running_loop().run_in_executor(None, copy_context().run, open_)
+    try:
+        return await shield(opening)
+    except CancelledError:
+        await wait([opening])
+        if opening.exception() is None:
+            await to_thread(close, opening.result())
+        raise

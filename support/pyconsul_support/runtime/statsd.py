@@ -5,10 +5,10 @@ As with other statsd clients, data that cannot be sent is dropped without waitin
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator
 
 from pyconsul_support.formats.host_port import split_host_port
+from pyconsul_support.runtime.udp import UdpEndpoint
 
 DATAGRAM_BYTES = 1400
 """Maximum datagram size in bytes, which fits a 1500-byte MTU."""
@@ -17,10 +17,7 @@ PORT = 8125
 
 async def send(address: str, lines: Iterable[str]) -> None:
     """Send metric lines over UDP; raise OSError if the host name does not resolve."""
-    loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(
-        asyncio.DatagramProtocol, remote_addr=address_of(address)
-    )
+    transport = await UdpEndpoint().open(remote_addr=address_of(address))
     for data in datagrams(lines):
         transport.sendto(data)
     transport.close()

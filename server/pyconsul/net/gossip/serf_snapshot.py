@@ -7,6 +7,7 @@ import logging
 import time
 from pathlib import Path
 
+from pyconsul.lib.futures import open_in_thread
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Timer
 from pyconsul.net.gossip.files import SnapshotFile, load_snapshot
@@ -45,7 +46,9 @@ class SerfSnapshotWriter:
         """
         self._log.load(await asyncio.to_thread(load_snapshot, self._path))
         try:
-            self._file = await asyncio.to_thread(SnapshotFile, self._path)
+            self._file = await open_in_thread(
+                lambda: SnapshotFile(self._path), SnapshotFile.close
+            )
         except OSError as error:
             raise StartError(
                 f"Failed to open snapshot: {format_os_error(error)}"

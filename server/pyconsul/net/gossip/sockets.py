@@ -13,6 +13,7 @@ from pyconsul.net.gossip.addresses import join_host_port
 from pyconsul.types.errors import StartError
 from pyconsul_support.errors import system_reason
 from pyconsul_support.platform.sockets import bind_listener
+from pyconsul_support.runtime.udp import UdpEndpoint
 
 _RECEIVE_BUFFER = 2 << 20
 _RECEIVE_BUFFER_MIN = 64 << 10
@@ -74,10 +75,7 @@ class SocketTransport:
     async def open(self, receive: Receive, serve: Serve) -> None:
         """Start receiving packets and accepting streams on the bound sockets."""
         udp, tcp = self._sockets
-        loop = asyncio.get_running_loop()
-        self._udp, _ = await loop.create_datagram_endpoint(
-            lambda: PacketProtocol(receive), sock=udp
-        )
+        self._udp = await PacketProtocol(receive).open(sock=udp)
         self._server = await asyncio.start_server(serve, sock=tcp)
 
     def send(self, data: bytes, address: Address, node: str) -> None:
@@ -102,7 +100,7 @@ class SocketTransport:
             sock.close()
 
 
-class PacketProtocol(asyncio.DatagramProtocol):
+class PacketProtocol(UdpEndpoint):
     """Passes received UDP packets to a callback and ignores socket errors.
 
     These include the ``ConnectionResetError`` that Windows raises after a packet to a

@@ -92,11 +92,15 @@ class RaftDriver(RaftPump):
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self.watch_disk_space()
-        recovered = await open_store(self.store, self._startup, self.durably)
-        if recovered.snapshot is not None:
-            # Gossip is already running, so blocking the loop would raise suspicion.
-            take = await self._snapshots.prepare_restore(recovered.snapshot)
-            self._snapshots.replace_state(take, recovered.snapshot.index)
+        try:
+            recovered = await open_store(self.store, self._startup, self.durably)
+            if recovered.snapshot is not None:
+                # Gossip is already running, so blocking the loop would raise suspicion.
+                take = await self._snapshots.prepare_restore(recovered.snapshot)
+                self._snapshots.replace_state(take, recovered.snapshot.index)
+        except BaseException:
+            await asyncio.to_thread(self.store.close)
+            raise
         now = self._clock()
         self.core = make_core(self.store, recovered, self._startup, now)
         self.core.tick(now)

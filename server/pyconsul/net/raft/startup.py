@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from pyconsul.lib.futures import open_in_thread
 from pyconsul.net.disk.store import LogStore, RecoveredState
 from pyconsul.net.raft.recovery import read_peers_file, write_peers_info
 from pyconsul.raft.codec import decode_configuration, encode_configuration
@@ -65,7 +66,7 @@ async def open_store(
         if peers_file is not None:
             await asyncio.to_thread(_reject_consul_log, peers_file.parent)
             await asyncio.to_thread(write_peers_info, peers_file.parent)
-        recovered = await asyncio.to_thread(store.open)
+        recovered = await open_in_thread(store.open, lambda _: store.close())
         recovery: Configuration | None = None
         if peers_file is not None:
             me = Peer(id=startup.node_id, address=startup.address)
