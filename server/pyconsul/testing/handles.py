@@ -11,6 +11,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from string import punctuation
 from typing import TYPE_CHECKING, Any
@@ -164,6 +165,7 @@ class Agent:
         get: Callable[[], Any],
         right: Callable[[Any], Any],
         seconds: float,
+        peers: Sequence[Agent] = (),
     ) -> Any:
         deadline = time.monotonic() + seconds
         last: Any = None
@@ -174,8 +176,9 @@ class Agent:
                     return last
             except (ApiError, TransportError) as error:
                 last = error
-            if problem := self._host.problem(self.name):
-                raise RuntimeError(f"agent {self.name}: {problem}\n{self._tail()}")
+            for one in (self, *peers):
+                if problem := one._host.problem(one.name):
+                    raise RuntimeError(f"agent {one.name}: {problem}\n{one._tail()}")
             _pause(since=deadline - seconds)
         raise TimeoutError(f"agent {self.name}: {path}: {last!r}\n{self._tail()}")
 
@@ -202,17 +205,18 @@ class Agent:
         self._host.start(self._spec)
         self.running = self._is_launched = True
 
-    def ready(self) -> None:
+    def ready(self, peers: Sequence[Agent] = ()) -> None:
         """Wait until the cluster has a leader and this node is in the catalog.
 
-        If the agent cannot reach a running quorum, wait only for its HTTP API.
+        If the agent cannot reach a running quorum, wait only for its HTTP API. Raises
+        ``RuntimeError`` if it or one of ``peers`` stops meanwhile.
         """
         running = sum(server.running for server in self.servers)
         if not self._reaches_quorum or 0 < len(self.servers) >= 2 * running:
-            self._poll("/v1/", self._responds, bool, START_S)
+            self._poll("/v1/", self._responds, bool, START_S, peers)
             return
-        self.wait_for("/v1/status/leader", seconds=START_S)
-        self.wait_for(f"/v1/health/node/{self.name}", seconds=START_S)
+        for path in ("/v1/status/leader", f"/v1/health/node/{self.name}"):
+            self._poll(path, partial(self.request, "GET", path), bool, START_S, peers)
 
     def _responds(self) -> bool:
         with contextlib.suppress(ApiError):

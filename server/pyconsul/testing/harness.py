@@ -17,12 +17,13 @@ from pyconsul.testing.settings import (
     QUICK,
     Spec,
     acl_settings,
-    free_ports,
+    reserved_ports,
     settings_flag,
 )
 
 ELECTION_S = 0.15
 _PORT_TRIES = 3
+_Ports = Mapping[str, int]
 
 
 @contextlib.contextmanager
@@ -49,11 +50,13 @@ def run_agent(
             *flags,
         )
 
-        def make() -> list[Agent]:
-            return [_agent(new_host(), directory, name, True, given, token=token)]
+        def make(ports: Sequence[_Ports]) -> list[Agent]:
+            return [
+                _agent(new_host(), directory, name, True, given, ports[0], token=token)
+            ]
 
-        [agent] = _started(make)
-        yield agent
+        with _started(make, 1) as [agent]:
+            yield agent
 
 
 @contextlib.contextmanager
@@ -78,12 +81,13 @@ def run_cluster(
         )
     with _hosts(process) as (new_host, directory):
 
-        def make() -> list[Agent]:
+        def make(ports: Sequence[_Ports]) -> list[Agent]:
             return _members(
                 new_host,
                 directory,
                 servers,
                 clients,
+                ports,
                 (
                     settings_flag(acl_settings(token)),
                     settings_flag(settings or {}),
@@ -93,7 +97,8 @@ def run_cluster(
                 token,
             )
 
-        yield Cluster(_started(make))
+        with _started(make, servers + clients) as agents:
+            yield Cluster(agents)
 
 
 @contextlib.contextmanager
@@ -111,26 +116,32 @@ def _hosts(process: bool) -> Generator[tuple[Callable[[], Host], Path]]:
             yield lambda: shared, Path(directory)
 
 
-def _started(make: Callable[[], list[Agent]]) -> list[Agent]:
-    """Start the agents that ``make`` creates, and return them once they are ready.
+@contextlib.contextmanager
+def _started(
+    make: Callable[[Sequence[_Ports]], list[Agent]], count: int
+) -> Generator[list[Agent]]:
+    """Start the ``count`` agents that ``make`` creates, and wait until they are ready.
 
     If another process has taken one of their ports, retry with new ports.
     """
     for attempt in range(1, _PORT_TRIES + 1):
-        agents = make()
-        for agent in agents:
-            agent.launch()
-        try:
+        with reserved_ports(count * len(PORTS)) as ports:
+            numbers = iter(ports)
+            agents = make([{key: next(numbers) for key in PORTS} for _ in range(count)])
             for agent in agents:
-                agent.ready()
-        except RuntimeError as error:
-            if "address already in use" not in str(error) or attempt == _PORT_TRIES:
-                raise
-            for agent in agents:
-                agent.kill()
-            continue
-        return agents
-    raise AssertionError("unreachable")
+                agent.launch()
+            try:
+                # No leader is elected if a later server has failed to start.
+                for number, agent in enumerate(agents, 1):
+                    agent.ready(agents[number:])
+            except RuntimeError as error:
+                if "address already in use" not in str(error) or attempt == _PORT_TRIES:
+                    raise
+                for agent in agents:
+                    agent.wipe()  # Its Raft and Serf files have the old ports.
+                continue
+            yield agents
+            return
 
 
 def _agent(
@@ -139,16 +150,15 @@ def _agent(
     name: str,
     server: bool,
     flags: Sequence[str],
-    ports: Mapping[str, int] | None = None,
+    ports: _Ports,
     election_s: float = ELECTION_S,
     token: str = "",
     data_dir: str = "",
 ) -> Agent:
-    chosen = ports or dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
     spec = Spec(
         name=name,
         flags=tuple(flags),
-        ports=dict(chosen),
+        ports=dict(ports),
         log=str(directory / f"{name}.log"),
         election_s=election_s,
         data_dir=data_dir,
@@ -161,6 +171,7 @@ def _members(
     directory: Path,
     servers: int,
     clients: int,
+    ports: Sequence[_Ports],
     flags: Sequence[str],
     election_s: float,
     token: str,
@@ -173,11 +184,7 @@ def _members(
     """
     names = [f"server-{number + 1}" for number in range(servers)]
     names += [f"client-{number + 1}" for number in range(clients)]
-    numbers = iter(free_ports(len(names) * len(PORTS)))
-    ports = {name: {port: next(numbers) for port in PORTS} for name in names}
-    joins = [
-        f"-retry-join={HOST}:{ports[name]['serf_lan']}" for name in names[:servers]
-    ]
+    joins = [f"-retry-join={HOST}:{own['serf_lan']}" for own in ports[:servers]]
     agents: list[Agent] = []
     for number, name in enumerate(names):
         server = number < servers
@@ -192,7 +199,7 @@ def _members(
                 name,
                 server,
                 given,
-                ports[name],
+                ports[number],
                 election_s,
                 token,
                 data,

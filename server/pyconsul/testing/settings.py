@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -63,9 +64,17 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ``count`` loopback ports that are free for both TCP and UDP.
+    """Return ``count`` distinct loopback ports that are free for both TCP and UDP."""
+    with reserved_ports(count) as ports:
+        return ports
 
-    Each port stays bound until all are found, so the ports are distinct.
+
+@contextlib.contextmanager
+def reserved_ports(count: int) -> Generator[list[int]]:
+    """Provide free ports, which Linux assigns to no other TCP socket meanwhile.
+
+    Each port stays bound, but does not listen. With ``SO_REUSEADDR``, an agent can
+    still listen on it. Other systems lack that rule, so they release the ports at once.
     """
     ports: list[int] = []
     with contextlib.ExitStack() as held:
@@ -75,13 +84,16 @@ def free_ports(count: int) -> list[int]:
             tcp = held.enter_context(socket.socket())
             tcp.bind((HOST, 0))
             port = int(tcp.getsockname()[1])
-            udp = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            with contextlib.suppress(OSError):
+            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            udp = socket.socket(type=socket.SOCK_DGRAM)
+            with udp, contextlib.suppress(OSError):
                 udp.bind((HOST, port))
                 ports.append(port)
-    if len(ports) < count:
-        raise OSError("there are no free ports")
-    return ports
+        if len(ports) < count:
+            raise OSError("there are no free ports")
+        if sys.platform != "linux":
+            held.close()
+        yield ports
 
 
 def settings_flag(settings: Mapping[str, Any]) -> str:
