@@ -15,8 +15,9 @@ from pyconsul.testing import run_cluster
 
 ROOT = "management-secret"
 CYCLES = scaled(100, 1000)
-BOUNDED = {"Entry", "Change", "Query", "ViewKey", "_Writes"}
-"""The Raft log, the change history, parsed URLs and the retry times of views."""
+BOUNDED = {"Entry", "Change", "Query", "ViewKey", "_Writes", "SeriesSnapshot"}
+"""The Raft log, the change history, parsed URLs, the retry times of views, and the
+metrics of the last interval, which exist only once an interval has ended."""
 
 
 def count_objects():
