@@ -261,17 +261,25 @@ class ReadCoalescer:
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 
+    def close_group(self, method: str, args: QueryOptions) -> None:
+        """Let no further read join the request of this blocking query."""
+        self._groups.pop(_group_key(method, args), None)
+
     def _wait(self, method: str, args: QueryOptions) -> Future[Reply]:
         if args.require_consistent:
             # Leadership must be confirmed after a consistent read arrives, so it cannot
             # join an earlier request.
             return self.start(method, args)
-        key = _key(method, msgspec.structs.replace(args, max_query_time=0))
+        key = _group_key(method, args)
         group = self._groups.get(key)
         if group is not None:
             return group.join(args)
         group = self._groups[key] = _Group(self, key, method, args)
         return group.start(args)
+
+
+def _group_key(method: str, args: QueryOptions) -> Any:
+    return _key(method, msgspec.structs.replace(args, max_query_time=0))
 
 
 def _key(method: str, args: Any) -> Any:

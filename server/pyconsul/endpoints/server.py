@@ -553,6 +553,9 @@ class Server:
                 return self._write(method, write, args)
             confirmed = self.log.verify_leader()
             return then_shielded(confirmed, lambda _: self._write(method, write, args))
+        if args.min_query_index:
+            # If the query is forwarded again, it must not join its own request.
+            self.read_coalescer.close_group(method, args)
         if args.require_consistent or not self.log.has_lease():
             confirmed = self.log.verify_leader()
             return then(confirmed, lambda _: self._serve_confirmed(method, args))
