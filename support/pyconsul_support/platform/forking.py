@@ -7,6 +7,7 @@ import os
 import selectors
 import sys
 from collections.abc import Callable
+from importlib import import_module
 
 
 def at_fork(
@@ -14,6 +15,10 @@ def at_fork(
 ) -> None:
     """Register the functions to call around each fork, if the system has forks."""
     if sys.platform != "win32":
+        # A child runs the hooks in order of registration. These modules reset their
+        # lock and their seed in a hook, which must happen before a thread uses them.
+        for name in ("concurrent.futures.thread", "random"):
+            import_module(name)
         os.register_at_fork(before=before, after_in_parent=parent, after_in_child=child)
 
 
