@@ -10,8 +10,9 @@ The archive has the ``data`` of a server that was killed, what it said of that
 has virtual IPs, recorded token uses, an encrypted backup and a Vault state file, whose
 expected contents are in ``expected.json``. Format 4 adds KV history, a key with a
 TTL, a peering and an API gateway. In format 5, the KV history has the state of the
-leader's clock, and each of the two tools has a halted rollout and its cache. Writing
-the archive requires ``vault``.
+leader's clock, and each of the two tools has a halted rollout and its cache. Format 6
+adds blocked deletes, a pending command, the event of a failed watch handler, and a
+rollout's restart cache. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations
@@ -121,10 +122,14 @@ ROLLOUT_HOSTS = {
     },
 }
 """Each tool appends the value that it applies to ``runs``, and fails with ``bad``."""
+UNCACHED_HOST = "envconsul_uncached"
+"""This host has no ``cache`` setting, so it writes a restart cache."""
+PENDING_COMMAND = "pyconsul-template -once -config pending.hcl"
+FAILED_WATCH = "pyconsul watch -once -type=event -name=migrate -state-file=failed"
 
 
-def tool(agent: RunningAgent, folder: Path, line: str) -> str:
-    """Run a command of ours in a folder; it has to succeed."""
+def tool(agent: RunningAgent, folder: Path, line: str, status: int = 0) -> str:
+    """Run one of our commands in a directory, and check its exit status."""
     name, *words = line.split()
     code = f"import sys; from {TOOLS[name]} import main; sys.exit(main())"
     done = subprocess.run(
@@ -136,7 +141,7 @@ def tool(agent: RunningAgent, folder: Path, line: str) -> str:
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, (line, done.stdout, done.stderr)
+    assert done.returncode == status, (line, done.stdout, done.stderr)
     return done.stdout
 
 
@@ -339,7 +344,8 @@ def fill_format_4(agent: RunningAgent, folder: Path) -> dict[str, object]:
 @contextlib.contextmanager
 def rollout_host(agent: RunningAgent, folder: Path, name: str) -> Iterator[Process]:
     """Run one of ``ROLLOUT_HOSTS`` in its directory."""
-    program = (str(Path(sys.executable).with_name(name)), "-config=host.json")
+    path = Path(sys.executable).with_name(name.partition("_")[0])
+    program = (str(path), "-config=host.json")
     address = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
     (folder / name / "runs").write_text("")
     host = Process(folder / name, program, address)
@@ -355,11 +361,14 @@ def fill_format_5(agent: RunningAgent, folder: Path) -> None:
     agent.put("/v1/kv/ship/mode", b"one")
     with contextlib.ExitStack() as stack:
         hosts = []
-        for name, settings in ROLLOUT_HOSTS.items():
+        configs = ROLLOUT_HOSTS | {UNCACHED_HOST: ROLLOUT_HOSTS["envconsul"]}
+        for name, settings in configs.items():
             (directory := folder / name).mkdir()
             healthy = {"stable": "1s"}
             rollout = {"lock": f"rollouts/{name}", "host": "a", "healthy": healthy}
             shared = {"rollout": rollout, "cache": "cache"}
+            if name == UNCACHED_HOST:
+                del shared["cache"]
             (directory / "host.json").write_text(json.dumps(settings | shared))
             (directory / "ship.sh").write_text(
                 'echo "$mode" >> runs; [ "$mode" != bad ] && exec sleep 120'
@@ -369,12 +378,47 @@ def fill_format_5(agent: RunningAgent, folder: Path) -> None:
             ledger = f"/v1/kv/rollouts/{name}/.ledger"
             until("a ledger", lambda path=ledger: agent.request("GET", path)[0] == 200)
         agent.put("/v1/kv/ship/mode", b"two")
-        for name in ROLLOUT_HOSTS:
+        for name in configs:
             tool(agent, folder, f"pyconsul rollout wait rollouts/{name} ship/mode")
         agent.put("/v1/kv/ship/mode", b"bad")
         for host in hosts:
             host.wrote("runs", "one\ntwo\nbad\ntwo\n")
         time.sleep(3)
+
+
+@contextlib.contextmanager
+def replication_source(folder: Path) -> Iterator[tuple[RunningAgent, str]]:
+    """Run the stored server of ``dc2``, and yield it with the replicator's flags."""
+    source = RunningAgent(
+        folder,
+        *("-server", "-bootstrap", "-datacenter=dc2", f"-data-dir={folder}/source"),
+        '-hcl=server_rejoin_age_max="876000h" performance { raft_multiplier = 1 }',
+        node="source",
+    )
+    try:
+        yield source, f"-source-addr 127.0.0.1:{source.ports['http']} -prefix stock"
+    finally:
+        source.stop()
+
+
+def fill_format_6(agent: RunningAgent, folder: Path) -> None:
+    """Leave unfinished work for the replicator, the template tool and a watch."""
+    with replication_source(folder) as (source, flags):
+        for number in range(60):
+            source.put(f"/v1/kv/stock/item-{number}", b"1")
+        tool(agent, folder, f"pyconsul-replicate -once {flags}")
+        source.request("DELETE", "/v1/kv/stock/?recurse")
+        tool(agent, folder, f"pyconsul-replicate -once {flags}", status=14)
+
+    (folder / "pending.hcl").write_text(
+        'template { contents = "text" destination = "pending/out"'
+        ' command = "test -e repaired && echo ran >> command-runs" }'
+    )
+    tool(agent, folder, PENDING_COMMAND, status=14)
+
+    agent.put("/v1/event/fire/migrate", b"7")
+    agent.eventually("/v1/event/list?name=migrate", bool)
+    tool(agent, folder, f"{FAILED_WATCH} false", status=1)
 
 
 def asked(agent: RunningAgent) -> dict[str, object]:
@@ -396,6 +440,7 @@ def main(out: str) -> None:
             fill(agent, folder)
             expected = fill_format_3(agent, folder) | fill_format_4(agent, folder)
             fill_format_5(agent, folder)
+            fill_format_6(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.
             agent.start()
             time.sleep(3)

@@ -6,12 +6,22 @@ import json
 import tarfile
 import time
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from stored_data import ROLLOUT_HOSTS, rollout_host, tool, virtual_ip
+from stored_data import (
+    FAILED_WATCH,
+    PENDING_COMMAND,
+    ROLLOUT_HOSTS,
+    UNCACHED_HOST,
+    replication_source,
+    rollout_host,
+    tool,
+    virtual_ip,
+)
 
 from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
@@ -25,7 +35,7 @@ OWN = ("ModifyIndex", "TaggedAddresses", "ServicePort", "Meta", "ServiceMeta")
 EMPTY_SINCE_1_20 = ("Peer", "PeerName", "SamenessGroup", "ServiceLocality", "Targets")
 # Written after the snapshot was saved.
 LATER = ("shop/", "service/consul-replicate/", "past/", "filler", "app/temporary")
-LATER += ("ship/", "rollouts/")
+LATER += ("ship/", "rollouts/", "stock/")
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
@@ -120,7 +130,7 @@ def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -
 
     # What was replicated is known to be a copy.
     status = "/v1/kv/service/consul-replicate/statuses?keys"
-    assert len(server.get(status)) == 1
+    assert len(server.get(status)) == 1 + (stored / "source").exists()
 
 
 def test_a_snapshot_restores(stored: Path, agent: RunningAgent) -> None:
@@ -175,8 +185,33 @@ def test_a_restored_history_undoes_a_recursive_delete(stored, agent):
     assert agent.get("/v1/config/tcp-route/bank")["Parents"][0]["Name"] == "edge"
 
 
-@pytest.mark.parametrize("stored", ARCHIVES[4:], indirect=True, ids=lambda p: p.name)
-@pytest.mark.parametrize("name", ROLLOUT_HOSTS)
+@pytest.mark.parametrize("stored", ARCHIVES[5:], indirect=True, ids=lambda p: p.name)
+def test_the_tools_continue_their_unfinished_work(stored, agents):
+    server = start_server(stored, agents)
+    with replication_source(stored) as (source, flags):
+        # The source is not empty now, so only the stored block protects the copies.
+        source.put("/v1/kv/stock/other", b"1")
+        flags += " -max-deletes=1000"
+        tool(server, stored, f"pyconsul-replicate -once {flags}", status=14)
+        assert len(server.get("/v1/kv/stock/?keys")) == 61
+        tool(server, stored, f"pyconsul-replicate accept-deletes -yes {flags}")
+        assert server.get("/v1/kv/stock/?keys") == ["stock/other"]
+
+    (stored / "repaired").touch()
+    for _ in range(2):
+        tool(server, stored, PENDING_COMMAND)
+        assert (stored / "command-runs").read_text() == "ran\n"
+    assert [path.name for path in (stored / "pending").iterdir()] == ["out"]
+
+    assert '"Payload":"Nw=="' in tool(server, stored, f"{FAILED_WATCH} cat")
+
+
+@pytest.mark.parametrize(
+    ("stored", "name"),
+    [*product(ARCHIVES[4:], ROLLOUT_HOSTS), *product(ARCHIVES[5:], [UNCACHED_HOST])],
+    indirect=["stored"],
+    ids=lambda value: Path(value).name,
+)
 def test_a_halted_rollout_continues_from_its_ledger_and_cache(stored, agents, name):
     server = start_server(stored, agents)
     (stored / name / "mode").unlink(missing_ok=True)
