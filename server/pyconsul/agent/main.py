@@ -215,8 +215,7 @@ def validated_config(flags: ParsedFlags) -> tuple[AgentConfig, list[str]]:
     config = build(flags, facts)
     warning_texts = list(config.warnings)
     validate_config(replace(config, enable_local_script_checks=True), warning_texts)
-    validate_join_entries(config)
-    return config, warning_texts
+    return config, warning_texts + validate_join_entries(config)
 
 
 def _fail(text: str) -> int:

@@ -55,11 +55,11 @@ def validate_platform(config: AgentConfig) -> None:
             raise StartError(f"client_addr: {NO_UNIX_SOCKETS}")
 
 
-def validate_join_entries(config: AgentConfig) -> None:
-    """Raise ``StartError`` for a join entry that can never lead to an agent.
+def validate_join_entries(config: AgentConfig) -> list[str]:
+    """Return a warning for each join entry that can never lead to an agent.
 
-    Only ``pyconsul validate`` calls this. A running agent logs such an entry on every
-    join attempt instead, because its other entries can still succeed.
+    Raises ``StartError`` if a setting has only such entries. Only ``pyconsul validate``
+    calls this. A running agent logs such an entry on every join attempt instead.
     """
     entries = {
         "primary_gateways": config.primary_gateways,
@@ -71,15 +71,22 @@ def validate_join_entries(config: AgentConfig) -> None:
             "server_addresses", ()
         ),
     }
+    warnings: list[str] = []
     for key, texts in entries.items():
-        for text in filter(None, texts):
+        given = [*filter(None, texts)]
+        problems: list[str] = []
+        for text in given:
             try:
                 if is_provider(text):
                     parse_entry(text)
                 else:
                     _validate_address(text)
             except (DiscoverError, AddressError) as error:
-                raise StartError(f"{key}: {error}") from None
+                problems.append(f"{key}: {error}")
+        if problems and len(problems) == len(given):
+            raise StartError(problems[0])
+        warnings += problems
+    return warnings
 
 
 def _validate_address(text: str) -> None:

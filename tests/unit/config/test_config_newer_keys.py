@@ -139,5 +139,7 @@ def test_informational_tags_give_way_to_segments(tmp_path, monkeypatch):
 @pytest.mark.parametrize("provider", ["nosuch", "triton"])
 def test_validate_rejects_a_provider_that_does_not_exist(key, provider):
     validate_join_entries(config(f'{key} = ["127.0.0.2", "provider=k8s"]'))
+    mixed = config(f'{key} = ["127.0.0.2", "provider={provider} a=b"]')
+    assert [text.partition(":")[0] for text in validate_join_entries(mixed)] == [key]
     with pytest.raises(StartError, match=f"{key}: .*provider {provider}"):
         validate_join_entries(config(f'{key} = ["provider={provider} a=b"]'))
