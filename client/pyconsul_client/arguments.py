@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 import re
 from collections.abc import Iterable
 
@@ -9,6 +11,8 @@ from .errors import ArgumentError
 
 _NOT_TEXT: tuple[type, ...] = (type(None), bytes, bytearray, list, tuple, set, dict)
 _CLEANED = re.compile(r"//|/\.\.?(?:/|\Z)").search
+_EMPTY_SEGMENTS = re.compile(r"/(?:\.?/)+").sub
+_DOT_SEGMENTS = re.compile(r"/(?:\./)+(?=.)").sub
 
 
 def checked_path(path: str) -> str:
@@ -29,6 +33,20 @@ def text(argument: str, value: object) -> str:
     return f"{value}"
 
 
+def optional_text(argument: str, value: object) -> str:
+    """Return an ID that can be omitted. ``None`` also omits it, with a warning."""
+    if value is None:
+        warn_once(f"{argument} is None, so the call acts as if it were omitted")
+        return ""
+    return text(argument, value)
+
+
+@functools.cache
+def warn_once(message: str) -> None:
+    """Log a doubtful argument. The message must not contain the caller's data."""
+    logging.getLogger("pyconsul_client").warning("%s", message)
+
+
 def name_in(prefix: str, name: str) -> str:
     """Return the path of the object ``name``, which must not be empty."""
     if not (name := text("a name or ID", name)):
@@ -37,8 +55,13 @@ def name_in(prefix: str, name: str) -> str:
 
 
 def key_to_read(key: str) -> str:
-    """Return the path that reads a key. As in Consul, one leading slash is ignored."""
-    return "/v1/kv/" + text("key", key).removeprefix("/")
+    """Return the path that reads a key. As in Consul, ``//`` and ``/./`` are ``/``."""
+    return _EMPTY_SEGMENTS("/", "/v1/kv/" + text("key", key))
+
+
+def key_to_write(key: str) -> str:
+    """Return the path that writes a key, without the ``./`` of a relative file name."""
+    return _DOT_SEGMENTS("/", "/v1/kv/" + text("key", key))
 
 
 def strings(values: str | Iterable[str]) -> list[str]:

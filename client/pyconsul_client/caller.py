@@ -9,9 +9,9 @@ from urllib.parse import quote, unquote, urlencode
 import msgspec
 
 from .advice import is_single_key
-from .arguments import checked_path, duration
+from .arguments import checked_path, duration, warn_once
 from .blocking.trust import Trust, trust_of
-from .errors import ArgumentError, ProtocolError
+from .errors import ProtocolError
 from .http.responses import Response, error_of
 from .options import Options
 from .transport import REQUEST_TIMEOUT, Transport
@@ -206,7 +206,10 @@ class Caller:
 
 
 def _check_read(path: str, how: Read) -> None:
-    """Reject the read options that the agent would silently ignore."""
+    """Report the read options that the agent would silently ignore.
+
+    They are not errors, because a caller can share one ``Read`` between all its calls.
+    """
     if not hasattr(how, "wait"):
         raise TypeError(
             f"how must be a Read, such as Read(index=5), not {type(how).__name__}"
@@ -216,9 +219,9 @@ def _check_read(path: str, how: Read) -> None:
     if not path.startswith(("/v1/catalog/", "/v1/health/")):
         for name in ("peer", "node_meta"):
             if getattr(how, name):
-                raise ArgumentError(f"{name} applies only to catalog and health reads")
+                warn_once(f"{name} applies only to catalog and health reads")
     if how.filter and path.startswith("/v1/kv"):
-        raise ArgumentError(f"filter does not apply to {path}")
+        warn_once("filter does not apply to KV reads")
 
 
 def given(**values: object) -> list[tuple[str, str]]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ..arguments import name_in, switch, text
+from ..arguments import name_in, optional_text, switch
 from ..caller import Caller, encode
 from ..records import AgentService, HealthCheck
 
@@ -81,7 +81,7 @@ class AgentApi:
         self, enable: bool, reason: str = "", service_id: str = ""
     ) -> None:
         """Enable or disable maintenance mode for the node, or for one service."""
-        service_id = text("service_id", service_id)
+        service_id = optional_text("service_id", service_id)
         path = f"service/maintenance/{service_id}" if service_id else "maintenance"
         params = [
             ("enable", "true" if switch("enable", enable) else "false"),

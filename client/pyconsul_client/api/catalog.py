@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ..arguments import name_in, strings, text
+from ..arguments import name_in, optional_text, strings
 from ..caller import PLAIN, Caller, Found, Read, encode
 from ..records import CatalogNode, CatalogService, NodeServices
 
@@ -66,7 +66,7 @@ class CatalogApi:
         body = {
             "Datacenter": dc or None,
             "Node": node,
-            "ServiceID": text("service_id", service_id) or None,
-            "CheckID": text("check_id", check_id) or None,
+            "ServiceID": optional_text("service_id", service_id) or None,
+            "CheckID": optional_text("check_id", check_id) or None,
         }
         await self._caller.done("/v1/catalog/deregister", body=encode(body), dc=dc)

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ..arguments import key_to_read, payload, switch, text
+from ..arguments import key_to_read, key_to_write, optional_text, payload, switch, text
 from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
@@ -128,13 +128,13 @@ class KVApi:
             params.append(("flags", str(flags)))
         if cas is not None:
             params.append(("cas", str(cas)))
-        if text("acquire", acquire):
+        if optional_text("acquire", acquire):
             params.append(("acquire", acquire))
-        if text("release", release):
+        if optional_text("release", release):
             params.append(("release", release))
         if ttl is not None:
             params.append(("ttl", f"{ttl:f}s"))
-        path = "/v1/kv/" + text("key", key)
+        path = key_to_write(key)
         response = await self._caller.send(
             "PUT", path, params, body=payload("value", value), dc=dc
         )
@@ -159,9 +159,9 @@ class KVApi:
             params.append(("recurse", ""))
         if cas is not None:
             params.append(("cas", str(cas)))
-        return await self._caller.write(
-            "DELETE", "/v1/kv/" + text("key", key), _BOOL, params, dc=dc
-        )
+        # The prefix "tenants/./" must not delete every tenant.
+        path = "/v1/kv/" + text("key", key) if recurse else key_to_write(key)
+        return await self._caller.write("DELETE", path, _BOOL, params, dc=dc)
 
     async def _read(
         self, key: str, params: tuple[tuple[str, str], ...], how: Read

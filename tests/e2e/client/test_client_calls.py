@@ -24,6 +24,7 @@ from pyconsul_client import (
     Trust,
     kv_op,
 )
+from pyconsul_client.arguments import warn_once
 
 
 @pytest.mark.parametrize("seed", range(scaled(1, 200)))
@@ -52,8 +53,10 @@ def test_a_call_touches_exactly_the_key_that_it_names(consul, seed):
         try:
             if rng.random() < 0.7:
                 consul.kv.put(key, str(step))
-                model[key] = str(step)
-                assert consul.kv.get(key).value.key == key
+                *folders, name = key.split("/")
+                stored = "/".join([*(f for f in folders if f != "."), name])
+                model[stored] = str(step)
+                assert consul.kv.get(key).value.key == stored
             else:
                 consul.kv.delete(key, recurse=True)
                 model = {k: v for k, v in model.items() if not k.startswith(key)}
@@ -68,20 +71,14 @@ def test_misleading_arguments_raise(consul):
     consul.kv.put("tenants/ann", "5")
     for error, call in [
         (ArgumentError, lambda: consul.kv.delete("tenants/../", recurse=True)),
-        (ArgumentError, lambda: consul.kv.list("tenants//")),
+        (ArgumentError, lambda: consul.kv.delete("tenants/./", recurse=True)),
         (ArgumentError, lambda: consul.queries.kv_prefix("tenants/../")),
         (ArgumentError, lambda: consul.kv.put("/key", "")),
         (ArgumentError, lambda: consul.agent.deregister_service("../../leave")),
         (ArgumentError, lambda: consul.acl.token.update("", {})),
-        (ArgumentError, lambda: consul.kv.list("", Read(filter="Flags == 1"))),
         (ArgumentError, lambda: consul.request("PUT", "/v1/kv/a?cas=0")),
         (TypeError, lambda: consul.kv.put("tenants/ann", 0)),
         (TypeError, lambda: consul.kv.put(None, "")),
-        (TypeError, lambda: consul.kv.put("tenants/ann", "", acquire=None)),
-        (TypeError, lambda: consul.kv.put("tenants/ann", "", release=None)),
-        (TypeError, lambda: consul.catalog.deregister("far", service_id=None)),
-        (TypeError, lambda: consul.catalog.deregister("far", check_id=None)),
-        (TypeError, lambda: consul.agent.maintenance(True, service_id=None)),
         (TypeError, lambda: consul.kv.get(b"tenants/ann")),
         (TypeError, lambda: consul.kv.delete("tenants", recurse="false")),
         (TypeError, lambda: consul.event.fire("deploy", 0)),
@@ -90,6 +87,19 @@ def test_misleading_arguments_raise(consul):
         with pytest.raises(error):
             call()
     assert consul.kv.get("/tenants/ann").value.text == "5"
+
+
+def test_the_arguments_of_version_0_3_still_work(consul, caplog):
+    warn_once.cache_clear()
+    assert consul.kv.put("./old/./key", "5", acquire=None, release=None)
+    assert consul.kv.get("//old//key", Read(filter="Flags == 1")).value.key == "old/key"
+    consul.kv.delete("old/./key")
+    assert consul.kv.get("old/key").value is None
+    consul.catalog.register({"Node": "old", "Address": "127.0.0.2"})
+    consul.catalog.deregister("old", service_id=None, check_id=None)
+    assert "old" not in [node.node for node in consul.catalog.nodes().value]
+    for warning in ("acquire is None", "service_id is None", "filter does not apply"):
+        assert warning in caplog.text
 
 
 def test_plain_arguments_mean_what_they_say(consul):
