@@ -83,8 +83,9 @@ def stream(
         if method not in ("GET", "HEAD") or status not in _REDIRECTS or not location:
             return status, response_headers, chunks
         chunks.close()
-        if location.startswith(options.url + "/"):
-            location = location[len(options.url) :]
+        as_sent = f"{options.scheme}://{options.host_header}{options.prefix}"
+        if location.startswith((f"{options.url}/", f"{as_sent}/")):
+            location = location.removeprefix(options.url).removeprefix(as_sent)
         elif not location.startswith("/") or location.startswith("//"):
             # Never send the token to another origin.
             raise ProtocolError(f"redirected to another origin: {location}")
@@ -204,7 +205,7 @@ def _exchange(
     label = f'{method.capitalize()} "{options.url}{_display_target(target)}"'
     lines = [
         f"{method} {options.prefix}{target} HTTP/1.1",
-        f"Host: {options.authority}",
+        f"Host: {options.host_header}",
         "User-Agent: pyconsul-client",
         "Connection: close",
     ]

@@ -57,6 +57,7 @@ class Options:
         "client_key",
         "datacenter",
         "host",
+        "implied_port",
         "namespace",
         "port",
         "prefix",
@@ -75,6 +76,8 @@ class Options:
         self.tls = False
         self.host = "127.0.0.1"
         self.port = 8500
+        self.implied_port: int | None = None
+        """The scheme's default port, if the address has none."""
         self.socket_path = ""
         """The path of a Unix socket to use instead of ``host`` and ``port``."""
         self.prefix = ""
@@ -111,11 +114,18 @@ class Options:
 
     @property
     def authority(self) -> str:
-        """The value of the ``Host`` header."""
+        """The host and the port."""
         if self.socket_path:
             return "localhost"
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
+
+    @property
+    def host_header(self) -> str:
+        """The ``Host`` header. As in Go, it has a port only if the address has one."""
+        if self.port == self.implied_port:
+            return self.authority.removesuffix(f":{self.port}")
+        return self.authority
 
     @property
     def url(self) -> str:
@@ -376,7 +386,9 @@ def _set_address(options: Options, address: str) -> None:
         host, port = partition_host_port(authority)
     except ValueError as error:
         raise OptionsError(str(error)) from None
-    port = port or ("443" if options.tls else "80")
+    if not port:
+        options.implied_port = 443 if options.tls else 80
+        port = str(options.implied_port)
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
         raise OptionsError(f'invalid port "{port}" in address "{address}"')
     if not address.isprintable() or " " in address:

@@ -15,12 +15,14 @@ Short-lived commands import this module for TLS, so other imports are lazy.
 
 from __future__ import annotations
 
+import functools
 import importlib
 import os
 import ssl
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Any
 
     import httpx
@@ -91,16 +93,43 @@ def _load_host_cas(context: ssl.SSLContext) -> None:
         for directory in _ca_directories():
             context.load_verify_locations(capath=directory)
         if path := host_ca_file():
-            try:
-                context.load_verify_locations(path)
-            except OSError:
-                pass  # OpenSSL also ignores a default file that is empty or unreadable.
+            _load_files(context, [path])
     else:
         context.load_default_certs()
-    is_chosen = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
+    _load_files(context, _plain_ca_files())
+    is_chosen = _has_chosen_cas()
     if not (is_chosen or context.cert_store_stats()["x509"] or _hashed_ca_files()):
         # A minimal container has no trust store. httpx installs this one.
         context.load_verify_locations(importlib.import_module("certifi").where())
+
+
+def _has_chosen_cas() -> bool:
+    return bool(os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR"))
+
+
+def _load_files(context: ssl.SSLContext, paths: list[str]) -> None:
+    for path in paths:
+        try:
+            context.load_verify_locations(path)
+        except OSError:
+            continue  # OpenSSL and Go also skip a broken link or a file without CAs.
+
+
+def _plain_ca_files() -> list[str]:
+    """Return the files in ``SSL_CERT_DIR`` that Go reads, but OpenSSL does not find."""
+    if not os.environ.get("SSL_CERT_DIR"):
+        return []
+    import glob
+
+    def by_inode(paths: list[str]) -> dict[tuple[int, int], str]:
+        stats = ((os.stat(path), path) for path in filter(os.path.isfile, paths))
+        return {(stat.st_dev, stat.st_ino): path for stat, path in stats}
+
+    patterns = (os.path.join(glob.escape(path), "*") for path in _ca_directories())
+    files = by_inode([path for pattern in patterns for path in glob.glob(pattern)])
+    # Parsing a distribution's CAs a second time would be slow.
+    known = by_inode([*_hashed_ca_files(), host_ca_file() or ""])
+    return [path for inode, path in files.items() if inode not in known]
 
 
 def _hashed_ca_files() -> list[str]:
@@ -115,11 +144,7 @@ def _hashed_ca_files() -> list[str]:
 def host_ca_pem() -> str:
     """Return the CAs that the host trusts, for another program such as Envoy."""
     context = tls_context()
-    for path in _hashed_ca_files():
-        try:
-            context.load_verify_locations(path)
-        except OSError:
-            continue  # OpenSSL also skips a broken link.
+    _load_files(context, _hashed_ca_files())
     certificates = context.get_ca_certs(binary_form=True)
     return "".join(sorted(map(ssl.DER_cert_to_PEM_cert, certificates)))
 
@@ -139,7 +164,9 @@ def proxy_for(url: str, *, fallbacks: bool = True) -> str:
 
     proxies = getproxies() if fallbacks else getproxies_environment()
     proxy = proxies.get(target.scheme) or (fallbacks and proxies.get("all"))
-    if not proxy or is_exempt(url, proxies.get("no", "")):
+    # Go prefers the uppercase variable, and urllib the lowercase one.
+    no_proxy = os.environ.get("NO_PROXY") or proxies.get("no", "")
+    if not proxy or is_exempt(url, no_proxy):
         return ""
     return proxy if "://" in proxy else f"http://{proxy}"
 
@@ -194,10 +221,15 @@ def http_client(
     timeout: float | httpx.Timeout | None,
     proxies: bool = True,
     redirects: bool = False,
+    on_lossy_redirect: Callable[[str], None] | None = None,
     socket_path: str = "",
     limits: httpx.Limits | None = None,
 ) -> httpx.AsyncClient:
-    """Return an HTTP client. Call this in a thread, because the imports are slow."""
+    """Return an HTTP client. Call this in a thread, because the imports are slow.
+
+    With ``on_lossy_redirect``, a redirect that loses TLS or the body is reported to it
+    and followed, instead of being rejected.
+    """
     from typing import cast
 
     import httpx
@@ -208,35 +240,39 @@ def http_client(
     transport = httpx.AsyncHTTPTransport(uds=socket_path or None, **options)
     if proxies and not socket_path:
         transport = cast("httpx.AsyncBaseTransport", _ProxyRouter(transport, options))
+
+    async def check_redirect(response: httpx.Response) -> None:
+        if not response.has_redirect_location:
+            return
+        if loss := _redirect_loss(response):
+            if on_lossy_redirect is None:
+                raise httpx.RequestError(loss)
+            on_lossy_redirect(loss)
+        elif response.status_code == 301:
+            response.status_code = 308  # It means the same, but httpx keeps the body.
+
     return httpx.AsyncClient(
         transport=transport,
         timeout=timeout,
         trust_env=False,
         follow_redirects=redirects,
         max_redirects=REDIRECTS_MAX,
-        event_hooks={"response": [_check_redirect] if redirects else []},
+        event_hooks={"response": [check_redirect] if redirects else []},
     )
 
 
-async def _check_redirect(response: httpx.Response) -> None:
-    """Reject a redirect before httpx follows it, if it would lose TLS or the body."""
-    import httpx
-
-    if not response.has_redirect_location:
-        return
+def _redirect_loss(response: httpx.Response) -> str:
+    """Describe a redirect that would lose TLS or the body, or return ``""``."""
     request, status = response.request, response.status_code
     destination = request.url.join(response.headers["location"])
     # The path of a webhook can be a secret.
     text = f"status {status} redirects to {destination.netloc.decode()}"
     if request.url.scheme == "https" and destination.scheme != "https":
-        raise httpx.RequestError(f"{text} through a URL without TLS")
-    if request.method in ("GET", "HEAD"):
-        return
-    if status == 301:
-        response.status_code = 308  # It means the same, but httpx keeps the body.
-    elif status in (302, 303):
+        return f"{text} through a URL without TLS"
+    if request.method not in ("GET", "HEAD") and status in (302, 303):
         # The destination is often a login page, which returns status 200.
-        raise httpx.RequestError(f"{text} without the body; configure the final URL")
+        return f"{text} without the body; configure the final URL"
+    return ""
 
 
 class _ProxyRouter:
@@ -287,7 +323,7 @@ def aws_session() -> Any:
     botocore accepts only a file, so it keeps its own CAs on a host that has none.
     """
     session: Any = importlib.import_module("botocore.session").Session()
-    path = host_ca_file()
+    path = _aws_ca_file()
     if path and not os.environ.get("REQUESTS_CA_BUNDLE"):
         providers: Any = importlib.import_module("botocore.configprovider")
         store = session.get_component("config_store")
@@ -297,6 +333,25 @@ def aws_session() -> Any:
         ]
         store.set_config_provider("ca_bundle", providers.ChainProvider(chain))
     return session
+
+
+def _aws_ca_file() -> str | None:
+    """Return one file with the host's CAs, because botocore reads no directory."""
+    path = host_ca_file()
+    if not (path and _has_chosen_cas() and os.access(path, os.R_OK)):
+        return path
+    from pathlib import Path
+
+    # A self-signed server certificate is not a CA, so only the file itself has it.
+    return _lasting_file(host_ca_pem().encode() + Path(path).read_bytes()) or path
+
+
+@functools.cache
+def _lasting_file(data: bytes) -> str | None:
+    """Return a file in memory. It stays open, because each connection reads it."""
+    from .platform.files import memory_file
+
+    return created[1] if (created := memory_file(data)) else None
 
 
 def aws_client(session: Any, service: str, endpoint: str, **config: Any) -> Any:

@@ -18,6 +18,7 @@ import pytest
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.join_providers.rest import connect
 from pyconsul.endpoints.authmethod.http_client import fetch
+from pyconsul_client.http.responses import Response, redirect_target
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 from pyconsul_client.watches.change_filter import Invocation
@@ -166,8 +167,9 @@ def serve(files, monkeypatch):
         yield start
 
 
-async def webhook(url):
-    handler = RequestHandler(HttpHandler(path=url, header=(("Authorization", "x"),)))
+async def webhook(url, **rules):
+    options = HttpHandler(path=url, header=(("Authorization", "x"),))
+    handler = RequestHandler(options, **rules)
     result = await handler.call(Invocation(index=1, text="{}"))
     await handler.aclose()
     if result.reason:
@@ -233,21 +235,62 @@ def test_aws_uses_the_hosts_cas_unless_it_has_its_own(files, monkeypatch):
     for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
-    for name, file in (("SSL_CERT_FILE", "store/ca.pem"), ("AWS_CA_BUNDLE", "own")):
-        monkeypatch.setenv(name, str(files / file))
-        assert outbound.aws_session().get_config_variable("ca_bundle") == str(
-            files / file
-        )
+    monkeypatch.setenv("SSL_CERT_FILE", str(files / "cert.pem"))
+    monkeypatch.setenv("SSL_CERT_DIR", str(files / "store"))
+    bundle = outbound.aws_session().get_config_variable("ca_bundle")
+    assert outbound.tls_context(ca_file=bundle).cert_store_stats()["x509"] == 2
+    monkeypatch.setenv("AWS_CA_BUNDLE", "own")
+    assert outbound.aws_session().get_config_variable("ca_bundle") == "own"
+
+
+def test_plain_files_in_ssl_cert_dir_are_trusted(serve, files, monkeypatch, tmp_path):
+    (tmp_path / "README").write_text("This file has no certificate.")
+    (tmp_path / "broken.pem").symlink_to("missing")
+    (tmp_path / "company").symlink_to(files / "store/ca.pem")
+    os.mkfifo(tmp_path / "pipe")
+    monkeypatch.setenv("SSL_CERT_DIR", f"{tmp_path}/missing:{tmp_path}")
+    asyncio.run(check(serve("https").url))
+    assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
+
+
+@pytest.mark.parametrize(
+    ("upper", "lower", "is_direct"),
+    [("app", "db", True), ("app", "", True), ("", "app", True), ("db", "app", False)],
+)
+def test_the_uppercase_no_proxy_wins(serve, monkeypatch, upper, lower, is_direct):
+    monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
+    monkeypatch.setenv("NO_PROXY", upper)
+    monkeypatch.setenv("no_proxy", lower)
+    assert (outbound.proxy_for("http://app/") == "") is is_direct
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("host", ["lb", "lb:80", "lb:443", "[::1]", "[::1]:8500"])
+def test_the_host_header_is_the_address_as_written(scheme, host):
+    options = resolve({}, address=f"{scheme}://{host}")
+    assert options.host_header == host
+    moved = Response(301, {"location": f"{scheme}://{host}/new"}, b"")
+    assert redirect_target(moved, options.url, "/old") == "/new"
+
+
+@pytest.mark.parametrize(
+    ("status", "scheme"), [(302, "http"), (303, "http"), (301, "https")]
+)
+def test_a_watch_follows_a_lossy_redirect_and_warns(serve, caplog, status, scheme):
+    old, new = serve(scheme), serve("http")
+    asyncio.run(webhook(f"{old.url}/{status}?{new.url}"))
+    assert new.seen == [("GET", b"", False)]
+    assert f"status {status} redirects to" in caplog.text
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 @pytest.mark.parametrize("schemes", ["http http", "http https", "https http"])
-def test_a_redirected_webhook_arrives_whole_or_fails(serve, status, schemes):
+def test_a_redirected_alert_arrives_whole_or_fails(serve, status, schemes):
     old, new = map(serve, schemes.split())
     fails = status in (302, 303) or schemes == "https http"
     failure = pytest.raises(ValueError, match="redirects to")
     with failure if fails else contextlib.nullcontext():
-        asyncio.run(webhook(f"{old.url}/{status}?{new.url}"))
+        asyncio.run(webhook(f"{old.url}/{status}?{new.url}", strict_redirects=True))
     assert new.seen == ([] if fails else [("POST", b"{}\n", False)])
 
 

@@ -569,7 +569,7 @@ def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
 
 def encode_headers(options: Options, extra: Mapping[str, str]) -> bytes:
     """Encode a request's header lines; ``extra`` overrides those of ``options``."""
-    named = {"Host": options.authority, **options.headers(), **extra}
+    named = {"Host": options.host_header, **options.headers(), **extra}
     lines = {name.lower(): f"{name}: {value}" for name, value in named.items()}.values()
     if any("\r" in line or "\n" in line for line in lines):
         raise OptionsError("a request header contains a line break")

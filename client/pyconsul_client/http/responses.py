@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import SplitResult, urljoin, urlsplit
 
 import msgspec
 
@@ -87,11 +87,16 @@ def redirect_target(response: Response, base: str, target: str) -> str | None:
         return None
     destination = urlsplit(urljoin(base + target, location))
     origin = urlsplit(base)
-    if (destination.scheme, destination.netloc) != (origin.scheme, origin.netloc):
+    if _origin(destination) != _origin(origin):
         raise ProtocolError(f"redirected to another origin: {destination.netloc}")
     path = destination.path or "/"
     path = path.removeprefix(origin.path) if origin.path else path
     return f"{path}?{destination.query}" if destination.query else path
+
+
+def _origin(url: SplitResult) -> tuple[str, str]:
+    default_port = ":443" if url.scheme == "https" else ":80"
+    return url.scheme, url.netloc.removesuffix(default_port)
 
 
 def _number(text: str) -> int:

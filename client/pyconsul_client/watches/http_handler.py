@@ -6,6 +6,7 @@ followed by a newline.
 
 from __future__ import annotations
 
+import logging
 import os
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -25,11 +26,18 @@ if TYPE_CHECKING:
     from .change_filter import Invocation
     from .plans import HttpHandler
 
+_log = logging.getLogger("pyconsul_client")
+
 
 class RequestHandler:
-    """A handler that sends each change to one URL; a non-2xx response is a failure."""
+    """A handler that sends each change to one URL; a non-2xx response is a failure.
 
-    def __init__(self, options: HttpHandler) -> None:
+    As in Consul, every redirect is followed. One that loses TLS or the body is logged,
+    or with ``strict_redirects`` is a failure.
+    """
+
+    def __init__(self, options: HttpHandler, *, strict_redirects: bool = False) -> None:
+        self._strict_redirects = strict_redirects
         self._options = options
         parts = urlsplit(options.path)
         # Omit the URL's credentials and query string from logs.
@@ -76,7 +84,11 @@ class RequestHandler:
 
     def _open(self) -> httpx.AsyncClient:
         tls = tls_context(verify=not self._options.tls_skip_verify)
-        return http_client(tls, timeout=None, redirects=True)
+        warn = None if self._strict_redirects else self._warn
+        return http_client(tls, timeout=None, redirects=True, on_lossy_redirect=warn)
+
+    def _warn(self, loss: str) -> None:
+        _log.warning("watch handler at %s: %s", self._host, loss)
 
     def _reason(self, error: Exception) -> str:
         """Describe a failed request, using the OS error message if there is one."""

@@ -134,7 +134,8 @@ def http(flag: str, value: str) -> Receiver:
     host = parts.netloc.rpartition("@")[2]
     name, identity = f"{flag} {host}", f"{flag} {host}{parts.path}"
     if flag == "webhook":
-        return Receiver(name, identity, RequestHandler(HttpHandler(path=url)))
+        handler = RequestHandler(HttpHandler(path=url), strict_redirects=True)
+        return Receiver(name, identity, handler)
     path = parts.path.rstrip("/").removesuffix(_ALERTMANAGER_PATH) + _ALERTMANAGER_PATH
     options = HttpHandler(path=parts._replace(path=path).geturl())
-    return Alertmanager(name, identity, RequestHandler(options))
+    return Alertmanager(name, identity, RequestHandler(options, strict_redirects=True))
