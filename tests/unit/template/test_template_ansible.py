@@ -6,7 +6,7 @@ import re
 import pytest
 from ansible_outputs import DATA, VARIABLES, templates
 
-from pyconsul_template.data.from_file import parse_data
+from pyconsul_template.data.from_file import load_data_file, parse_data
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.jinja import ansible
@@ -72,6 +72,21 @@ def test_every_function_is_recorded_and_documented():
         ("{{ service('web')[0].meta.a.b | default(1) }}", "1"),
         ("{{ key('no') | default(2) }}[{{ key('app/empty') | d(2) }}]", "2[]"),
         ("{{ key('no') is defined }} {{ key('app/a') is defined }}", "False True"),
+        ("{% set t = service('web')[0].tags %}{{ t }}{{ t[1:] }}", "['a', 'b']['b']"),
+        ("{{ ['b'] == service('web')[1].tags == ('b',) }}", "True"),
+        ("{{ services()[0].tags != ['a', 'b'] }}", "False"),
+        ("{{ [{}.a] | to_json }}{{ [{}.a] | to_nice_yaml }}", "[\"\"]- ''\n"),
+        ("{{ {}.a | bool }} {{ {}.a | quote | bool | default(1) }}", "False 1"),
+        ("{{ 'a,b' | split(',') | default(1) }}", "['a', 'b']"),
+        ("{{ ['::1%a', 'fe80::1%a;b', 'fe80::1%lo'] | ipaddr }}", "['fe80::1%lo']"),
+        ("{{ ['a.b', '10.0.0.1'] | reduce_on_network('10.0.0.0/8') }}", "['10.0.0.1']"),
+        ("{{ '10.0.0.0/8' | network_in_usable('a.b') }}", "False"),
+        ("{{ ['v1.4', 'v2.1'] | select('version', '2.0', '>=') }}", "['v2.1']"),
+        ("{{ ['0', '1', 'x'] | map('parse_int') | select | first }}", "1"),
+        ("{{ 'x' | ipaddr is none }} {{ '::1' | ipaddr is none }}", "True False"),
+        ("{% set c = '' | from_yaml %}{{ c.get('a', 1) }}{{ c is none }}", "1True"),
+        ("{% for k in '' | from_yaml %}{% endfor %}{{ 1 in '' | from_yaml }}", "False"),
+        ("{{ '' | from_yaml | length }}", "0"),
     ],
 )
 def test_documented_differences_and_consul_data(text, expected):
@@ -99,6 +114,21 @@ def test_a_name_that_cannot_work_gets_advice(text, advice):
     for error in (caught.value, problem):
         assert error.line == 2
         assert advice in error.text
+
+
+@pytest.mark.parametrize(
+    "text", ["'r-1' is version('2', '>')", "['x', '1'] | map('parse_int') | first"]
+)
+def test_a_value_that_cannot_be_used_is_an_error(text):
+    with pytest.raises(TemplateError, match=r"r-1|x"):
+        render(f"{{{{ {text} }}}}")
+
+
+def test_a_data_file_can_be_larger_than_a_configuration(tmp_path):
+    (tmp_path / "d").write_text(json.dumps({"kv": {"a": "x" * 5_000_000}}))
+    source = TemplateSource(contents="{{ key('a') | length }}")
+    data = Source(load_data_file(tmp_path / "d"))
+    assert Template(source, data).render().content == b"5000000"
 
 
 def test_random_values_stay_the_same_between_renders():

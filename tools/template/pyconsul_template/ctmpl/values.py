@@ -36,6 +36,7 @@ from pyconsul_template.data.records import (
     NodeService,
     NullMap,
     Pair,
+    Row,
     ServiceName,
     did_you_mean,
     spellings,
@@ -177,6 +178,7 @@ _TYPES: dict[type, str] = {
     list: "[]interface {}",
     dict: "map[string]interface {}",
     NullMap: "map[string]interface {}",
+    Row: "dependency.ServiceTags",
     tuple: "dependency.ServiceTags",
     Strings: "[]string",
     StringMap: "map[string]string",
@@ -479,7 +481,7 @@ def elements(value: Any) -> Sequence[Any]:
     and an integer ``n`` gives the numbers from 0 to ``n - 1``.
     """
     kind = value.__class__
-    if kind is list or kind is tuple or kind is Strings:
+    if kind is list or kind is Row or kind is tuple or kind is Strings:
         return value
     if isinstance(value, dict):
         mapping = cast("dict[Any, Any]", value)
@@ -496,7 +498,7 @@ def elements(value: Any) -> Sequence[Any]:
 def pairs(value: Any) -> Sequence[tuple[Any, Any]]:
     """Return the (key, element) pairs that a two-variable ``range`` iterates over."""
     kind = value.__class__
-    if kind is list or kind is tuple or kind is Strings:
+    if kind is list or kind is Row or kind is tuple or kind is Strings:
         return list(enumerate(cast("Sequence[Any]", value)))
     if isinstance(value, dict):
         mapping = cast("dict[Any, Any]", value)

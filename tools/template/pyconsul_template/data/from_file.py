@@ -40,6 +40,8 @@ from pyconsul_template.errors import ConfigError
 
 NODE = "node"
 """The default node name for instances, if the file defines no ``nodes``."""
+FILE_BYTES_MAX = 1024**3
+"""A recording has all of a template's data, so it can far exceed a configuration."""
 _NOT_TEXT = re.compile(
     r"/(kv_metadata|responses"
     r"|(nomad/)?services/[^/]*/(port|weights|tagged_addresses|checks))"
@@ -95,7 +97,7 @@ class _DataFile(msgspec.Struct, forbid_unknown_fields=True):
 
 def load_data_file(path: Path) -> FileData:
     """Load a data file; raise ``ConfigError`` if it is invalid."""
-    return parse_data(read_text(path), str(path))
+    return parse_data(read_text(path, FILE_BYTES_MAX), str(path))
 
 
 def parse_data(text: str, path: str) -> FileData:
@@ -105,7 +107,7 @@ def parse_data(text: str, path: str) -> FileData:
             data = json.loads(text, parse_int=_number(int), parse_float=_number(float))
         else:
             data = parse_yaml(text, source_scalar)
-    except (YamlError, ValueError) as error:
+    except (YamlError, ValueError, RecursionError) as error:
         raise ConfigError(f"{path}: {error}") from error
     kv: object = None
     if isinstance(data, list):

@@ -22,6 +22,38 @@ class NullMap(dict[str, Any]):
     __slots__ = ()
 
 
+class Row(tuple[Any, ...]):
+    """A tuple, such as an instance's tags, that prints and compares as a list.
+
+    Unlike a list, it can be shared between renders and used as a map key.
+    """
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        return super().__hash__()
+
+    def __repr__(self) -> str:
+        return repr(list(self))
+
+    def __eq__(self, other: Any) -> bool:
+        return super().__eq__(tuple(other) if other.__class__ is list else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __add__(self, other: Any) -> Any:
+        return (
+            Row(super().__add__(other))
+            if other.__class__ in (tuple, Row)
+            else NotImplemented
+        )
+
+    def __getitem__(self, index: Any) -> Any:
+        item: Any = super().__getitem__(index)
+        return Row(item) if isinstance(index, slice) else item
+
+
 NO_MAP: Mapping[str, Any] = {}
 """Stands for a map that Consul returns as null. It is empty, and Go's JSON encodes it
 as null.

@@ -30,6 +30,7 @@ from pyconsul_template.data.records import (
     NodeRecord,
     NodeService,
     Pair,
+    Row,
     ServiceName,
 )
 
@@ -202,9 +203,12 @@ def relative_to(length: int) -> Callable[[list[KVPair] | None], list[Pair]]:
     return convert
 
 
+_NO_TAGS = Row()
+
+
 def sorted_tags(tags: Iterable[str] | None) -> tuple[str, ...]:
     """Return the tags as a sorted tuple."""
-    return tuple(sorted(tags)) if tags else ()
+    return Row(sorted(tags)) if tags else _NO_TAGS
 
 
 def instances(entries: list[ServiceEntry] | None) -> list[Instance]:

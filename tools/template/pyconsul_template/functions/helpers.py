@@ -19,6 +19,7 @@ from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
+from jinja2 import Undefined
 
 from pyconsul_template.functions.grouping import (
     HelperError,
@@ -43,6 +44,8 @@ def _plain(value: object) -> Any:
 
 
 def _iterated(value: object) -> Any:
+    if isinstance(value, Undefined):
+        return str(value)
     if isinstance(value, Mapping):
         return dict(cast("Mapping[str, object]", value))
     if isinstance(value, Iterable):

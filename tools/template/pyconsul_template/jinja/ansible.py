@@ -63,6 +63,7 @@ def register(
                 function = _lazy(modules[name], name, generated)
                 if name in _HELPER_ARGUMENTS and not collection:
                     function = _or_helper(name, function)
+                function = _before_default(function)
                 for alias, own in with_aliases({name: function}, denied).items():
                     table[collection + alias] = pass_environment(own)
             elif collection and name in table:
@@ -96,6 +97,17 @@ def _lazy(module: str, name: str, generated: GeneratedValues) -> Callable[..., A
             raise HelperError(f"{name}: {error}") from None
 
     return propagate_pending(call)
+
+
+def _before_default(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Let an undefined value reach a later ``default``, as it does in Ansible."""
+
+    def call(*args: Any, _keeps_undefined: bool = False, **kwargs: Any) -> Any:
+        if _keeps_undefined and isinstance(args[1], Undefined):
+            return args[1]
+        return function(*args, **kwargs)
+
+    return call
 
 
 def _or_helper(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

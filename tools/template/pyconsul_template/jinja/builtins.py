@@ -10,22 +10,25 @@ from typing import Any, cast
 from jinja2 import Environment, filters, pass_environment, tests
 
 from pyconsul_template.data.pending import PENDING, NotReady
+from pyconsul_template.data.records import Row
 
 _SELECTIONS = frozenset(("select", "reject", "selectattr", "rejectattr"))
-_GENERATORS = _SELECTIONS | {"map", "unique", "reverse", "items", "batch", "slice"}
+GENERATORS = _SELECTIONS | {"map", "unique", "reverse", "items", "batch", "slice"}
 
 
 def _adapted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-    is_generator = name in _GENERATORS
+    is_generator = name in GENERATORS
 
     @wraps(function)
-    def apply(*args: Any, **kwargs: Any) -> Any:
+    def apply(*args: Any, _defers_errors: bool = False, **kwargs: Any) -> Any:
         for value in args:
             if value is PENDING:
                 return value
         result = function(*args, **kwargs)
         if not (is_generator and isinstance(result, Iterator)):
             return result
+        if _defers_errors and any(isinstance(value, Iterator) for value in args):
+            return cast("Any", result)
         try:
             # A generator is always true, and is empty in its second loop.
             return list(cast("Iterator[Any]", result))
@@ -36,6 +39,11 @@ def _adapted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
                     with suppress(NotReady):
                         list(function(args[0], [item], *args[2:], **kwargs))
             return PENDING
+        except Exception:
+            if not _defers_errors:
+                raise
+            # `first` follows, and might never reach the item that failed.
+            return function(*args, **kwargs)
 
     return apply
 
@@ -48,8 +56,12 @@ def _sum(
     if attribute is not None:
         iterable = map(filters.make_attrgetter(environment, attribute), iterable)
     if start.__class__ is list:
-        iterable = (list(i) if i.__class__ is tuple else i for i in iterable)
+        iterable = (list(i) if i.__class__ in (tuple, Row) else i for i in iterable)
     return sum(iterable, start)
+
+
+def _map_if_none(value: Any) -> Any:
+    return {} if value is None else value
 
 
 FILTERS, TESTS = (
@@ -57,3 +69,4 @@ FILTERS, TESTS = (
     for table in cast("list[dict[str, Any]]", [filters.FILTERS, tests.TESTS])
 )
 FILTERS["sum"] = _adapted("sum", _sum)
+FILTERS["_map_if_none"] = _map_if_none

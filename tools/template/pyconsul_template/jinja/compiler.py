@@ -28,6 +28,7 @@ from pyconsul_template.data.records import (
     spellings,
 )
 from pyconsul_template.data.vault_records import VAULT_RECORDS
+from pyconsul_template.jinja import idioms
 from pyconsul_template.jinja.effects import (
     Effects,
     assigned_names,
@@ -70,6 +71,7 @@ class TemplateCompiler(CodeGenerator):
 
     def visit_Template(self, node: nodes.Template, frame: Frame | None = None) -> None:
         """Compile one file."""
+        idioms.rewrite(node)
         self._bound = bound_names([node])
         self._functions = self.environment.globals.keys() - self._bound
         self._loops: list[nodes.For] = []

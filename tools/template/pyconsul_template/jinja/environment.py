@@ -26,7 +26,7 @@ from pyconsul_template.data.lookup_types import RecordType
 from pyconsul_template.data.lookups import QueryTracker
 from pyconsul_template.data.modifications import Modifications
 from pyconsul_template.data.pending import PENDING, NotReady, Pending, joined
-from pyconsul_template.data.records import spellings
+from pyconsul_template.data.records import Row, spellings
 from pyconsul_template.jinja import builtins, header
 from pyconsul_template.jinja.compiler import FIELDS, RECORDS, TemplateCompiler
 from pyconsul_template.jinja.effects import MODIFYING_METHODS, walk
@@ -84,7 +84,7 @@ def _below(value: Undefined) -> Undefined:
 
 def _add(left: Any, right: Any) -> Any:
     """Add two values. Tags are tuples, which Python does not add to lists."""
-    if {left.__class__, right.__class__} == {list, tuple}:
+    if {left.__class__, right.__class__} in ({list, tuple}, {list, Row}):
         return [*left, *right]
     return left + right
 

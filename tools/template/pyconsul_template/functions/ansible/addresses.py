@@ -7,6 +7,7 @@ to a valid value give ``None``.
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -22,7 +23,11 @@ def _parsed(value: Any) -> tuple[str, Ip]:
     if address.isdecimal() and value != 0:
         address = str(ipaddress.ip_address(int(address)))
     text = address + slash + prefix
-    return text, ipaddress.ip_interface(text)
+    ip, zone = ipaddress.ip_interface(text), address.partition("%")[2]
+    # Python accepts any text as a zone, even several lines.
+    if zone and not (ip.is_link_local and re.fullmatch(r"[\w.-]{1,15}", zone, re.A)):
+        raise ValueError(f"{text!r} has an invalid zone")
+    return text, ip
 
 
 def _network(value: Any) -> Any:
@@ -217,14 +222,21 @@ def ipsubnet(value: Any, query: int | str = "", index: int | None = None) -> str
 
 def network_in_network(value: Any, test: Any) -> bool:
     """Return whether the address or network ``test`` is in the network ``value``."""
-    outer, inner = _network(value), _network(test)
+    outer = _network(value)
+    try:
+        inner = _network(test)
+    except ValueError:
+        return False  # For example, an instance's address can be a host name.
     return outer.version == inner.version and inner.subnet_of(outer)
 
 
 def network_in_usable(value: Any, test: Any) -> bool:
     """Return whether ``test`` is within the host addresses of the network ``value``."""
-    (first, last), inner = _usable(_parsed(value)[1]), _network(test)
-    return network_in_network(value, test) and first <= inner[0] <= inner[-1] <= last
+    first, last = _usable(_parsed(value)[1])
+    if not network_in_network(value, test):
+        return False
+    inner = _network(test)
+    return first <= inner[0] <= inner[-1] <= last
 
 
 def reduce_on_network(value: Any, network: Any) -> list[Any]:

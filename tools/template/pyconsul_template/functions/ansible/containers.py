@@ -10,16 +10,8 @@ from typing import Any, cast
 from jinja2 import Environment, StrictUndefined, Undefined, pass_environment
 from jinja2.filters import make_attrgetter
 
+from pyconsul_template.data.records import Row
 from pyconsul_template.functions.helpers import REPEAT_MAX
-
-
-class Row(tuple[Any, ...]):
-    """A tuple that prints as a list, as tuples do in Ansible."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return repr(list(self))
 
 
 def is_list(value: object) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import msgspec
 import yaml
+from jinja2 import Undefined
 
 from pyconsul_support.formats.yaml_load import DEPTH_MAX, NODES_MAX
 from pyconsul_template.functions.helpers import parse_json
@@ -22,6 +23,8 @@ _ANSIBLE_OPTIONS = ("preprocess_unsafe", "vault_to_text")
 
 
 def _plain(value: object) -> Any:
+    if isinstance(value, Undefined):
+        return str(value)
     if isinstance(value, str):
         return "".join(value)  # A subclass, such as Markup.
     return list(cast("Iterable[Any]", value))

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_support.formats.pyregex import PythonRegex, compile_python
-from pyconsul_template.functions.ansible.containers import Row
+from pyconsul_template.data.records import Row
 
 
 def _compiled(pattern: str, ignorecase: bool, multiline: bool) -> PythonRegex:

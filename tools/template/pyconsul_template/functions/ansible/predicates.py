@@ -136,7 +136,16 @@ def version(
     if "" in (str(value), str(version)):
         raise ValueError("a version cannot be empty")
     key = _strict if strict else _VERSION_TYPES[version_type]
-    return _OPERATORS[operator](key(str(value)), key(str(version)))
+    compare, texts = _OPERATORS[operator], [str(value), str(version)]
+    if key is _loose and compare not in (eq, ne):
+        # A word sorts after every number, so a prefix would decide the comparison.
+        texts = [re.sub(r"^[vV](?=\d)", "", text) for text in texts]
+        has_numbers = all(re.search(r"\d", text) for text in texts)
+        if has_numbers and texts[0][0].isdecimal() != texts[1][0].isdecimal():
+            raise ValueError(
+                f"cannot order {value!r} and {version!r}; remove the prefix"
+            )
+    return compare(*map(key, texts))
 
 
 issubset, issuperset, isnan, version_compare = subset, superset, nan, version

@@ -14,7 +14,7 @@ from urllib import parse
 
 from jinja2 import Undefined
 
-from pyconsul_template.functions.ansible.containers import Row
+from pyconsul_template.data.records import Row
 
 _COMMENTS = {
     "plain": ("", "# ", ""),
