@@ -197,7 +197,7 @@ def test_json_of_other_servers(tmp_path: Path, start: Start, web: int) -> None:
     one.wrote("out", "1,2 1")
     # An outage, or what is no JSON, leaves what there was.
     Answers.status = 500
-    one.said("queries are failing, output files are not updated")
+    one.said("queries are failing")
     Answers.status, Answers.body = 200, b"<html>"
     one_more = len(Answers.asked) + 2
     until("it is asked", lambda: len(Answers.asked) >= one_more)

@@ -1,11 +1,17 @@
 """A written change stays pending until its command has succeeded."""
 
 import json
+import os
 import signal
 
 import pytest
 from running_agent import free_port
 from template_process import run, starter, until
+
+from pyconsul_client.oneshot import request
+from pyconsul_client.options import resolve
+
+MARKERS = ".local/state/pyconsul/pending-commands/*"
 
 
 @pytest.fixture
@@ -36,6 +42,12 @@ def status(folder):
     return run(folder, "status", "-config=c.json")
 
 
+def verdicts(folder):
+    address = json.loads((folder / "c.json").read_text())["status_addr"]
+    health = request("GET", "/health", options=resolve({}, address=address))[0]
+    return status(folder).returncode, health
+
+
 @pytest.mark.parametrize("kind", ["template", "notify", "atomic_dir"])
 def test_a_failed_command_survives_reloads(start, configure, tmp_path, kind):
     configure("false", kind)
@@ -49,7 +61,7 @@ def test_a_failed_command_survives_reloads(start, configure, tmp_path, kind):
     configure("cp d/out live", kind)
     tool.send(signal.SIGHUP)
     tool.wrote("live", "1")
-    until("status succeeds", lambda: status(tmp_path).returncode == 0)
+    until("status succeeds", lambda: verdicts(tmp_path) == (0, 200))
 
 
 @pytest.mark.parametrize("kind", ["template", "notify", "atomic_dir"])
@@ -60,9 +72,11 @@ def test_a_failed_command_survives_restarts(start, configure, tmp_path, kind):
         tool.said("retrying in")
         tool.send(stop)
         tool.process.wait(60)
+        assert len(list(tmp_path.glob(MARKERS))) == 1
+        assert os.listdir(tmp_path / "d") == ["out"]
     configure("cp d/out live", kind)
     start("-config=c.json").wrote("live", "1")
-    until("no marker is left", lambda: not any(tmp_path.rglob(".pyconsul-pending-*")))
+    until("no marker is left", lambda: not any(tmp_path.glob(MARKERS)))
 
 
 def test_a_command_that_ends_the_tool_is_resumed_once(start, configure, tmp_path):
@@ -72,26 +86,46 @@ def test_a_command_that_ends_the_tool_is_resumed_once(start, configure, tmp_path
     assert (tmp_path / "runs").read_text() == "xx"
 
 
-def test_a_command_that_a_reload_interrupts_runs_again(start, configure, tmp_path):
-    configure("if mkdir started; then sleep 25; else cp d/out live; fi")
+def test_a_marker_of_version_0_4_is_honoured_once(start, configure, tmp_path):
+    configure("ls -A d >> runs")
+    (tmp_path / "d").mkdir()
+    (tmp_path / "d/out").write_text("1")
+    (tmp_path / "d/.pyconsul-pending-762069bc07a6").touch()
+    for _ in range(2):
+        assert start("-once", "-config=c.json").process.wait(60) == 0
+    assert (tmp_path / "runs").read_text() == "out\n"
+
+
+def test_a_command_that_reloads_the_tool_finishes(agent, start, configure, tmp_path):
+    configure("printf '<' >> runs; kill -HUP $PPID; sleep 0.2; cat d/out >> runs")
     tool = start("-config=c.json")
-    until("the command runs", (tmp_path / "started").exists)
-    tool.send(signal.SIGHUP)
-    tool.wrote("live", "1")
+    tool.said("configuration reloaded")
+    agent.put("/v1/kv/app/v", b"2")
+    tool.said("configuration reloaded", 2)
+    assert (tmp_path / "runs").read_text() == "<1<2"
 
 
-@pytest.mark.parametrize(("value", "log"), [(b"x", "keeping"), (b"2", "rolled back")])
+def test_a_failing_command_that_reloads_the_tool_backs_off(start, configure):
+    configure("kill -HUP $PPID; sleep 0.2; false")
+    start("-config=c.json").said("retrying in 2s")
+
+
+@pytest.mark.parametrize(
+    ("value", "log"), [(b"x", "keeping"), (b"2", "rolled back"), (b"3", "not updated")]
+)
 def test_status_fails_until_the_value_is_reverted(
     agent, start, configure, tmp_path, value, log
 ):
-    configure("grep 1 d/out > live", on_command_error="rollback")
+    configure(
+        "grep 1 d/out > live", on_command_error="rollback", check="grep -v 3 {{path}}"
+    )
     tool = start("-config=c.json")
     tool.wrote("live", "1\n")
     agent.put("/v1/kv/app/v", value)
     tool.said(log)
-    assert status(tmp_path).returncode == 14
+    assert verdicts(tmp_path) == (14, 503)
     agent.put("/v1/kv/app/v", b"1")
-    until("status succeeds", lambda: status(tmp_path).returncode == 0)
+    until("status succeeds", lambda: verdicts(tmp_path) == (0, 200))
 
 
 def test_status_fails_while_a_childs_reload_does(agent, start, configure, tmp_path):
@@ -105,9 +139,16 @@ def test_status_fails_while_a_childs_reload_does(agent, start, configure, tmp_pa
     tool.said("started")
     agent.put("/v1/kv/app/v", b"2")
     tool.said("retrying in")
-    assert status(tmp_path).returncode == 14
+    assert verdicts(tmp_path) == (14, 503)
     (tmp_path / "works").touch()
-    until("status succeeds", lambda: status(tmp_path).returncode == 0)
+    until("status succeeds", lambda: verdicts(tmp_path) == (0, 200))
+
+
+def test_status_fails_before_the_first_render(start, configure, tmp_path):
+    configure("true", contents="{{ key('app/absent') }}")
+    start("-config=c.json")
+    until("it waits", lambda: "waits for key" in status(tmp_path).stdout)
+    assert verdicts(tmp_path) == (14, 503)
 
 
 def test_status_fails_while_a_lookup_is_denied(start, configure, tmp_path):

@@ -37,7 +37,7 @@ def test_defaults_are_the_references() -> None:
     assert (retry.backoff, retry.max_backoff) == (0.25, 60.0)
     assert settings.options.url == "http://127.0.0.1:8500"
     assert (plan.wait, plan.command, plan.check) == (None, None, None)
-    assert plan.error_fatal
+    assert plan.error_fatal is None
     assert not plan.command_error_fatal
 
 

@@ -32,6 +32,30 @@ def test_a_template_is_due_again_only_after_its_last_answer() -> None:
     assert e.due(0.0) == [0]
 
 
+def test_a_changed_result_ends_the_wait_for_an_abandoned_query() -> None:
+    e = engine()
+    e.rendered(0, outcome("ab", waiting="b"), 0.0)
+    assert e.changed("a", 1.0)
+    assert e.due(1.0) == [0]
+    e.rendered(0, outcome("ac", missing="c"), 1.0)
+    assert e.wanted() == {"a", "c"}
+
+
+def test_an_edited_template_does_not_wait_for_its_old_queries() -> None:
+    e = engine()
+    e.rendered(0, outcome("a", waiting="a"), 0.0)
+    e.touch(0, 1.0)
+    assert e.due(1.0) == [0]
+
+
+def test_a_failing_query_does_not_delay_the_other_results() -> None:
+    e = engine()
+    e.rendered(0, outcome("ab", waiting="ab"), 0.0)
+    e.changed("a", 0.0)
+    e.failed("b")
+    assert e.due(0.0) == [0]
+
+
 def test_passes_repeat_until_nothing_new_is_asked() -> None:
     e = engine()
     e.rendered(0, outcome("a", waiting="a"), 0.0)
@@ -146,6 +170,6 @@ def test_a_failed_template_waits_for_a_change_of_its_data() -> None:
     e = engine()
     used = frozenset("a")
     e.rendered(0, Outcome(used, frozenset(), frozenset(), failed=True), 0.0)
-    assert e.due(100.0) == []
+    assert (e.due(100.0), e.next_timer()) == ([], None)
     e.changed("a", 101.0)
     assert e.due(101.0) == [0]

@@ -16,9 +16,11 @@ from template_fakes import FakeViews, pair
 
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
+from pyconsul_support.runtime.daemon import background
+from pyconsul_template.actions import commands
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import RunError, TemplateError
-from pyconsul_template.output import files, retries
+from pyconsul_template.output import files
 from pyconsul_template.settings.build import settings_from_dict
 
 Q = Queries()
@@ -67,7 +69,8 @@ class Bench:
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Bench:
+def bench(tmp_path: Path, tmp_path_factory, monkeypatch) -> Bench:
+    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path_factory.mktemp("state")))
     return Bench(tmp_path)
 
 
@@ -222,6 +225,81 @@ async def test_an_error_that_is_not_fatal_heals_with_the_data(bench: Bench) -> N
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize("fatal", [{}, {"error_fatal": True}])
+@pytest.mark.parametrize(
+    ("text", "bad"),
+    [
+        ("{{ 4 // key('n') | int }}", "0"),
+        ("{{ key('n') | parse_json }}", "{"),
+        ("{{ '012'.index(key('n')) }}", "x"),
+        ("{{ key(key('n')) }}", "a@@"),
+        ("{{ key('n', required=true) }}", None),
+        ("{{ key('n') }}", "\N{EURO SIGN}"),
+    ],
+)
+async def test_a_later_error_is_fatal_only_on_request(bench, text, bad, fatal):
+    bench.set("n", "2")
+    bench.set("2", "2")
+    runner = bench.start(bench.block(text, encoding="ascii", **fatal))
+    async with background(runner.run()) as (task,):
+        await bench.until(1)
+        bench.set("n", bad)
+        await bench.until(lambda: runner.states[0].error)
+        assert bench.out() == "2"
+        bench.set("n", "2")
+        await bench.until(task.done if fatal else lambda: not runner.states[0].error)
+
+
+def checked_block(bench, kind, **more):
+    """Return a template for ``d/out`` and its configuration, with these options."""
+    if kind == "atomic_dir":
+        block = {"contents": "x", "destination": "out", "atomic_dir": "d"}
+        return block, {"atomic_dir": {"d": {"path": str(bench.folder / "d"), **more}}}
+    if kind == "for_each":
+        return bench.block("x", "d/{{ item }}", for_each="['out']", **more), {}
+    return bench.block("x", "d/out", **more), {}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("kind", ["file", "for_each", "atomic_dir"])
+async def test_a_check_is_repeated_for_a_new_file_before_children_start(
+    bench, monkeypatch, kind
+):
+    monkeypatch.setattr(commands, "COMMAND_RETRY_S", 60)
+    block, config = checked_block(bench, kind, check=f"test -e {bench.folder}/pem")
+    blocks, seen = [block, bench.block("{{ key('pem') }}", "pem")], []
+    settings = settings_from_dict({"template": blocks, **config})
+    runner = Runner(settings, print, on_pass=lambda _: seen.append(bench.out("d/out")))
+    bench.runner, bench.views.on_change = runner, runner.changed
+    runner.prepare(bench.views)
+    async with background(runner.run()) as (task,):
+        await bench.until(lambda: runner.states[0].error)
+        bench.set("pem", "certificate")
+        await bench.until(lambda: seen or task.done())
+    assert (seen[0], runner.states[0].error) == ("x", "")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("kind", ["file", "for_each", "atomic_dir", "plugin"])
+async def test_a_failure_lasts_as_long_as_its_outside_cause(bench, monkeypatch, kind):
+    monkeypatch.setattr(commands, "COMMAND_RETRY_S", 0.01)
+    needed = bench.folder / "needed"
+    block, config = checked_block(bench, kind, check=f"test -e {needed}")
+    if kind == "plugin":
+        text = f'{{{{ plugin "test" "-e" "{needed}" }}}}x'
+        block = bench.block(text, "d/out", error_fatal=False)
+    runner = bench.start(block, **config)
+    state = runner.states[0]
+    async with background(runner.run()):
+        await bench.until(lambda: state.error)
+        await bench.until(lambda: not state.error or state.renders > 3)
+        assert state.error
+        needed.touch()
+        await bench.until(lambda: not state.error)
+    assert bench.out("d/out") == "x"
+
+
+@pytest.mark.anyio
 async def test_a_value_of_another_shape_keeps_the_old_file(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -275,8 +353,8 @@ async def test_a_value_that_does_not_parse_keeps_the_old_file(
         with pytest.raises(TemplateError, match=r"contents:1: .*\(key app/size\)$"):
             await bench.start(bench.block(text, syntax=syntax), **more).run()
     # After a reload the files are there from before.
-    runner = bench.start(bench.block(text, syntax=syntax))
-    runner.has_previous_output = True
+    last, runner = runner, bench.start(bench.block(text, syntax=syntax))
+    runner.take_over(last)
     async with asyncio.TaskGroup() as group:
         task = group.create_task(runner.run())
         await bench.until(1)
@@ -458,8 +536,7 @@ async def test_an_outage_is_told_once_and_its_end_too(
         await bench.until(lambda: len(caplog.messages) == 2)
         task.cancel()
     assert caplog.messages == [
-        "2 of 2 queries are failing, output files are not updated; "
-        "first error: refused",
+        "2 of 2 queries are failing; first error: refused",
         "all queries succeed again",
     ]
 
@@ -538,7 +615,7 @@ async def test_a_failed_write_changes_nothing_and_is_retried(
         original(staged, *args)
 
     monkeypatch.setattr(files, step, fail_on_last)
-    monkeypatch.setattr(retries, "COMMAND_RETRY_S", 0.01)
+    monkeypatch.setattr(commands, "COMMAND_RETRY_S", 0.01)
     text = KEY_PAIR + '{{ key "a" | writeToFile "last" "" "" "" }}'
     block = bench.block(text, syntax="gotemplate")
     names, config = ["key", "last", "out"], {}

@@ -15,8 +15,8 @@ from pyconsul_template.data.result import Outcome, Output, Rendered
 from pyconsul_template.errors import ConfigError, OutputError
 from pyconsul_template.output import directory_swap as swapping
 from pyconsul_template.output.directory_swap import FileContent
+from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.variables import Variables
-from pyconsul_template.output.writer import TemplateState
 from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import Settings, Target

@@ -168,7 +168,7 @@ def _status(call: ToolArguments) -> int:
         print(json.dumps(document, indent=2))
     else:
         print(overview(status), end="")
-    return FAILED if status.has_failed else OK
+    return FAILED if status.problem else OK
 
 
 def _run_loop(work: Coroutine[Any, Any, int]) -> int:

@@ -9,26 +9,18 @@ ConfigError = SettingsError
 
 
 class TemplateError(Exception):
-    """A template is invalid or failed to render; the message is ``file:line: text``."""
+    """A template is invalid or failed to render; the message is ``file:line: text``.
 
-    def __init__(self, path: str, line: int | None, text: str) -> None:
-        self.path = path
-        self.line = line
-        self.text = text
-        where = path if line is None else f"{path}:{line}"
-        super().__init__(f"{where}: {text}")
-
-
-class DataError(TemplateError):
-    """A valid template failed because of a value that it read.
-
-    The render might succeed once the data changes. ``origin`` lists the KV keys that
-    the value came from, if they are known.
+    ``origin`` lists the KV keys that an invalid value came from, if they are known.
     """
 
-    def __init__(self, path: str, line: int | None, text: str, origin: str) -> None:
-        self.origin = origin
-        super().__init__(path, line, f"{text} ({origin})" if origin else text)
+    def __init__(
+        self, path: str, line: int | None, text: str, origin: str = ""
+    ) -> None:
+        self.path, self.line, self.origin = path, line, origin
+        self.text = f"{text} ({origin})" if origin else text
+        where = path if line is None else f"{path}:{line}"
+        super().__init__(f"{where}: {self.text}")
 
 
 class GoExecError(Exception):

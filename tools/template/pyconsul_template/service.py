@@ -380,14 +380,22 @@ class Service:
         while True:
             await self._daemon.reload_requested.wait()
             self._daemon.begin_reload()
+            runner = self._runner
             try:
-                return self._load()
+                settings = self._load()
             except (ConfigError, TemplateError) as error:
                 if self._settings.on_reload_error == "die":
                     raise
                 log.error("%s; keeping the previous configuration", error)
-                if self._runner is not None and self._runner.engine.all_rendered():
+                if runner is not None and runner.engine.all_rendered():
                     self._daemon.systemd.ready()
+                continue
+            if runner is not None:
+                if runner.is_passing and runner.engine.all_rendered():
+                    # The running command might be waiting in ``systemctl reload``.
+                    self._daemon.systemd.ready()
+                await runner.pause()
+            return settings
 
     def _after_pass(self, action: str) -> None:
         assert self._runner is not None

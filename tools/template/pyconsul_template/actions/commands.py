@@ -44,6 +44,11 @@ COMMAND_RETRY_S = 1.0
 COMMAND_RETRY_MAX_S = 60.0
 
 
+def retry_delay(failures: int) -> float:
+    """Return the seconds before a failed command, render or write is repeated."""
+    return backoff_delay(failures, COMMAND_RETRY_S, COMMAND_RETRY_MAX_S)
+
+
 class Change(Struct, frozen=True):
     """A destination file that a render created or replaced."""
 
@@ -78,7 +83,6 @@ class _Retry(Struct):
 
     failures: int
     at: float
-    environment: dict[str, str]
     due: _ScheduledCommand
 
 
@@ -99,6 +103,7 @@ class Commands:
         self._haproxies: dict[str, Haproxy] = {}
         self.errors: dict[Command, str] = {}
         """The error of each command whose last run failed."""
+        self.has_delayed_reload = False
         self.failures = 0
         """The number of failed runs."""
         self.ran_at: dict[Command, float] = {}
@@ -121,8 +126,14 @@ class Commands:
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
 
+    def inherit_backoff(self, last: Commands) -> None:
+        """Keep the delay of a failing command that might have caused the reload."""
+        for command, retry in last._retries.items():
+            if last.has_delayed_reload and (due := self._due.pop(command, None)):
+                self._retries[command] = _Retry(retry.failures, retry.at, due)
+
     def unapplied(self) -> list[Change]:
-        """Return the changes whose command is due, has failed or was interrupted."""
+        """Return the changes whose command is due or has failed."""
         return [change for own in self._unapplied.values() for change in own.values()]
 
     def forget_rollback(self, plan: TemplatePlan) -> None:
@@ -160,17 +171,15 @@ class Commands:
         for command, retry in list(self._retries.items()):
             is_due = command not in self._due and retry.at <= now
             if is_due and await self._may_run(at_end):
-                await self._run(command, retry.environment, retry.due)
+                await self._run(command, retry.due)
         failed: list[str] = []
         for command in list(self._due):
             if not await self._may_run(at_end):
                 break
             pending = self._due.pop(command)
-            paths = list(self._unapplied[command])
-            environment = self._environment_of(pending.plan, paths)
-            error = await self._run(command, environment, pending)
+            error = await self._run(command, pending)
             if error is not None and pending.rolls_back:
-                await self._roll_back(command, pending, environment)
+                await self._roll_back(command, pending)
                 self._forget_changes(command)
                 outdated = self._rolled_back.setdefault(command, set())
                 outdated.update(change.plan.destination for change in pending.changes)
@@ -204,7 +213,7 @@ class Commands:
         return self._once
 
     async def _run(
-        self, command: Command, environment: dict[str, str], due: _ScheduledCommand
+        self, command: Command, due: _ScheduledCommand
     ) -> CommandError | None:
         resumed = [change.plan for change in due.changes if change.is_resumed]
         try:
@@ -214,10 +223,10 @@ class Commands:
                 # Otherwise, a command that restarts the tool would run forever.
                 for plan in resumed:
                     pending_marker.remove(plan)
-            await self._execute(command, environment, due)
+            await self._execute(command, due)
         except CommandError as error:
-            for plan in resumed:
-                pending_marker.create(plan)
+            for change in due.changes if command not in self.errors else ():
+                pending_marker.create(change.plan, logging.WARNING)
             self.errors[command] = str(error)
             self.failures += 1
             if due.rolls_back:
@@ -225,9 +234,9 @@ class Commands:
                 return error
             before = self._retries.get(command)
             failures = 1 if before is None else before.failures + 1
-            delay = backoff_delay(failures, COMMAND_RETRY_S, COMMAND_RETRY_MAX_S)
+            delay = retry_delay(failures)
             at = anyio.current_time() + delay
-            self._retries[command] = _Retry(failures, at, environment, due)
+            self._retries[command] = _Retry(failures, at, due)
             if due.is_fatal or self._once:
                 log.error("command %s", error)
             else:
@@ -246,17 +255,14 @@ class Commands:
         for change in self._unapplied.pop(command, {}).values():
             pending_marker.remove(change.plan)
 
-    async def _execute(
-        self, command: Command, environment: dict[str, str], due: _ScheduledCommand
-    ) -> None:
+    async def _execute(self, command: Command, due: _ScheduledCommand) -> None:
+        environment = self._environment_of(due.plan, list(self._unapplied[command]))
         async with AsyncExitStack() as reloads:
             for address in {change.plan.haproxy for change in due.changes} - {""}:
                 await reloads.enter_async_context(self.haproxy(address).reload())
             await run_command(command, environment)
 
-    async def _roll_back(
-        self, command: Command, due: _ScheduledCommand, environment: dict[str, str]
-    ) -> None:
+    async def _roll_back(self, command: Command, due: _ScheduledCommand) -> None:
         reason = self.errors.get(command, "")
         for change in due.changes:
             if not change.plan.rolls_back:
@@ -267,10 +273,12 @@ class Commands:
             except OutputError as error:
                 log.error("command %s; rollback failed: %s", reason, error)
             else:
-                log.error("command %s; rolled back %s", reason, path)
+                # A retry would give the service the failed file again and again.
+                until = "until the data changes or the tool is reloaded (SIGHUP)"
+                log.error("command %s; rolled back %s %s", reason, path, until)
         if any(change.plan.rolls_back and not change.is_new for change in due.changes):
             try:
-                await self._execute(command, environment, due)
+                await self._execute(command, due)
             except CommandError as error:
                 log.error("command %s, also after the rollback", error)
             else:

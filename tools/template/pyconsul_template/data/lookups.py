@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jinja2 import Undefined, UndefinedError
+from jinja2 import Undefined
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -41,12 +41,7 @@ from pyconsul_template.data.source import (
     text_of,
     whole_pair,
 )
-from pyconsul_template.errors import (
-    CallError,
-    DataError,
-    GoExecError,
-    TemplateError,
-)
+from pyconsul_template.errors import CallError, TemplateError
 
 T = TypeVar("T")
 
@@ -160,14 +155,9 @@ class QueryTracker:
             text = redacted(error, text)
         while isinstance(error, CallError) and isinstance(error.__cause__, CallError):
             error = error.__cause__
-        is_bad_lookup = isinstance(error.__cause__, BadLookupError)
-        if is_bad_lookup or not isinstance(
-            error, GoExecError | UndefinedError | TypeError
-        ):
-            return TemplateError(path, line, text)
         values = error.values if isinstance(error, CallError) else ()
         texts = {value.strip() for value in values if isinstance(value, str)}
-        return DataError(path, line, text, ", ".join(self._keys_of(texts)))
+        return TemplateError(path, line, text, ", ".join(self._keys_of(texts)))
 
     def _keys_of(self, texts: set[str]) -> list[str]:
         """Return the KV keys that this render has read whose values are in ``texts``.

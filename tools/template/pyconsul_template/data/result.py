@@ -53,7 +53,7 @@ class Outcome(Struct, Generic[Q], frozen=True):
     missing: frozenset[Q]
     """Required queries whose result is empty, such as a key that does not exist."""
     failed: bool = False
-    """Whether the render raised an error; it is retried only when its data changes."""
+    """Whether the render raised an error."""
     has_secrets: bool = False
     """Whether the template reads secrets, so that its output must not be shown."""
 

@@ -3,13 +3,14 @@
 Each render reports the queries that it used. The engine stores these queries for each
 template, and schedules a new render when one of their results changes.
 
-A template is not rendered while one of its queries has no result yet, because its
-output would be discarded. A render can discover new queries, so rendering and waiting
-repeat until a render has all its data. Such a render is called complete.
+A render can discover new queries, so rendering and waiting repeat until a render has
+all its data. Such a render is called complete. The next render waits until each new
+query has a result or has failed, so that thousands of first results cause one render.
+Any other change ends that wait, because the template might no longer need the queries.
 
 After a complete render, the queries that it used replace the template's stored queries.
-After an incomplete render, they are added to the stored queries, because a loop over
-pending data does not run the queries in its body.
+An incomplete render also keeps the stored queries that have a result, because a loop
+over pending data does not run the queries in its body.
 
 A template's ``wait`` setting has a minimum and a maximum time, and delays every render
 except the initial one. The render starts when the data has been unchanged for the
@@ -43,6 +44,8 @@ class _Template(Struct, Generic[Q]):
     wait: Wait | None
     used: frozenset[Q] = frozenset()
     waiting: set[Q] = field(default_factory=set[Q])
+    in_flight: set[Q] = field(default_factory=set[Q])
+    """The queries in ``waiting`` that delay the next render."""
     missing: frozenset[Q] = frozenset()
     is_rendered: bool = False
     burst: Burst | None = None
@@ -52,7 +55,7 @@ class _Template(Struct, Generic[Q]):
 
     def due_at(self) -> float | None:
         """Return when this changed template is due, or ``None`` while it lacks data."""
-        if self.waiting:
+        if self.in_flight:
             return None
         return self.burst.ends_at() if self.burst and self.is_rendered else 0.0
 
@@ -78,25 +81,33 @@ class Engine(Generic[Q]):
         """
 
     def changed(self, query: Q, now: float) -> bool:
-        """Record that the result of ``query`` has arrived or changed.
-
-        Returns ``True`` if a template that uses the query now has results for all its
-        queries. Such a template must be rendered again, either now or after its
-        ``wait`` period.
-        """
+        """Record a new result of ``query``; return whether a render is scheduled."""
         may_be_due = False
         for index in self._users.get(query, ()):
             template = self._templates[index]
-            template.waiting.discard(query)
-            self.touch(index, now)
-            may_be_due |= not template.waiting
+            self.touch(index, now, query)
+            may_be_due |= not template.in_flight
             if len(template.causes) < CAUSES_MAX:
                 template.causes[query] = None
         return may_be_due
 
-    def touch(self, index: int, now: float) -> None:
-        """Schedule a render of template ``index``, whose data or files changed."""
+    def failed(self, query: Q) -> None:
+        """Stop delaying renders for the first result of ``query``."""
+        for index in self.users(query):
+            self._templates[index].in_flight.discard(query)
+
+    def retry(self, index: int) -> None:
+        """Schedule a render of template ``index`` without starting its ``wait``."""
+        self._changed.add(index)
+
+    def touch(self, index: int, now: float, query: Q | None = None) -> None:
+        """Schedule a render of template ``index``, whose ``query`` or files changed."""
         template = self._templates[index]
+        if query in template.waiting:
+            template.waiting.remove(query)
+            template.in_flight.discard(query)
+        else:
+            template.in_flight.clear()
         if template.burst is not None:
             template.burst.changed(now)
         elif template.wait is not None:
@@ -118,21 +129,24 @@ class Engine(Generic[Q]):
         Returns the queries whose changes triggered that render.
         """
         template = self._templates[index]
-        used = outcome.used if outcome.complete else template.used | outcome.used
+        used = outcome.used
+        if not outcome.complete:
+            used |= template.used - template.waiting
         for query in template.used - used:
             self._forget(query, index)
         for query in used - template.used:
             self._users.setdefault(query, set()).add(index)
         template.used = used
         template.waiting = set(outcome.waiting)
+        template.in_flight = set(outcome.waiting)
         template.missing = outcome.missing
         template.burst = None
         self._changed.discard(index)
-        if outcome.complete:
+        if outcome.complete and not template.is_rendered:
+            template.is_rendered = True
+            self._unrendered -= 1
+        if not (outcome.waiting or outcome.missing):
             template.blocked_since = None
-            if not template.is_rendered:
-                template.is_rendered = True
-                self._unrendered -= 1
         elif template.blocked_since is None:
             template.blocked_since = now
             template.report_at = now + BLOCKED_REPORT_AFTER_S
@@ -207,11 +221,10 @@ class Engine(Generic[Q]):
         """
         due: dict[int, frozenset[Q]] = {}
         for index, template in enumerate(self._templates):
-            needs = template.missing | template.waiting
-            if template.blocked_since is None or not needs or template.report_at > now:
-                continue
-            template.report_at = now + BLOCKED_REPORT_EVERY_S
-            due[index] = needs
+            if template.blocked_since is not None and template.report_at <= now:
+                template.report_at = now + BLOCKED_REPORT_EVERY_S
+                if needs := template.missing | template.waiting:
+                    due[index] = needs
         return due
 
     def next_timer(self) -> float | None:

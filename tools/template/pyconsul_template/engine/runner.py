@@ -2,13 +2,15 @@
 
 Each pass of the loop renders the templates whose data has changed and replaces the
 files whose content differs. It then runs each distinct command of those templates once,
-in configuration order.
+in configuration order. A template whose render, check or write has failed is rendered
+again with backoff, because the cause can be outside its data.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable
 from operator import attrgetter
@@ -20,7 +22,7 @@ from pyconsul_client.advice import WARNINGS_MAX, is_denied
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.queries import Query
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_template.data.result import Rendered
+from pyconsul_template.data.result import Outcome, Rendered
 from pyconsul_template.data.source import (
     Entry,
     Source,
@@ -32,16 +34,11 @@ from pyconsul_template.data.source import (
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine.core import Engine
 from pyconsul_template.engine.key_timeouts import KeyTimeouts, describe_entries
-from pyconsul_template.errors import (
-    ConfigError,
-    DataError,
-    RunError,
-    TemplateError,
-)
+from pyconsul_template.errors import ConfigError, OutputError, RunError, TemplateError
 from pyconsul_template.languages import AnyTemplate, open_template
 from pyconsul_template.output.delivery import Delivery
+from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.variables import without_values
-from pyconsul_template.output.writer import TemplateState
 from pyconsul_template.settings.directories import list_templates
 from pyconsul_template.settings.plans import Settings, TemplatePlan, TemplateSource
 
@@ -126,8 +123,8 @@ class Runner:
         self.on_edit: Callable[[], None] | None = None
         """If set, it is called for an edited template, which is then not compiled."""
         self._edited: set[Path] = set()
-        self.is_passing = False
-        """Whether a pass is rendering, writing or running commands."""
+        self._passing = asyncio.Lock()
+        self._is_paused = False
         self.renders = 0
         """The number of renders, including incomplete ones."""
 
@@ -135,6 +132,18 @@ class Runner:
     def settings(self) -> Settings:
         """The settings of this run."""
         return self._settings
+
+    @property
+    def is_passing(self) -> bool:
+        """Whether a pass is rendering, writing or running commands."""
+        return self._passing.locked()
+
+    async def pause(self) -> None:
+        """Let the current pass and its commands finish, and start no other pass."""
+        if not self._is_paused:
+            self._is_paused = True
+            self.delivery.commands.has_delayed_reload = self.is_passing
+            await self._passing.acquire()
 
     def changed(self, query: Query) -> None:
         """Record that a query's result changed, and wake the render loop."""
@@ -158,6 +167,8 @@ class Runner:
         templates have been rendered.
         """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
+        if entry := self._source and self._source.find(query):
+            self.engine.failed(entry)
         if getattr(error, "is_fatal", False):
             self._abort(f"{describe(query)}: {error}")
         if _is_rejected(query, error):
@@ -210,8 +221,8 @@ class Runner:
         self.has_previous_output = (
             last.has_previous_output or last.engine.all_rendered()
         )
-        if self.has_previous_output:
-            self.delivery.keep_running()
+        for state in self.states:
+            state.has_output = self.has_previous_output
         self.delivery.child_action = last.delivery.child_action
         self.delivery.variables.inherit(last.delivery.variables)
         self.delivery.inherit_commands(last.delivery)
@@ -353,28 +364,58 @@ class Runner:
     # One pass
 
     async def _pass(self) -> None:
-        self.is_passing = True
         try:
-            await self._render_and_deliver()
+            async with self._passing:
+                while await self._render_and_deliver():
+                    pass
         except (RunError, TemplateError) as error:
             if self.on_error is None:
                 raise
             log.error("%s", error)
             self.on_error()
-        finally:
-            self.is_passing = False
 
-    async def _render_and_deliver(self) -> None:
-        due = self.engine.due(anyio.current_time())
+    async def _render_and_deliver(self) -> bool:
+        """Return whether to repeat the pass, because a check might need a new file."""
+        now = anyio.current_time()
+        unwritten = [state for state in self.states if not state.written]
+        for index, state in enumerate(self.states):
+            if state.retry_at <= now:
+                state.retry_at = math.inf
+                self.engine.retry(index)
+        due = self.engine.due(now)
         if not self._coupled.isdisjoint(due):
             ready = (i for i in self._coupled if self.engine.due_at(i) is not None)
             due, self._coupled = sorted({*due, *ready}), set()
         for index in due:
-            await self._render(index)
+            await self._update(index)
         if self.engine.has_dropped:
             self.forget_unused()
             self.engine.has_dropped = False
         await self.delivery.release(self.engine)
+        failed = [state for state in self.states if state.retry_at < math.inf]
+        if not any(state.written and not state.error for state in unwritten):
+            return False
+        for state in failed:
+            state.retry_at = now
+        return bool(failed)
+
+    async def _update(self, index: int) -> None:
+        """Render and write one template, and decide whether its error is fatal."""
+        plan, state = self._settings.templates[index], self.states[index]
+        state.has_failed, state.retry_at = False, math.inf
+        try:
+            await self._render(index)
+        except (OutputError, TemplateError) as error:
+            state.fail(str(error))
+            if self.is_held and isinstance(error, TemplateError):
+                return  # A rollout can replace the data before the first output.
+            if self._settings.once or plan.is_fatal(error, has_output=state.has_output):
+                if isinstance(error, TemplateError):
+                    raise
+                raise RunError(str(error)) from error
+            log.error("%s; keeping the previous output", error)
+        if not state.has_failed:
+            state.recover()
 
     async def _render(self, index: int) -> None:
         plan, template = self._settings.templates[index], self._templates[index]
@@ -384,40 +425,41 @@ class Runner:
         now = anyio.current_time()
         try:
             made = template.render()
-        except TemplateError as raised:
-            error = without_values(raised) if plan.variable else raised
-            self.engine.rendered(index, template.failed_outcome(), now)
-            state.error = str(error)
-            if self.is_held:
-                return  # A rollout can replace the data before the first output.
-            had_output = state.rendered_at or self.has_previous_output
-            is_recoverable = isinstance(error, DataError) and had_output
-            if self._settings.once or (plan.error_fatal and not is_recoverable):
-                raise error from None
-            log.error("%s; keeping the previous output", error)
-            return
-        finally:
-            if state.rendered_at:
-                self._rest_s += (anyio.current_time() - now) * REST_SHARE
-            self._files.add(template.files() | self._watched_sources(template))
-        causes = self.engine.rendered(index, made.outcome, now)
-        self._key_timeouts.update(
-            index, made.outcome.missing, template.key_timeouts(), now
-        )
-        state.has_secrets |= made.outcome.has_secrets
+        except TemplateError as error:
+            self._rendered(index, template.failed_outcome(), now)
+            raise (without_values(error) if plan.variable else error) from None
+        causes = self._rendered(index, made.outcome, now)
         if self.is_held:
             is_live = None if plan.atomic_dir else self.is_live
             if not (is_live and all(is_live(each.query) for each in made.outcome.used)):
                 return
-        is_first = not state.rendered_at
         if made.outcome.complete:
             state.rendered_at = time.time()
         elif isinstance(made, Rendered):
             log.debug("%s: incomplete", plan.name)
             return
-        state.error = ""
+        await self.delivery.deliver(index, made, causes, is_first=state.is_first)
+        state.is_first &= not made.outcome.complete
+        if not plan.atomic_dir and (state.written or made.outcome.complete):
+            state.has_output = True
 
-        await self.delivery.deliver(index, made, causes, is_first=is_first)
+    def _rendered(
+        self, index: int, outcome: Outcome[Entry], began: float
+    ) -> tuple[Entry, ...]:
+        """Record what a render has read; return the queries that caused it."""
+        template, state = self._templates[index], self.states[index]
+        if state.rendered_at:
+            self._rest_s += (anyio.current_time() - began) * REST_SHARE
+        state.has_secrets |= outcome.has_secrets
+        self._files.add(template.files() | self._watched_sources(template))
+        self._key_timeouts.update(
+            index, outcome.missing, template.key_timeouts(), began
+        )
+        causes = self.engine.rendered(index, outcome, began)
+        for entry in outcome.waiting:
+            if entry.view.error is not None:
+                self.engine.failed(entry)
+        return causes
 
     # Timers
 
@@ -426,6 +468,7 @@ class Runner:
             self.engine.next_timer(),
             self.delivery.next_timer(self.engine),
             self._key_timeouts.next_timer(),
+            *(state.retry_at for state in self.states),
         )
         times = [self._checks_at, *(timer for timer in timers if timer is not None)]
         if self._settings.missing_timeout:
@@ -498,8 +541,7 @@ class Runner:
         self._rejected &= failing
         if errors and not self._outage:
             log.warning(
-                "%d of %d queries are failing, output files are not updated; first "
-                "error: %s",
+                "%d of %d queries are failing; first error: %s",
                 len(errors),
                 len(wanted),
                 describe_error(errors[0].query, errors[0].view.error),

@@ -8,6 +8,7 @@ command, and a symbolic link is switched to it. The block's command is then sche
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,9 +28,8 @@ from pyconsul_template.errors import (
 from pyconsul_template.output import directory_swap as swapping
 from pyconsul_template.output.directory_swap import FileContent, Swap
 from pyconsul_template.output.files import real_path
-from pyconsul_template.output.retries import WriteRetry
+from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.transaction import FileTransaction
-from pyconsul_template.output.writer import TemplateState
 from pyconsul_template.settings.addresses import NO
 from pyconsul_template.settings.plans import (
     AtomicDirPlan,
@@ -48,10 +48,11 @@ class _FileSet(Struct):
     quiet: Quiescence
     texts: dict[int, dict[str, FileContent]]
     """Each template's latest files, by path relative to the directory."""
-    retry: WriteRetry
     writes: dict[int, tuple[Write, ...]] = {}
     """Each template's ``writeToFile`` calls that wait for the next switch."""
     was_due: bool = False
+    error: str = ""
+    """Why the last switch failed."""
 
 
 class AtomicDirs:
@@ -78,17 +79,11 @@ class AtomicDirs:
             plans = enumerate(settings.templates)
             members = {index: p for index, p in plans if p.atomic_dir == swap.name}
             quiet = Quiescence(members, swap.window_s)
-            is_fatal = any(plan.error_fatal for plan in members.values())
-            retry = WriteRetry(once=settings.once, error_fatal=is_fatal)
-            self._sets[swap.name] = _FileSet(swap, members, quiet, {}, retry)
+            self._sets[swap.name] = _FileSet(swap, members, quiet, {})
 
     def plans(self) -> dict[str, TemplatePlan]:
         """Return the plan with the command of each ``atomic_dir``, by name."""
         return {name: _as_plan(own) for name, own in self._sets.items() if own.members}
-
-    def retries(self) -> list[WriteRetry]:
-        """Return the retry schedule of each ``atomic_dir``."""
-        return [file_set.retry for file_set in self._sets.values()]
 
     def accept(self, output: Output, now: float) -> bool:
         """Buffer a template's rendered files until its ``atomic_dir`` is next updated.
@@ -129,7 +124,9 @@ class AtomicDirs:
             text = f"{file_set.plan.path} was not updated: there are no items"
             raise RejectedOutputError(text, is_blank=True)
         file_set.writes[index] = output.writes
-        if contents != before or output.writes:
+        if file_set.error:
+            self._states[index].fail(file_set.error)
+        if contents != before or output.writes or file_set.error:
             file_set.texts[index] = contents
             file_set.quiet.changed(now)
         if self._records_output:
@@ -151,7 +148,6 @@ class AtomicDirs:
             for file_set in self._sets.values()
             if file_set.was_due and (at := file_set.quiet.due_at(timers)) is not None
         ]
-        times += [retry.at for retry in self.retries() if retry.at is not None]
         return min(times, default=None)
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
@@ -168,24 +164,46 @@ class AtomicDirs:
                 self._once or not file_set.was_due or (at is not None and at <= now)
             )
             is_complete = len(file_set.texts) == len(file_set.members)
-            is_ready = at is not None and is_due and is_complete
-            if not (is_ready or file_set.retry.is_due(now)):
+            if at is None or not (is_due and is_complete):
                 continue
             file_set.quiet.done()
-            file_set.was_due = True
             try:
                 with FileTransaction() as transaction:
                     changes += await self._switch(file_set, transaction)
-            except OutputError as error:
-                self._failed(file_set, str(error))
-                file_set.retry.failed(error, now)
+            except (CommandError, OutputError) as error:
+                self._failed(file_set, error)
             else:
-                file_set.retry.succeeded()
+                self._set_error(file_set, "")
+            file_set.was_due = os.path.exists(file_set.plan.path)  # noqa: ASYNC240
         return changes
 
-    def _failed(self, file_set: _FileSet, reason: str) -> None:
+    def _failed(self, file_set: _FileSet, error: CommandError | OutputError) -> None:
+        reason = str(error)
+        is_fatal = any(
+            plan.is_fatal(error, has_output=self._states[index].has_output)
+            for index, plan in file_set.members.items()
+        )
+        if isinstance(error, CommandError):
+            reason, is_fatal = (
+                f"{file_set.plan.path} was not updated: check {error}",
+                False,
+            )
+        self._set_error(file_set, reason)
+        if is_fatal or self._once:
+            raise RunError(reason) from error
+        log.error("%s", reason)
+
+    def _set_error(self, file_set: _FileSet, reason: str) -> None:
         for index in file_set.members:
-            self._states[index].error = reason
+            state = self._states[index]
+            state.has_output = True
+            if state.error not in ("", file_set.error):
+                continue  # The template has an error of its own.
+            if reason:
+                state.fail(reason)
+            else:
+                state.recover()
+        file_set.error = reason
 
     async def _switch(
         self, file_set: _FileSet, transaction: FileTransaction
@@ -206,8 +224,6 @@ class AtomicDirs:
             action = file_set.members[index].child_action
             member = replace(_as_plan(file_set), child_action=action)
             extra_changes += transaction.stage_writes(member, writes)
-        if file_set.retry.at is not None:
-            self._failed(file_set, "")
         if not changed and live is not None and not (extra_changes and plan.check):
             for text in texts.values():
                 transaction.keep(text.target)
@@ -227,14 +243,6 @@ class AtomicDirs:
                     transaction.extra_files,
                 )
             transaction.commit(partial(swapping.switch, swap))
-        except CommandError as error:
-            swapping.discard(swap)
-            reason = f"{plan.path} was not updated: check {error}"
-            self._failed(file_set, reason)
-            if self._once:
-                raise RunError(reason) from None
-            log.error("%s", reason)
-            return []
         except BaseException:
             if real_path(plan.path) != real_path(swap.directory):
                 swapping.discard(swap)
@@ -244,7 +252,6 @@ class AtomicDirs:
         log.info("switched %s to %s", plan.path, swap.directory.name)
         for index, files in file_set.texts.items():
             if not files.keys().isdisjoint(changed):
-                self._states[index].error = ""
                 self._states[index].wrote()
         return extra_changes + self._changes(file_set, swap, changed)
 

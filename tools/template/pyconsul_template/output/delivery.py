@@ -28,16 +28,15 @@ from pyconsul_template.data.result import (
 )
 from pyconsul_template.data.source import Entry
 from pyconsul_template.errors import (
-    OutputError,
     RejectedOutputError,
     RunError,
     WriteError,
 )
 from pyconsul_template.output.atomic_dirs import AtomicDirs
-from pyconsul_template.output.retries import WriteRetry
+from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.output.variables import Variables
-from pyconsul_template.output.writer import OutputFile, TemplateState, Writer
+from pyconsul_template.output.writer import OutputFile, Writer
 from pyconsul_template.settings.plans import (
     NONE,
     Settings,
@@ -109,12 +108,6 @@ class Delivery:
             self._groups,
         )
         self._ledgers: dict[int, Ledger] = {}
-        self._retries = [
-            WriteRetry(once=settings.once, error_fatal=plan.error_fatal)
-            for plan in settings.templates
-        ]
-        self._unwritten: dict[int, tuple[Output, bool]] = {}
-        """Each output whose write will be retried, and whether it is the first."""
         self.child_action = NONE
         """What the pending changes require of the children: none, a reload or a
         restart.
@@ -122,11 +115,6 @@ class Delivery:
         self._child_quiescence = Quiescence(dict(enumerate(settings.templates)))
         self._children_started = False
         """Whether the children have received the initial output."""
-
-    def keep_running(self) -> None:
-        """Retry even a failed first write, because an earlier run left its output."""
-        for retry in (*self._retries, *self._atomic_dirs.retries()):
-            retry.has_output = True
 
     def inherit_commands(self, last: Delivery) -> None:
         """Schedule the commands that had not succeeded before a reload.
@@ -145,11 +133,12 @@ class Delivery:
             # The previous file was saved only if the old settings could roll back.
             plan = replace(plan, rolls_back=plan.rolls_back and old.rolls_back)
             self.commands.add(replace(change, plan=plan), last.command_error(old))
+        self.commands.inherit_backoff(last.commands)
 
     def _resume_command(self, plan: TemplatePlan) -> None:
         """Schedule a template's command if it had not succeeded before a restart."""
         plan = self._atomic_dirs.plans().get(plan.atomic_dir, plan)
-        if (target := plan.target) is None or not pending_marker.exists(plan):
+        if (target := plan.target) is None or not pending_marker.resume(plan):
             return
         if all(
             c.plan.destination != plan.destination for c in self.commands.unapplied()
@@ -178,33 +167,22 @@ class Delivery:
         changes triggered the render, for the log. ``is_first`` marks the template's
         initial render.
 
-        Raises ``RunError`` if the output cannot be written and the settings, such as
-        ``once`` or ``error_fatal``, make that failure fatal.
+        Raises ``OutputError`` if the write fails, and ``RunError`` for a fatal check.
         """
         if self._settings.explain:
             return
-        plan = self._settings.templates[index]
-        output, retry = Output(index, plan, made), self._retries[index]
+        plan, state = self._settings.templates[index], self._states[index]
         if is_first and not self._settings.dry:
             self._resume_command(plan)
-        if unwritten := self._unwritten.pop(index, None):
-            is_first |= unwritten[1]
         try:
-            changes = await self._deliver(output, causes, is_first)
+            changes = await self._deliver(Output(index, plan, made), causes, is_first)
         except RejectedOutputError as error:
-            self._states[index].error = str(error)
+            state.fail(str(error), retries=not error.is_blank)
             once = self._settings.once
             if plan.output_rules.is_rejection_fatal(is_blank=error.is_blank, once=once):
                 raise RunError(str(error)) from error
             log.error("%s", error)
             return
-        except OutputError as error:
-            self._states[index].error = str(error)
-            retry.failed(error, anyio.current_time())
-            if retry.at is not None:
-                self._unwritten[index] = (output, is_first)
-            return
-        retry.succeeded()
         if not changes:
             self.commands.forget_rollback(plan)
             return
@@ -321,10 +299,6 @@ class Delivery:
 
     async def release(self, timers: Timers) -> None:
         """Apply buffered output that has stabilized, and run the scheduled commands."""
-        for index, (output, is_first) in list(self._unwritten.items()):
-            if self._retries[index].is_due(anyio.current_time()):
-                self._states[index].error = ""
-                await self.deliver(index, output.result, (), is_first=is_first)
         for holder in self._holders:
             for change in await holder.release(timers, anyio.current_time()):
                 self._queue_child_action(change)
@@ -338,7 +312,6 @@ class Delivery:
         """
         times = [holder.next_timer(timers) for holder in self._holders]
         times.append(self.commands.next_retry())
-        times += [self._retries[index].at for index in self._unwritten]
         if self._children_started:
             times.append(self._child_quiescence.due_at(timers))
         return min((at for at in times if at is not None), default=None)

@@ -16,13 +16,12 @@ from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.result import Output, Rendered
 from pyconsul_template.errors import (
     CallError,
-    DataError,
     OutputError,
     RejectedOutputError,
     SourceError,
     TemplateError,
 )
-from pyconsul_template.output.writer import TemplateState
+from pyconsul_template.output.state import TemplateState
 from pyconsul_template.settings.plans import Settings
 
 log = logging.getLogger("pyconsul_template")
@@ -146,6 +145,4 @@ def without_values(error: TemplateError) -> TemplateError:
         return error
     kind = type(cause).__name__
     text = f"{kind}; the message is hidden because it might contain part of the value"
-    if isinstance(error, DataError):
-        return DataError(error.path, error.line, text, error.origin)
-    return TemplateError(error.path, error.line, text)
+    return TemplateError(error.path, error.line, text, error.origin)

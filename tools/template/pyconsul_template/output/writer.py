@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.data.result import Write
 from pyconsul_template.data.source import Entry, describe
-from pyconsul_template.errors import CommandError, OutputError, RunError
+from pyconsul_template.errors import CommandError, RunError
 from pyconsul_template.output import dry_run as dry
 from pyconsul_template.output.files import (
     line_changes,
     read_current,
     restore,
 )
+from pyconsul_template.output.state import HIDDEN_OUTPUT, TemplateState
 from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.settings.addresses import NO
 from pyconsul_template.settings.plans import Settings, Target, TemplatePlan
@@ -30,47 +30,6 @@ if TYPE_CHECKING:
     from pyconsul_template.actions.haproxy import Update
 
 log = logging.getLogger("pyconsul_template")
-
-HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
-
-
-class TemplateState(Struct):
-    """The counters and errors of one template, which the status report shows.
-
-    Times are Unix timestamps.
-    """
-
-    renders: int = 0
-    rendered_at: float = 0.0
-    """The time of the last complete render."""
-    written: int = 0
-    written_at: float = 0.0
-    error: str = ""
-    """Why the last render, check or write failed."""
-    runtime_updates: int = 0
-    """The number of HAProxy runtime updates that replaced a reload."""
-    source_error: str = ""
-    """The error that prevented reloading the template's source."""
-    texts: dict[Path, bytes] = field(default_factory=dict[Path, bytes])
-    """The latest complete output of each file, stored only if ``/render`` is
-    enabled.
-    """
-    has_secrets: bool = False
-    """Whether the template reads secrets."""
-
-    def visible_texts(self) -> dict[Path, bytes]:
-        """Return the latest output of each file, for the ``/render`` endpoint.
-
-        If the template reads secrets, each file's content is replaced by a notice.
-        """
-        return (
-            dict.fromkeys(self.texts, HIDDEN_OUTPUT) if self.has_secrets else self.texts
-        )
-
-    def wrote(self) -> None:
-        """Record that the template's output changed."""
-        self.written += 1
-        self.written_at = time.time()
 
 
 class OutputFile(Struct, frozen=True):
@@ -122,7 +81,7 @@ class Writer:
         """Compare rendered content with its destination, without writing anything.
 
         Returns ``None`` in a dry run, and if ``on_empty`` or ``min_ratio`` rejects the
-        content. Raises ``OutputError`` if that rejection is fatal.
+        content. Raises ``RunError`` if that rejection is fatal.
         """
         content = plan.output_rules.encoded(content)
         if self._settings.render_visibility != NO and target is not None:
@@ -135,10 +94,12 @@ class Writer:
         if current == content:
             log.debug("%s: %s is up to date", plan.name, target.path)
         elif reason := plan.output_rules.rejection_reason(current, content):
-            state.error = reason
             is_blank, once = not content.strip(), self._settings.once
-            if plan.output_rules.is_rejection_fatal(is_blank=is_blank, once=once):
-                raise OutputError(f"{target.path}: {reason}")
+            # min_ratio compares with the file, which an operator can remove.
+            state.fail(reason, retries=not is_blank)
+            ends = plan.output_rules.is_rejection_fatal(is_blank=is_blank, once=once)
+            if ends and plan.error_fatal is not False:
+                raise RunError(f"{target.path}: {reason}")
             log.error("%s was not updated: %s", target.path, reason)
             return None
         return OutputFile(target, current, content, writes)
@@ -231,7 +192,7 @@ class Writer:
                 transaction.extra_files,
             )
         except CommandError as error:
-            state.error = f"check {error}"
+            state.fail(f"check {error}")
             reason = f"{target.path} was not updated: check {error}"
             if self._settings.once:
                 raise RunError(reason) from None

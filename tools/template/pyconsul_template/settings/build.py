@@ -224,7 +224,7 @@ def _plan(
         wait=Wait(*wait) if wait[0] and not file.once else None,
         command=exec_command(run, timeout_s, once=file.once),
         check=parse_check(block.check, timeout_s),
-        error_fatal=next(given for given in fatal if given is not None),
+        error_fatal=file.once or next((own for own in fatal if own is not None), None),
         command_error_fatal=on_error == "exit",
         rolls_back=on_error == "rollback",
         output_rules=_shape(where, block),

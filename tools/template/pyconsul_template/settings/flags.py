@@ -68,7 +68,12 @@ FLAGS = [
         FILE,
         multiple=True,
     ),
-    Flag("template-error-fatal", "Exit if a template has an error.", BOOL, True),
+    Flag(
+        "template-error-fatal",
+        "Exit if a template has an error. By default, the tool exits only before "
+        "the template's first output.",
+        BOOL,
+    ),
     Flag("command-error-fatal", "Exit if a template's command fails.", BOOL),
     Flag(
         "data",

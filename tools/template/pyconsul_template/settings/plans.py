@@ -10,6 +10,7 @@ from msgspec import Struct
 from pyconsul_client.options import Options
 from pyconsul_support.platform import shell
 from pyconsul_support.platform.paths import with_slashes
+from pyconsul_template.errors import WriteError
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import DedupBlock, FileConfig
 from pyconsul_toolkit.environ import EnvironmentFilter
@@ -185,7 +186,8 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
     command: Command | None
     check: Command | None
     """A command that validates the new file before it replaces the old file."""
-    error_fatal: bool
+    error_fatal: bool | None
+    """Whether an error ends the tool; if unset, only before the first output."""
     command_error_fatal: bool
     rolls_back: bool = False
     """Whether a failed command restores the previous file."""
@@ -218,6 +220,12 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
         if self.variable:
             return f"${self.variable}"
         return "" if self.target is None else str(self.target.path)
+
+    def is_fatal(self, error: Exception, *, has_output: bool) -> bool:
+        """Return whether a failed render or write ends the tool."""
+        if has_output:
+            return bool(self.error_fatal) and not isinstance(error, WriteError)
+        return self.error_fatal is not False
 
 
 class GroupPlan(Struct, frozen=True):

@@ -400,9 +400,7 @@ class FileConfig(WorkloadSettings, group="Command Options"):
     )
     log_file = maybe_nested(LogFileBlock)
     deduplicate = maybe_nested(DedupBlock)
-    template_error_fatal = field(
-        boolean, True, "Exit if a template has an error.", flag=""
-    )
+    template_error_fatal = maybe(boolean, "Exit if a template has an error.", flag="")
     err_on_failed_lookup = field(boolean, False, "Fail on a missing key.")
     missing_timeout = field(
         duration,

@@ -3,7 +3,7 @@
 ``/status`` returns JSON, which includes the names of keys and services but not their
 values. ``/ready`` returns 200 once every template has been rendered, and 503 before
 that. ``/render/<n>`` returns the output of template ``n``, if the configuration allows
-it. ``/health`` also returns 503 while a query fails.
+it. ``/health`` returns 503 whenever the ``status`` command fails.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Struct
 from pyconsul_support.runtime.prometheus import Metric
 from pyconsul_support.runtime.status import PLAIN, StatusPage, StatusResponse
 from pyconsul_template.settings.addresses import NO, may_read
-from pyconsul_template.status.report import Status, metrics
+from pyconsul_template.status.report import UNRENDERED, Status, metrics
 
 PREFIX = "pyconsul_template_"
 """The prefix of Prometheus metric names."""
@@ -62,13 +62,10 @@ class TemplatePage(StatusPage):
         return metrics(self._report) if self._report else []
 
     def _failing(self) -> str:
-        queries = self._report.dependencies if self._report else ()
-        errors = (f"{query.name}: {query.error}" for query in queries if query.error)
-        return next(errors, "") or self._unrendered()
+        return self._report.problem if self._report else UNRENDERED
 
     def _unrendered(self) -> str:
-        is_ready = self._report and self._report.ready
-        return "" if is_ready else "not every template is rendered"
+        return "" if self._report and self._report.ready else UNRENDERED
 
 
 def _rendered(path: str, host: str, texts: RenderedOutput) -> StatusResponse:

@@ -21,6 +21,7 @@ from pyconsul_toolkit.vault.status import VaultStatus, vault_metrics
 if TYPE_CHECKING:
     from pyconsul_template.data.vault_provider import VaultProvider
 
+UNRENDERED = "not every template is rendered"
 _RUN_METRICS = (
     ("ready", "gauge", "Every template was rendered once."),
     ("uptime_seconds", "gauge", "Time since the start.", "uptime"),
@@ -136,13 +137,15 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     rollout: RolloutStatus | None = None
 
     @property
-    def has_failed(self) -> bool:
-        """Whether a query, template, command or child's reload command is failing."""
-        return (
-            self.failing > 0
-            or any(template.has_failed for template in self.templates)
-            or any(child.reload_error for child in self.children)
+    def problem(self) -> str:
+        """Why ``/health`` and the ``status`` command fail, or ``""``."""
+        errors = (
+            *((query.name, query.error) for query in self.dependencies),
+            *((own.source, own.error or own.command_error) for own in self.templates),
+            *((child.name or "exec", child.reload_error) for child in self.children),
         )
+        problems = (f"{name}: {error}" for name, error in errors if error)
+        return next(problems, "" if self.ready else UNRENDERED)
 
     @property
     def failing(self) -> int:

@@ -26,6 +26,7 @@ from pyconsul_support.system.encrypted_files import (
     encrypt,
     read_trusted,
 )
+from pyconsul_toolkit.state_directory import state_path
 
 from ..agent_link import AgentLink
 from .store import Store
@@ -47,13 +48,8 @@ class _File(msgspec.Struct):
 
 def default_path(environ: Mapping[str, str], identity: object) -> Path | None:
     """Return the file of the tool with this ``identity``, in the state directory."""
-    directory = environ.get("STATE_DIRECTORY", "").partition(os.pathsep)[0]
-    if not directory:
-        home = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-        directory = os.path.join(home, "pyconsul")
     name = sha256(ascii(identity).encode()).hexdigest()[:32]
-    path = Path(directory, "rollouts", f"{name}.json")
-    return path if path.is_absolute() else None
+    return state_path(environ, "rollouts", f"{name}.json")
 
 
 class RestartCache:

@@ -1,0 +1,73 @@
+"""What each template has written, why it has failed, and when it is tried again."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+
+import anyio
+from msgspec import Struct, field
+
+from pyconsul_template.actions.commands import retry_delay
+
+HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
+
+
+class TemplateState(Struct):
+    """The counters and errors of one template, which the status report shows.
+
+    Times are Unix timestamps.
+    """
+
+    renders: int = 0
+    rendered_at: float = 0.0
+    """The time of the last complete render."""
+    written: int = 0
+    written_at: float = 0.0
+    error: str = ""
+    """Why the last render, check or write failed."""
+    failures: int = 0
+    retry_at: float = math.inf
+    """The monotonic time of the next render after a failure."""
+    has_failed: bool = False
+    """Whether ``error`` is from the current render, whose check might still run."""
+    is_first: bool = True
+    """Whether no complete render has been delivered since the start or reload."""
+    has_output: bool = False
+    """Whether a service might be using output from this process."""
+    runtime_updates: int = 0
+    """The number of HAProxy runtime updates that replaced a reload."""
+    source_error: str = ""
+    """The error that prevented reloading the template's source."""
+    texts: dict[Path, bytes] = field(default_factory=dict[Path, bytes])
+    """The latest complete output of each file, stored only if ``/render`` is
+    enabled.
+    """
+    has_secrets: bool = False
+    """Whether the template reads secrets."""
+
+    def visible_texts(self) -> dict[Path, bytes]:
+        """Return the latest output of each file, for the ``/render`` endpoint.
+
+        If the template reads secrets, each file's content is replaced by a notice.
+        """
+        return (
+            dict.fromkeys(self.texts, HIDDEN_OUTPUT) if self.has_secrets else self.texts
+        )
+
+    def wrote(self) -> None:
+        """Record that the template's output changed."""
+        self.written += 1
+        self.written_at = time.time()
+
+    def fail(self, error: str, *, retries: bool = True) -> None:
+        """Record a failure, and schedule a render, because its cause might pass."""
+        self.error, self.has_failed = error, True
+        if retries and self.retry_at == math.inf:
+            self.failures += 1
+            self.retry_at = anyio.current_time() + retry_delay(self.failures)
+
+    def recover(self) -> None:
+        """Forget the last failure."""
+        self.error, self.failures, self.retry_at = "", 0, math.inf
