@@ -17,6 +17,10 @@ ANONYMOUS = "anonymous"
 
 ACLs might have filtered it, but the agent never reports filtering to anonymous callers.
 """
+DENIED = "denied"
+"""The token cannot read the named prefix or service, and all its items are hidden."""
+UNREADABLE = "unreadable"
+"""The token cannot read the named prefix or service, which has no items."""
 WARNINGS_MAX = 5
 """The maximum number of API paths for which a warning about missing results is logged.
 
@@ -222,7 +226,9 @@ def describe_omission(kind: str, path: str) -> str:
     ``ANONYMOUS`` if a request without a token got an empty result.
     """
     permission = read_permission(path)
-    if kind == FILTERED:
+    if kind == UNREADABLE:
+        return f"the result is empty, and the token lacks {permission}"
+    if kind != ANONYMOUS:
         return f"ACLs filtered the results; the token probably lacks {permission}"
     return (
         "the result is empty and no ACL token is set; ACLs hide results unless the "

@@ -12,8 +12,7 @@ It plans each blocking query and evaluates each response by these rules:
 - If a stale response is too old, the query is repeated on the leader. A response that
   is recent enough is accepted even if its server has no leader.
 - A result is complete, partly hidden or unknown (``Trust``). A list that ACLs have
-  hidden entirely is an error like status 403, unless probes show that the token's own
-  part of the list is really empty. ``trust.py`` has these rules.
+  hidden entirely is *denied* if a probe (``trust.py``) is, and otherwise empty.
 - Requests are limited to ``rate`` per second.
 - After an error, the loop backs off exponentially with jitter, resets the index and
   keeps the data.
@@ -28,8 +27,8 @@ import enum
 import hashlib
 import math
 import random
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -38,16 +37,12 @@ from ..backoff import backoff_delay
 from ..errors import HiddenError
 from ..http.responses import Freshness, Response, error_of, freshness_of
 from ..queries import Kind, Query, decode
-from .hidden_keys import HiddenKeys
 from .trust import Trust as Trust
-from .trust import is_empty, is_too_stale, probe_passes, probes_for
+from .trust import is_empty, probe_passes, probes_for
 from .trust import trust_of as trust_of
 
 if TYPE_CHECKING:
     from .trust import Request
-
-PROBE_INTERVAL_S = 30.0
-"""Seconds for which successful probes apply to a list that stays empty."""
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +83,10 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     confirm_empty: bool = True
     keep_hidden: bool = False
     """Whether a prefix keeps the last value of a key that ACLs have begun to hide."""
+    on_denied: Literal["error", "keep", "accept"] = "error"
+    """Whether a list that the token cannot read is an ``error``, an error only if there
+    are earlier items to ``keep``, or an empty result to ``accept``.
+    """
 
 
 class Mode(enum.Enum):
@@ -151,25 +150,24 @@ class ViewCore:
     """
 
     __slots__ = (
-        "_asked_at",
         "_digest",
         "_failures",
         "_hash",
-        "_hidden",
         "_last_item",
         "_mode",
         "_must_retry",
         "_not_before",
         "_pending",
-        "_probed_until",
         "_probes",
         "_random",
+        "_readable",
         "_refilled_at",
         "_tokens",
         "blocking",
         "data",
         "index",
         "inherited",
+        "is_denied",
         "monotonic",
         "ready",
         "rules",
@@ -194,13 +192,14 @@ class ViewCore:
         """The data from before a reload, whose hidden keys the first result keeps."""
         self.ready = False
         """Whether a response has been accepted yet."""
-        self.trust = Trust.UNKNOWN
+        self.trust: Trust = Trust.UNKNOWN
         """How far ``data`` can be trusted now; it is unknown after any failure."""
         self._last_item: Any = None
-        self._hidden: HiddenKeys | None = None
-        self._probes: tuple[Request, ...] = ()
-        self._probed_until = -math.inf
-        self._asked_at = 0.0
+        self.is_denied = False
+        """Whether ``data`` is an empty list that the token cannot read."""
+        self._probes: list[Request] = []
+        self._readable: dict[Request, bool] = {}
+        """The results of the probes for the response that is being evaluated."""
         self._random = rng
         self._digest = b""
         self._hash = ""
@@ -237,10 +236,11 @@ class ViewCore:
             backoff = self.rules.poll_interval * self._random.uniform(0.9, 1.1)
         # The rate limit would delay the deletion of many keys by minutes.
         delay = backoff + (0.0 if self._probes else self._take_token(now + backoff))
+        if self.is_denied:  # A changed policy does not end Consul's blocking queries.
+            max_wait = min(max_wait, self.rules.refused_delay)
         wait = min(self.rules.wait, max_wait) if index else 0.0
         timeout = wait + wait / 16 + self.rules.margin
-        probe = Query(*self._probes[0]) if self._probes else None
-        self._asked_at = now
+        probe = Query(*self._probes[-1]) if self._probes else None
         self._pending = Ask(index, delay, timeout, wait, self._mode, self._hash, probe)
         return self._pending
 
@@ -248,7 +248,6 @@ class ViewCore:
         """Note a result that is in use, so that its loss must be explained."""
         if data and hasattr(data, "__iter__"):
             self._last_item = next(iter(data))
-            self._probed_until = -math.inf
 
     def received(
         self,
@@ -261,74 +260,85 @@ class ViewCore:
         """Process the response to the pending request, and decide on its ``Trust``.
 
         ``decoded`` replaces the decoder of the query's ``Kind``. Raises ClientError for
-        an error response, and HiddenError if ACLs hide everything. The caller must then
+        an error response, and HiddenError for a denied list. The caller must then
         call ``failed``.
         """
         status, headers, body = response.status, response.headers, response.body
         if self._probes:
-            return self._probed(query, response)
+            probe = self._probes.pop()
+            self._readable[probe] = probe_passes(status, headers, body)
+            # The list is read again, because the token might have changed since.
+            return self._discard(self._mode)
         if status != 200 and not (status == 404 and query.missing_is_data):
             raise error_of(response)
         trust = trust_of(query.path, headers, body, has_token=has_token)
         if trust is not Trust.COMPLETE and is_single_key(query.path, query.params):
             trust = Trust.COMPLETE  # An unreadable key is denied, not hidden.
-        if trust is not Trust.COMPLETE and is_empty(query.path, body):
-            if self._starts_probing(query, trust):
-                return self._discard(Mode.CONSISTENT if self.data else self._mode)
-            trust = Trust.PARTIAL
         salt = b"%d %d" % (status, trust is Trust.COMPLETE)
         digest = hashlib.blake2b(body, digest_size=16, salt=salt).digest()
         result = decoded or (lambda: decode(query, status, body))
-        keeps = self.rules.keep_hidden and query.kind is Kind.KV_PAIRS
         old = self.data if self.ready else self.inherited
-        merges = keeps and trust is Trust.PARTIAL and bool(old)
+        is_denied = False
+        if (digest != self._digest or self.is_denied) and is_empty(query.path, body):
+            is_denied = not self._is_really_empty(query, response, trust)
+            if is_denied and (old or self.rules.on_denied == "error"):
+                raise HiddenError
+            if self._probes:
+                return self._discard(Mode.CONSISTENT if self.data else self._mode)
+        keeps = self.rules.keep_hidden and query.kind is Kind.KV_PAIRS
+        merges = keeps and trust is not Trust.COMPLETE and bool(old)
         visible = None
         if merges and digest != self._digest:
-            self._hidden = self._hidden or HiddenKeys()
-            merged = self._hidden.merge(old, visible := result())
-            if self._hidden.unchecked:
-                return self._probe_next_key(query, self._hidden)
+            merged = self._with_hidden_keys(query, old, visible := result())
+            if self._probes:
+                return self._discard(self._mode)
             verdict = self.answered(freshness_of(headers), digest, lambda: merged)
+            if merged != visible:
+                self._digest = b""  # A grant can show that a kept key was deleted.
         else:
             verdict = self.answered(freshness_of(headers), digest, result)
-        if verdict is not Verdict.DISTRUSTED:
-            self.trust, self._hidden, self.inherited = trust, None, None
-            # A probe of a kept key would fail, and so prevent real deletions.
-            self.remember(visible if merges else self.data)
+        if verdict is Verdict.DISTRUSTED:
+            return verdict
+        trust = Trust.PARTIAL if trust is Trust.UNKNOWN else trust
+        if is_denied != self.is_denied or (is_denied and trust is not self.trust):
+            verdict = Verdict.CHANGED
+        self.trust, self.is_denied, self.inherited = trust, is_denied, None
+        self._readable.clear()
+        # A probe of a kept key would fail, and so prevent real deletions.
+        self.remember(visible if merges else self.data)
         return verdict
 
-    def _starts_probing(self, query: Query, trust: Trust) -> bool:
-        """Plan the probes for an empty list, and return whether there are any."""
-        if self._asked_at < self._probed_until:
-            return False
+    def _is_really_empty(self, query: Query, response: Response, trust: Trust) -> bool:
+        """Return whether the token can read an empty list, as far as probes show."""
+        request, mode = (query.path, query.params), self.rules.on_denied
+        if trust is Trust.COMPLETE:
+            # Otherwise, a service at zero would make any token look right.
+            denies = response.headers.get("x-consul-default-acl-policy") == "deny"
+            is_unproven = mode == "keep" and denies and self._last_item is None
+            return not is_unproven or self._can_read(probes_for(request)[:1])
         # Without a token, filtering is not reported, so only a loss is suspicious.
-        if trust is Trust.PARTIAL and self._last_item is None:
-            return False
-        probes = probes_for((query.path, query.params), self._last_item)
-        if probes is None and trust is Trust.UNKNOWN:
-            raise HiddenError
-        self._probes = tuple(probes or ())
-        return bool(probes)
+        if mode == "accept" or (trust is Trust.PARTIAL and self._last_item is None):
+            return True
+        if self._can_read(probes_for(request, self._last_item)):
+            return True
+        return not (self.data or self.inherited) and self._can_read(probes_for(request))
 
-    def _probe_next_key(self, query: Query, hidden: HiddenKeys) -> Verdict:
-        self._probes = ()
-        if hidden.unchecked:
-            request = query.path, query.params
-            self._probes = tuple(probes_for(request, hidden.unchecked[-1]) or ())
-        return self._discard(self._mode)
+    def _can_read(self, probes: Sequence[Request]) -> bool:
+        """Return whether no probe was denied so far, and plan the next one."""
+        for probe in probes:
+            if probe not in self._readable:
+                self._probes.append(probe)
+                break
+            if not self._readable[probe]:
+                return False
+        return True
 
-    def _probed(self, query: Query, response: Response) -> Verdict:
-        is_readable = probe_passes(response.status, response.headers, response.body)
-        if self._hidden is not None and self._hidden.unchecked:
-            self._hidden.probed(is_deleted=is_readable)
-            return self._probe_next_key(query, self._hidden)
-        if not is_readable:
-            raise HiddenError
-        self._probes = self._probes[1:]
-        if not self._probes:
-            self._probed_until = self._asked_at + PROBE_INTERVAL_S
-        # The list is read again, because the token might have changed since.
-        return self._discard(self._mode)
+    def _with_hidden_keys(self, query: Query, old: Any, visible: Any) -> Any:
+        """Return the visible KV pairs, and the old ones that have become unreadable."""
+        request, names = (query.path, query.params), {p.key for p in visible or ()}
+        missing = (pair for pair in old if pair.key not in names)
+        kept = [p for p in missing if not self._can_read(probes_for(request, p))]
+        return sorted([*(visible or ()), *kept], key=lambda p: p.key) or visible
 
     def answered(
         self,
@@ -353,7 +363,7 @@ class ViewCore:
         self._not_before = 0.0
         self._hash = freshness.content_hash
         index = max(freshness.index, 1)
-        if self._too_old(freshness, request.mode):
+        if request.mode is Mode.STALE and freshness.last_contact > self.rules.max_stale:
             return self._discard(Mode.DEFAULT)
         if self.monotonic and self.blocking and index < self.index:
             self._failures = 0
@@ -392,7 +402,7 @@ class ViewCore:
         """
         self._pending = None
         self.trust = Trust.UNKNOWN
-        self._probes, self._probed_until, self._hidden = (), -math.inf, None
+        self._probes, self._readable = [], {}
         self._failures += 1
         self.index = 0
         self._must_retry = False
@@ -415,10 +425,6 @@ class ViewCore:
         blocking query index.
         """
         self._pending = None
-
-    def _too_old(self, freshness: Freshness, mode: Mode) -> bool:
-        max_stale = self.rules.max_stale
-        return mode is Mode.STALE and is_too_stale(freshness.last_contact, max_stale)
 
     def _discard(self, mode: Mode) -> Verdict:
         self.index = 0

@@ -15,6 +15,8 @@ import anyio
 
 from ..advice import (
     CLIENT_SETTINGS,
+    DENIED,
+    UNREADABLE,
     describe_omission,
     explained,
     is_denied,
@@ -25,6 +27,7 @@ from ..errors import (
     ApiError,
     ClientError,
     ConnectionRefusedByLimitError,
+    HiddenError,
     TransportError,
 )
 from ..queries import Data, Query
@@ -89,7 +92,8 @@ class View(Generic[Data]):
         """Why ACLs might have hidden results in the last response, or ``""`` if they
         did not.
 
-        The value is ``advice.FILTERED`` or ``advice.ANONYMOUS``.
+        The value is ``advice.FILTERED`` or ``advice.ANONYMOUS``. With
+        ``on_denied="keep"``, it can also be ``advice.DENIED`` or ``advice.UNREADABLE``.
         """
         self._on_omission = on_omission
         self._options = options
@@ -267,6 +271,8 @@ class View(Generic[Data]):
         kind = omission(
             response.headers, response.body, has_token=has_token, is_key=is_key
         )
+        if self.core.is_denied:
+            kind = DENIED if kind else UNREADABLE
         if kind != self.omission:
             self.omission = kind
             if kind and self._on_omission is not None:
@@ -287,7 +293,8 @@ class View(Generic[Data]):
             retryable=error.retryable,
             retry_after=error.retry_after if isinstance(error, ApiError) else None,
         )
-        if self.ready and not self.core.ready and is_denied(error):
+        keeps = self.core.rules.on_denied == "keep" and isinstance(error, HiddenError)
+        if self.ready and not self.core.ready and is_denied(error) and not keeps:
             # This token may not read the data that the view inherited.
             self.ready, self.data = False, self.core.data
             self._on_change(self.query)

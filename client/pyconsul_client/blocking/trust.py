@@ -14,11 +14,11 @@ from __future__ import annotations
 import enum
 
 from ..advice import FILTERED, is_empty_body, is_single_key, omission
-from ..errors import ApiError, HiddenError
+from ..errors import ApiError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from typing import Any
 
     Params = tuple[tuple[str, str], ...]
@@ -71,24 +71,20 @@ def is_empty(path: str, body: bytes) -> bool:
     return is_empty_body(body)
 
 
-def is_too_stale(last_contact: float, max_stale: float) -> bool:
-    """Return whether a stale read must be repeated on the leader.
-
-    Only the age counts. A server without a leader is what ``max_stale`` is set for.
-    """
-    return last_contact > max_stale
+def is_named(request: Request) -> bool:
+    """Return whether a read lists one KV prefix or one service."""
+    path = request[0]
+    return path.startswith((_KV, *_OF_ONE_SERVICE)) and not is_single_key(*request)
 
 
-def probes_for(request: Request, item: Any = None) -> Sequence[Request] | None:
-    """Return the reads that show whether the token is meant to see a part of a list.
+def probes_for(request: Request, item: Any = None) -> Sequence[Request]:
+    """Return the reads that show whether the token can read an earlier ``item``.
 
-    With ``item``, which is from an earlier result, they show whether the token could
-    still read that item. The result is ``None`` if no read can show it.
+    Without one, they test the prefix or service that the list names, if it names any.
     """
     path, params = request
-    given = dict(params)
-    if given.get("peer"):
-        return None  # Other permissions apply to imported data.
+    if not (item or is_named(request)) or dict(params).get("peer"):
+        return []  # Other permissions apply to imported data.
     node = _field(item, "Node")
     node = _field(node, "Node") or node
     nodes = f"/v1/catalog/node/{node}" if node else _NODES
@@ -100,12 +96,8 @@ def probes_for(request: Request, item: Any = None) -> Sequence[Request] | None:
     elif path.startswith("/v1/health/state/") or path == _NODES:
         service = _field(item, "ServiceName", "service_name")
         paths = [_SERVICE_PROBE + service, nodes] if service else [nodes]
-    elif path == _SERVICES:
-        paths = [_SERVICE_PROBE + item if item else _SERVICES]
-    elif path == "/v1/event/list" and not given.get("name"):
-        paths = []  # The events of others say nothing about this token's own.
     else:
-        return None
+        paths = [_SERVICE_PROBE + item] if path == _SERVICES else []
     scope = tuple(pair for pair in params if pair[0] in _SCOPE)
     return [(probe, scope) for probe in paths]
 
@@ -119,20 +111,10 @@ def probe_passes(status: int, headers: Mapping[str, str], body: bytes) -> bool:
     return trust_of("", headers, body) is not Trust.UNKNOWN
 
 
-def check_visible(
-    request: Request, reply: Reply, get: Callable[[Request], Reply]
-) -> None:
-    """Raise HiddenError if ACLs hid the whole result of a one-time read.
-
-    ``get`` sends a probe and returns its status, headers and body.
-    """
-    status, headers, body = reply
-    if status not in (200, 404) or is_single_key(*request):
-        return
-    if trust_of(request[0], headers, body) is Trust.UNKNOWN:
-        probes = probes_for(request)
-        if probes is None or not all(probe_passes(*get(probe)) for probe in probes):
-            raise HiddenError
+def first_probes(request: Request, reply: Reply) -> Sequence[Request]:
+    """Return the probes that must pass before a one-time read can be used."""
+    is_unknown = trust_of(request[0], *reply[1:]) is Trust.UNKNOWN
+    return probes_for(request) if is_unknown else ()
 
 
 def _field(item: Any, name: str, attribute: str = "") -> Any:

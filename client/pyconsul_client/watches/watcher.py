@@ -306,7 +306,7 @@ class Watcher:
         passes: dict[Request, bool] = {}
         hidden: list[str] = []
         for name, item in self._filter.removals(data).items():
-            for probe in probes_for(request, item) or ():
+            for probe in probes_for(request, item):
                 if probe not in passes:
                     passes[probe] = await self._passes(probe)
                 if not passes[probe]:

@@ -143,7 +143,7 @@ def start(tenant, tmp_path, monkeypatch):
 
 
 def refresh(core, query, options, now):
-    for _ in range(16):
+    for _ in range(32):
         target = core.ask(now, may_block=False).target(query)
         response = Response(*request("GET", target, options=options))
         try:
@@ -168,6 +168,7 @@ def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
     ][seed % 3]
     core = ViewCore(Rules(), chance)
     stored, part, without, held, first = {"a1", "b1"}, "", "", [], ""
+    accepted = None
     for step in range(50):
         refresh(core, query, tenant.options, step * 60.0)
         visible = sorted(i for i in stored if i.startswith(part) and not without)
@@ -175,8 +176,15 @@ def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
             expected, held = Trust.COMPLETE, visible
         elif visible or (first.startswith(part) and not without):
             expected, held = Trust.PARTIAL, visible
+        elif not held and (
+            accepted is Trust.PARTIAL or (seed % 3 == 2 and not without)
+        ):
+            expected = (
+                Trust.PARTIAL
+            )  # The result is unchanged, or its name is readable.
         else:
             expected = Trust.UNKNOWN
+        accepted = accepted if expected is Trust.UNKNOWN else expected
         first = held[0] if held else first
         names = [name_of(item)[-2:] for item in core.data or ()]
         assert (core.trust, names) == (expected, held), step
@@ -263,6 +271,88 @@ def test_a_service_on_other_nodes_is_empty_for_a_token_with_some_nodes(tenant):
         core = ViewCore(Rules(), random.Random(0))
         refresh(core, Queries().service(tenant.name), tenant.options, 0.0)
         assert core.trust is Trust[trust]
+
+
+def test_a_kept_key_that_was_deleted_is_dropped_after_a_grant(tenant):
+    query = Queries().kv_prefix(f"{tenant.name}/")
+    core = ViewCore(Rules(keep_hidden=True), random.Random(0))
+    tenant.add("a2")
+    for part in ("a", "a1"):
+        tenant.allow(part)
+        refresh(core, query, tenant.options, 0.0)
+    tenant.remove("a2")
+    tenant.allow("a")
+    refresh(core, query, tenant.options, 0.0)
+    assert [pair.key[-2:] for pair in core.data] == ["a1"]
+
+
+@pytest.mark.parametrize("query", [Queries().services(), Queries().nodes()])
+def test_a_hidden_first_list_that_names_nothing_is_empty(tenant, query):
+    tenant.allow("", without="node service")
+    core = ViewCore(Rules(), random.Random(0))
+    refresh(core, query, tenant.options, 0.0)
+    assert (core.trust, len(core.data)) == (Trust.PARTIAL, 0)
+
+
+@pytest.mark.parametrize(
+    ("lookups", "setting", "output"),
+    [
+        ("services()", "", "0"),
+        ("ls(N) + service(N)", "", "2"),
+        ("ls(N ~ '/none') + service(N)", "", "0"),
+        ("service('none')", "", "0"),
+        ("service(N) + service('none')", "", None),
+        ("service(N)[0].tags", "", None),
+        ("ls(N) + service(N)", "-error-on-denied-lookup", None),
+        ("service(N)", "keep_hidden = false", "0"),
+        ("ls(N) + service(N)", "error_on_denied_lookup = true", None),
+    ],
+)
+def test_a_template_needs_one_readable_name(
+    tenant, start, tmp_path, lookups, setting, output
+):
+    tenant.allow("", without="service")
+    text = lookups.replace("N", repr(tenant.name))
+    (tmp_path / "in.j2").write_text(f"{{{{ ({text}) | length }}}}")
+    (tmp_path / "c.hcl").write_text(setting)
+    flag = setting if setting.startswith("-") else "-config=c.hcl"
+    tool = start("pyconsul-template", "-once", "-template=in.j2:file", flag)
+    assert tool.wait(60) == (0 if output else 14)
+    assert next((path.read_text() for path in tmp_path.glob("file")), None) == output
+    assert "service:read" in (tmp_path / "log").read_text()
+
+
+def test_a_template_follows_a_grant_and_survives_a_revocation(tenant, start, tmp_path):
+    def expect(text):
+        until(lambda: (tmp_path / "file").read_text() == text)
+
+    text = '{{ len (ls "N") }} {{ len (service "N") }}'
+    (tmp_path / "in.ctmpl").write_text(text.replace("N", tenant.name))
+    (tmp_path / "c.hcl").write_text('block_query_wait = "1s"')
+    tenant.allow("", without="key service")
+    tool = start("pyconsul-template", "-config=c.hcl", "-template=in.ctmpl:file")
+    until(lambda: "ACLs hide all results" in (tmp_path / "log").read_text())
+    assert not (tmp_path / "file").exists()
+    tenant.allow("")
+    expect("2 2")
+    tenant.allow("", without="service")
+    (tmp_path / "c.hcl").write_text('max_stale = "5s"')  # This replaces the views.
+    tool.send_signal(signal.SIGHUP)
+    until(lambda: "hide all" in (tmp_path / "log").read_text().partition("reloaded")[2])
+    tenant.add("a2")
+    expect("3 2")
+
+
+def test_envconsul_can_treat_hidden_keys_as_deleted(tenant, start, tmp_path):
+    child = "env | grep -c '^[ab]1=' >count; exec sleep 120"
+    tenant.allow("c")
+    start(
+        "envconsul", "-keep-hidden=false", f"-prefix={tenant.name}", "sh", "-c", child
+    )
+    for step, (part, count) in enumerate([("c", 0), ("", 2), ("a", 1), ("c", 0)]):
+        tenant.allow(part)
+        tenant.api("PUT", f"kv/{tenant.name}/a1", step)
+        until(lambda count=count: (tmp_path / "count").read_text() == f"{count}\n")
 
 
 def test_a_loss_without_a_token_is_unknown(tenant):
@@ -364,11 +454,17 @@ def test_a_hidden_failure_is_not_a_recovery(tenant, start, tmp_path):
         "-c",
         "cat >>alerts",
     )
-    start("pyconsul", "watch", "alerts", *words)
+    watch = start("pyconsul", "watch", "alerts", *words)
     until(lambda: f"service {name} is critical" in out.read_text())
     tenant.grant(own)
     until(lambda: "ACLs hide all results; grant" in out.read_text())
     assert "resolved" not in out.read_text()
+    watch.terminate()
+    watch.wait(60)
+    out.unlink()
+    tenant.api("DELETE", "kv/?recurse")
+    start("pyconsul", "watch", "alerts", *words[:2], "-state-dir=new", *words[3:])
+    until(lambda: "ACLs hide all results; grant" in out.read_text())
 
 
 def test_a_lock_survives_the_rotation_of_its_token(tenant, start, tmp_path):

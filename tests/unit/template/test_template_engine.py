@@ -65,7 +65,8 @@ def test_passes_repeat_until_nothing_new_is_asked() -> None:
     e.changed("b", 0.0)
     assert e.due(0.0) == [0]
     e.rendered(0, outcome("ab"), 0.0)
-    assert e.is_idle()
+    assert e.all_rendered()
+    assert e.all_fetched()
 
 
 def test_a_change_makes_only_its_users_due() -> None:

@@ -25,6 +25,7 @@ ENVCONSUL = ("test_envconsul*.py",)
 REFUSED = {"nomad"}
 """Keys that are an error whatever their value."""
 SHARED = (
+    "test_result_trust.py",
     "test_tools_rollout*.py",
     "test_tools_vault*.py",
 )

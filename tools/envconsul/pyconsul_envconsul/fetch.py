@@ -11,14 +11,14 @@ import time
 from binascii import a2b_base64
 
 from pyconsul_client.advice import explained, is_denied, is_single_key, omission
-from pyconsul_client.blocking.trust import (
-    Trust,
-    check_visible,
-    is_too_stale,
-    probes_for,
-    trust_of,
+from pyconsul_client.blocking.trust import first_probes, probe_passes
+from pyconsul_client.errors import (
+    ApiError,
+    ClientError,
+    HiddenError,
+    OptionsError,
+    ProtocolError,
 )
-from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.oneshot import request
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
@@ -105,19 +105,17 @@ async def fetch_one(
 ) -> QueryResult:
     """Fetch the result of the query ``question`` from Consul; raises ClientError.
 
-    A stale result older than ``max_stale`` is fetched again from the leader. A list
-    that ACLs hide entirely raises HiddenError.
+    A stale result older than ``max_stale`` is fetched again from the leader. A prefix
+    or service that the token cannot read raises HiddenError.
     """
     options, max_stale = config.options, config.max_stale
     status, headers, body = await io.get(target(question, stale=max_stale > 0))
     if max_stale > 0 and not _fresh(headers, max_stale):
         status, headers, body = await io.get(target(question, stale=False))
-    is_unknown = trust_of(question[0], headers, body) is Trust.UNKNOWN
-    replies = {
-        probe: await io.get(target(probe, stale=max_stale > 0))
-        for probe in (is_unknown and probes_for(question)) or ()
-    }
-    check_visible(question, (status, headers, body), replies.__getitem__)
+    probes = first_probes(question, (status, headers, body))
+    for probe in probes if config.keep_hidden else ():
+        if not probe_passes(*await io.get(target(probe, stale=max_stale > 0))):
+            raise HiddenError
     is_key = question[0].startswith("/v1/kv/")
     if status in (200, 404):
         has_token, is_single = bool(options.token), is_single_key(*question)
@@ -159,7 +157,7 @@ def target(question: SourceQuery, *, stale: bool) -> str:
 def _fresh(headers: Mapping[str, str], max_stale: float) -> bool:
     contact = headers.get("x-consul-lastcontact", "")
     age = int(contact[:18]) / 1000 if contact.isdecimal() else 0.0
-    return not is_too_stale(age, max_stale)
+    return age <= max_stale
 
 
 def _encode(text: str) -> str:

@@ -86,7 +86,8 @@ class Watch:
     async def _watch(self) -> None:
         config = self._config
         rules = Rules(
-            keep_hidden=True,
+            keep_hidden=config.keep_hidden,
+            on_denied="error" if config.keep_hidden else "accept",
             wait=config.block_query_wait or 60.0,
             stale=config.max_stale > 0,
             max_stale=config.max_stale or math.inf,

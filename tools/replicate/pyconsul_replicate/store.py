@@ -13,13 +13,7 @@ import msgspec
 
 from pyconsul_client.advice import read_permission
 from pyconsul_client.blocking.core import Rules, Verdict, ViewCore
-from pyconsul_client.blocking.trust import (
-    Trust,
-    is_too_stale,
-    probe_passes,
-    probes_for,
-    trust_of,
-)
+from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for, trust_of
 from pyconsul_client.errors import ApiError, HiddenError
 from pyconsul_client.http.responses import Response, error_of, freshness_of
 from pyconsul_client.queries import Query
@@ -163,7 +157,7 @@ class Store:
             path, response.headers, response.body, has_token=agent.has_token
         )
         if trust is Trust.UNKNOWN:
-            for probe in probes_for((path, ())) or ():
+            for probe in probes_for((path, ())):
                 reply = await agent.request("GET", Query(*probe).target())
                 if not probe_passes(reply.status, reply.headers, reply.body):
                     raise agent.explained(HiddenError(), read_permission(path))
@@ -339,7 +333,7 @@ class Store:
         elif self.allows_stale:
             response = await self.agent.get(target("stale"))
             age = freshness_of(response.headers).last_contact
-            if is_too_stale(age, self._max_stale):
+            if age > self._max_stale:
                 response = await self.agent.get(target())
         else:
             response = await self.agent.get(target())

@@ -204,6 +204,12 @@ class WorkloadSettings(VaultKeys):
     A block that is declared here gets its keys, flags, help and completion in both.
     """
 
+    keep_hidden = field(
+        boolean,
+        True,
+        "Extension: keep the last data that ACLs have begun to hide. If false, hidden "
+        "data counts as deleted.",
+    )
     register = maybe_nested(RegisterBlock, group="Registration Options")
     rollout = maybe_nested(RolloutBlock, group=ROLLOUT_GROUP)
 

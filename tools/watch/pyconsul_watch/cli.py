@@ -21,11 +21,12 @@ from pyconsul_client.advice import (
     omission,
     read_permission,
 )
-from pyconsul_client.blocking.trust import check_visible
+from pyconsul_client.blocking.trust import first_probes, probe_passes
 from pyconsul_client.commandline import Command, Flags, WrongUsageError
 from pyconsul_client.errors import (
     ApiError,
     ClientError,
+    HiddenError,
     OptionsError,
     SettingsError,
     ends_single_read,
@@ -273,8 +274,9 @@ def _get(
 
     read = path, query
     status, headers, body = reply = send(read)
-    if rejects_hidden:
-        check_visible(read, reply, send)
+    for probe in first_probes(read, reply) if rejects_hidden else ():
+        if not probe_passes(*send(probe)):
+            raise HiddenError
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind and status in (200, 404):

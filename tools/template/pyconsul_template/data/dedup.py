@@ -64,6 +64,7 @@ class _Shared(msgspec.Struct, frozen=True):
     index: int
     body: msgspec.Raw
     missing: bool
+    omission: str = ""
 
 
 def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
@@ -154,13 +155,8 @@ class SharedResult:
 
     @property
     def omission(self) -> str:
-        """A warning that ACLs might have hidden items from the query's result, or
-        ``""``.
-
-        The warning applies only to responses that this process received directly from
-        Consul. It is not available for results that the deduplication leader shared.
-        """
-        return getattr(self.inner, "omission", "")
+        """Why ACLs might have hidden items from this process or the leader."""
+        return getattr(self._current, "omission", "")
 
     @property
     def index(self) -> int:
@@ -179,7 +175,9 @@ class SharedResult:
             data = [data]
         body = msgspec.Raw(msgspec.json.encode(data))
         query = self._query
-        return _Shared(query.path, query.params, self.index, body, data is None)
+        return _Shared(
+            query.path, query.params, self.index, body, data is None, self.omission
+        )
 
     def update(self, shared: _Shared) -> bool:
         """Store a query result that the deduplication leader has published.
@@ -189,7 +187,8 @@ class SharedResult:
         """
         data = decode(self._query, 404 if shared.missing else 200, bytes(shared.body))
         is_new = not self._published.ready or data != self._published.data
-        self._published = StoredResult(data, ready=True, index=shared.index)
+        is_new |= shared.omission != self._published.omission
+        self._published = StoredResult(data, True, None, shared.index, shared.omission)
         return is_new
 
     def follow(self) -> None:
@@ -197,9 +196,11 @@ class SharedResult:
 
         The last data stays in use until the leader publishes a result.
         """
-        inner, self.inner = self.inner, None
-        if inner is not None and inner.ready:
-            self._published = StoredResult(inner.data, ready=True, index=inner.index)
+        if self.ready:
+            self._published = StoredResult(
+                self.data, True, None, self.index, self.omission
+            )
+        self.inner = None
 
 
 class DedupViews:

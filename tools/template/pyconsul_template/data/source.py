@@ -14,7 +14,8 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.advice import describe_omission, explained
+from pyconsul_client.advice import DENIED, UNREADABLE, describe_omission, explained
+from pyconsul_client.blocking.trust import is_named
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
     CatalogNode,
@@ -76,6 +77,7 @@ class StoredResult(Struct):
     ready: bool = False
     error: Exception | None = None
     index: int = 0
+    omission: str = ""
 
     def store(self, data: Any) -> None:
         """Replace the data, mark the result as ready and increase its index."""
@@ -111,6 +113,11 @@ class Entry:
 
     def __repr__(self) -> str:
         return f"<Entry {describe(self.query)}>"
+
+    @property
+    def omission(self) -> str:
+        """Why ACLs might have hidden results. Only Consul's views have a reason."""
+        return getattr(self.view, "omission", "")
 
     @property
     def converters(self) -> set[Callable[[Any], Any]]:
@@ -382,9 +389,20 @@ def describe_error(query: Query, error: Exception | None) -> str:
 
 def acl_warning(entry: Entry) -> str:
     """Return a warning if ACLs hide results of a query, or otherwise ``""``."""
-    # Only the views of Consul queries have this attribute.
-    kind: str = getattr(entry.view, "omission", "")
+    kind = entry.omission
     return describe_omission(kind, entry.query.path) if kind else ""
+
+
+def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
+    """Return a render's hidden services and prefixes if its token can read none."""
+    denied: list[Entry] = []
+    for entry in used:
+        if is_named((entry.query.path, entry.query.params)):
+            is_readable = entry.view.data or entry.omission not in (DENIED, UNREADABLE)
+            if entry.view.ready and is_readable:
+                return frozenset()
+            denied.append(entry)
+    return frozenset(entry for entry in denied if entry.omission == DENIED)
 
 
 class ViewsLike(Reader, Protocol):

@@ -180,10 +180,6 @@ class Engine(Generic[Q]):
         """Return whether every template has been rendered completely at least once."""
         return self._unrendered == 0
 
-    def is_idle(self) -> bool:
-        """Return whether all templates are rendered and none needs a new render."""
-        return self._unrendered == 0 and not self._changed
-
     def all_fetched(self) -> bool:
         """Return whether all queries have results and no render is pending."""
         return not self._changed and not any(t.waiting for t in self._templates)

@@ -17,9 +17,10 @@ from operator import attrgetter
 from pathlib import Path
 
 import anyio
+from msgspec.structs import replace
 
 from pyconsul_client.advice import WARNINGS_MAX, is_denied
-from pyconsul_client.errors import OptionsError
+from pyconsul_client.errors import HiddenError, OptionsError
 from pyconsul_client.queries import Query
 from pyconsul_support.system.file_watcher import WatchedFiles
 from pyconsul_template.data.result import Outcome, Rendered
@@ -30,6 +31,7 @@ from pyconsul_template.data.source import (
     describe,
     describe_error,
     is_consul,
+    wholly_denied,
 )
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine.core import Engine
@@ -426,8 +428,12 @@ class Runner:
         try:
             made = template.render()
         except TemplateError as error:
+            if self._is_token_wrong(index, template.failed_outcome(), now):
+                return
             self._rendered(index, template.failed_outcome(), now)
             raise (without_values(error) if plan.variable else error) from None
+        if self._is_token_wrong(index, made.outcome, now):
+            return
         causes = self._rendered(index, made.outcome, now)
         if self.is_held:
             is_live = None if plan.atomic_dir else self.is_live
@@ -442,6 +448,17 @@ class Runner:
         state.is_first &= not made.outcome.complete
         if not plan.atomic_dir and (state.written or made.outcome.complete):
             state.has_output = True
+
+    def _is_token_wrong(self, index: int, outcome: Outcome[Entry], now: float) -> bool:
+        """Make a template wait if it can read none of its services and prefixes."""
+        if not (denied := wholly_denied(outcome.used)):
+            return False
+        self._rendered(index, replace(outcome, missing=outcome.missing | denied), now)
+        if not outcome.waiting:
+            query, error = min((e.query for e in denied), key=describe), HiddenError()
+            self._report_rejection(query, error)
+            self.states[index].fail(describe_error(query, error), retries=False)
+        return True
 
     def _rendered(
         self, index: int, outcome: Outcome[Entry], began: float

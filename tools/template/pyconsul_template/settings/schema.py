@@ -402,6 +402,9 @@ class FileConfig(WorkloadSettings, group="Command Options"):
     deduplicate = maybe_nested(DedupBlock)
     template_error_fatal = maybe(boolean, "Exit if a template has an error.", flag="")
     err_on_failed_lookup = field(boolean, False, "Fail on a missing key.")
+    error_on_denied_lookup = field(
+        boolean, False, "Extension: write no file with an unreadable service or prefix."
+    )
     missing_timeout = field(
         duration,
         "0s",

@@ -146,6 +146,11 @@ class HealthSource(Source):
             if not rules.services:
                 conditions[f"node/{name}"] = condition
         hidden: list[str] = []
+        is_blind = False
+        if checks.omission == FILTERED and not checks.data:
+            # A token that can read no node would never report a failure.
+            used.append(nodes := views.get(self._client.queries.nodes()))
+            is_blind = nodes.omission == FILTERED and not nodes.data
         for id in open_ids:
             if id.startswith("node/") and id not in conditions and self._selects(id):
                 # The list also omits a node that the token can no longer read.
@@ -187,8 +192,8 @@ class HealthSource(Source):
                 conditions[f"service/{name}"] = service.condition
         views.keep({view.query for view in used})
         self.error = next((_describe_error(view) for view in used if view.error), "")
-        if hidden and not self.error:
-            subject = hidden[0].replace("/", " ", 1)
+        if (hidden or is_blind) and not self.error:
+            subject = "all results" if is_blind else hidden[0].replace("/", " ", 1)
             self.error = f"ACLs hide {subject}; grant node:read and service:read"
         return conditions | dict.fromkeys(hidden)
 
