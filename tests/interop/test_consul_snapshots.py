@@ -89,6 +89,11 @@ def test_a_snapshot_restores_in_the_other(
     second.put("/v1/kv/plain", b"later")
     (entry,) = second.get("/v1/kv/plain")
     assert entry["ModifyIndex"] > before["keys"][2]["ModifyIndex"]
+    if target is RealConsul:  # Consul keeps the datacenter ID for the way back.
+        known = first.get("/v1/status/identity")["DatacenterID"]
+        assert second.run("snapshot", "save", file).returncode == 0
+        assert first.run("snapshot", "restore", file).returncode == 0
+        assert first.get("/v1/status/identity")["DatacenterID"] == known
 
 
 @pytest.mark.parametrize(

@@ -89,6 +89,7 @@ state/rules/chains_v1.py _seen
 state/rules/chains_v2.py _splitters _valid_targets
 state/rules/consul/chains.py _resolved _splitters
 state/rules/consul/entries.py _chains
+state/snapshot.py _identity
 state/snapshot_archive.py _digests
 state/tables/chain_validation.py _known
 

@@ -192,6 +192,7 @@ from pyconsul.types.operator import (
     AutopilotHealth,
     AutopilotSetConfigRequest,
     AutopilotState,
+    DatacenterIdentity,
     EventFireRequest,
     KeyringRequest,
     LogRulesStatus,
@@ -914,6 +915,13 @@ _TABLE = (
     _read("Session.NodeSessions", NodeSpecificRequest, _SESSIONS, BY_SESSION),
     _write(
         "Session.Renew", SessionSpecificRequest, _SESSIONS, SESSION_WRITE, IDEMPOTENT
+    ),
+    _read(
+        "Status.Identity",
+        EmptyRequest,
+        DatacenterIdentity,
+        public("it returns only random IDs, and a rebuilt cluster knows no token"),
+        LEADER | NON_BLOCKING | IGNORES_TOKEN,
     ),
     _read(
         "Status.LargeReply",

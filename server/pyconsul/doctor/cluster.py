@@ -158,6 +158,13 @@ class Session(_Record, frozen=True):
     name: str = ""
 
 
+class Identity(_Record, frozen=True):
+    """A datacenter's ID, and the ID of the primary for which it has paused."""
+
+    datacenter_id: str = msgspec.field(name="DatacenterID")
+    paused_for: str = ""
+
+
 def _listing(prefix: str) -> str:
     return f"kv/{quote(prefix)}?recurse"
 
@@ -326,6 +333,19 @@ class Cluster:
         if is_unknown or self._is_off("peerings", b"peering must be enabled"):
             return []
         return self._read("peerings", list[Peering], "peering:read")
+
+    @cached_property
+    def datacenters(self) -> list[str]:
+        """The names of the known datacenters."""
+        return self._read("catalog/datacenters", list[str], "no permission")
+
+    def identity(self, datacenter: str = "") -> Identity | None:
+        """Return a datacenter's identity, or ``None`` if it does not report one."""
+        # With ?stale, the leader responds, but the request waits for no election.
+        path = f"status/identity?stale&dc={quote(datacenter)}"
+        if self._get(path)[0] != 200:
+            return None
+        return self._read(path, Identity, "no permission")
 
     def config_entries(self, kind: str) -> tuple[list[dict[str, Any]], bool]:
         """Return the config entries of a kind, and whether ACLs hid any."""

@@ -113,6 +113,7 @@ from pyconsul.endpoints.history import reads as history_reads
 from pyconsul.endpoints.kv import history as kv_history
 from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.endpoints.leader.cluster_tasks import ClusterTasks
+from pyconsul.endpoints.leader.datacenter_id import DatacenterIdInitializer
 from pyconsul.endpoints.leader.gossip_pools import ServerPools
 from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
@@ -345,6 +346,7 @@ class Server:
         self.peering = PeeringManager(self)
         self.kv_history = kv_history.HistoryTasks(self)
         self.leader_routines: list[LeaderRoutine] = [
+            DatacenterIdInitializer(self),  # It must be the first to write.
             self.tombstones,
             KeyExpiry(self),
             self.kv_history,

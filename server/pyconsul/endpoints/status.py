@@ -7,8 +7,10 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.read_index import LEADER_LAST_CONTACT
 from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.replication import ReplicationContext
 from pyconsul.endpoints.leader import autopilot
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.endpoints.leader.datacenter_id import identity_of
 from pyconsul.state.rules.versions import LATEST
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import LogRulesStatus
@@ -67,6 +69,14 @@ def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     )
 
 
+def identity(
+    server: ReplicationContext, args: EmptyRequest, authz: Authorizer
+) -> Reply:
+    """``Status.Identity``: return the datacenter ID and the restore ID."""
+    paused_for = server.replication.paused_for
+    return Reply(replace(identity_of(server.state), paused_for=paused_for))
+
+
 def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Ping``: return ``True`` to show that this server is reachable."""
     return Reply(True)
@@ -78,6 +88,7 @@ def large_reply(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply
 
 
 HANDLERS = {
+    "Status.Identity": identity,
     "Status.LargeReply": large_reply,
     "Status.Leader": leader,
     "Status.LogRules": log_rules,

@@ -180,16 +180,6 @@ def certificate_info(pem: str) -> CertificateInfo:
     )
 
 
-def names_trust_domain(pem: str, domain: str) -> bool:
-    """Return whether a CA certificate has the SPIFFE ID of this trust domain."""
-    wanted = x509.UniformResourceIdentifier(f"spiffe://{domain}")
-    return any(
-        wanted in extension.value
-        for extension in read_certificate(pem).extensions
-        if isinstance(extension.value, x509.SubjectAlternativeName)
-    )
-
-
 def _public(key: object) -> PublicKey:
     if not isinstance(key, PublicKey):
         raise CertificateError(f"invalid key type: {type(key).__name__}: not EC or RSA")

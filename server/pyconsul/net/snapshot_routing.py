@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -25,6 +26,7 @@ from pyconsul.net.rpc.client_snapshots import STALE_RESTORE, require_server
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.features import FEATURES, features_in_snapshot
+from pyconsul.state.snapshot import with_restore_id
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
     SnapshotMeta,
@@ -166,7 +168,10 @@ class ServerSnapshots:
             _log.info("restoring a snapshot: index=%d size=%d", meta.index, meta.size)
             secrets = self._token_secrets()
             async with self._server.restoring():
-                await self._driver.user_restore(_pieces(state), meta.index)
+                # As a part of the snapshot, the ID changes atomically with the data.
+                index = max(self._driver.last_log_index, meta.index) + 1
+                chunks = with_restore_id(_pieces(state), str(uuid.uuid4()), index)
+                await self._driver.user_restore(chunks, meta.index)
             _log.info("restored a snapshot: index=%d", meta.index)
             if lost := len(secrets - self._token_secrets()):
                 _log.warning(

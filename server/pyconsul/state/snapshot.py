@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 import msgspec
 
-from pyconsul.state.commands import KVS, REGISTER, TOMBSTONE
+from pyconsul.entry_kinds.malformed import as_map
+from pyconsul.state import identity
+from pyconsul.state.commands import KVS, REGISTER, SYSTEM_METADATA, TOMBSTONE
 from pyconsul.state.memdb.schema import (
     TRANSIENT_INDEX_PREFIX,
     plain_map,
@@ -111,6 +114,8 @@ class Snapshot:
                 for number, table in tables.declared.items()
             },
         }
+        if SYSTEM_METADATA in parts:
+            parts[SYSTEM_METADATA] = _system_metadata(tables)
         self._parts = [parts.pop(n) for n in _ORDER if n in parts] + [*parts.values()]
         self._virtual_ips, virtual_ip_records = tables.virtual_ips.capture()
         unused = tables.unused  # Only a restore changes this list.
@@ -175,6 +180,29 @@ def _history(tables: Tables) -> Callable[[], Iterator[bytes]]:
     parts = tables.kv.history.capture()
     index = {"Key": kv_history.TABLE, "Value": tables.journal.index(kv_history.TABLE)}
     return lambda: (_record(INDEX, {**index, _KV_HISTORY: part}) for part in parts())
+
+
+def _system_metadata(tables: Tables) -> Callable[[], Iterator[bytes]]:
+    table = tables.declared[SYSTEM_METADATA]
+    others = table.snapshot_records_without(*identity.KEYS)
+    own = [
+        _identity_record(key, entry["Value"], entry["ModifyIndex"])
+        for key in identity.KEYS
+        if (entry := table.find(key))
+    ]
+    return lambda: chain(others(), own)
+
+
+def with_restore_id(
+    chunks: Iterable[bytes], restore_id: str, index: int
+) -> Iterator[bytes]:
+    """Replace the restore ID of a ``state.bin`` whose indexes are below ``index``."""
+    yield from chunks
+    yield _identity_record(identity.RESTORE_ID, restore_id, index)
+
+
+def _identity_record(key: str, value: str, index: int) -> bytes:
+    return _record(INDEX, identity.to_index_record(key, value, index))
 
 
 def _tombstones(tables: Tables) -> Callable[[], Iterator[bytes]]:
@@ -263,6 +291,7 @@ class _Loader:
         self._last = last_index
         self._raise_index = tables.journal.raise_index
         self._written: dict[str, int] = {}
+        self._identity: dict[str, Plain] = {}
 
     def load(self, number: int, packed: bytes) -> None:
         if number == KVS:
@@ -283,6 +312,8 @@ class _Loader:
             tombstone = from_plain(body, DirEntry)
             self._raise_index("tombstones", tombstone.modify_index)
             self._tables.kv.load_tombstone(tombstone.key, tombstone.modify_index)
+        elif number == SYSTEM_METADATA and as_map(body).get("Key") in identity.KEYS:
+            self._identity_entry({"Value": "", "ModifyIndex": 0} | body)
         elif (table := self._tables.declared.get(number)) is not None:
             table.load(body, self._last)
         elif number in virtual_ips.RECORD_TYPES:
@@ -303,11 +334,19 @@ class _Loader:
         name, value = plain.get("Key"), plain.get("Value")
         if not isinstance(name, str) or not isinstance(value, int):
             raise MsgpackError("snapshot index record is malformed")
+        if entry := identity.from_index_record(name, value):
+            self._identity_entry(entry)
+            return
         if name.startswith(SERVICE):
             name = name.lower()
         self._written[name] = value
         if _KV_HISTORY in plain:
             self._tables.kv.history.load(plain_map(plain[_KV_HISTORY]))
+
+    def _identity_entry(self, entry: Plain) -> None:
+        known = self._identity.get(entry["Key"], {})
+        if entry["ModifyIndex"] >= known.get("ModifyIndex", 0):
+            self._identity[entry["Key"]] = entry
 
     def _node(self, plain: Plain) -> None:
         catalog = self._tables.catalog_of(imported_from(plain), True)
@@ -367,6 +406,8 @@ class _Loader:
 
     def finish(self) -> None:
         tables = self._tables
+        for entry in self._identity.values():
+            tables.declared[SYSTEM_METADATA].insert(entry, self._last)
         indexes = tables.journal.indexes
         indexes.update(self._written)
         for name in self._written:

@@ -908,6 +908,11 @@ class StateStore:
         """Return the highest Raft index of any KV tombstone, or 0 if there is none."""
         return self._kv.newest_tombstone()
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no table has ever been written to."""
+        return not self._journal.indexes
+
     def table_index(self, *tables: str) -> int:
         """Return the Raft index of the last write to any of the tables, at least 1."""
         return self._journal.index(*tables)

@@ -129,6 +129,21 @@ class UsageRequest(QueryOptions, frozen=True, kw_only=True):
     is_global: bool = msgspec.field(name="Global", default=False)
 
 
+class DatacenterIdentity(Record, frozen=True, kw_only=True):
+    """Reply of ``Status.Identity``. An ID is empty until it has been assigned."""
+
+    datacenter_id: str = msgspec.field(name="DatacenterID", default="")
+    restore_id: str = msgspec.field(name="RestoreID", default="")
+    is_from_scratch: bool = False
+    """Whether the cluster started empty, and has never restored or replicated data."""
+    paused_for: str = ""
+    """The ID of the new primary, while this datacenter has paused replication."""
+
+
+REPLICATION_PAUSED = "the primary datacenter is a new cluster"
+"""The start of ``ReplicatorStatus.error`` during a pause, also in pyconsul 0.4."""
+
+
 class ReplicatorStatus(Record, frozen=True, kw_only=True):
     """The status of replicating one type of data from the primary datacenter.
 

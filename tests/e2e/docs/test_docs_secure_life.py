@@ -176,11 +176,11 @@ def test_the_primary_is_rebuilt_from_the_copies_of_a_secondary(site):
         return tokens, [(one["SourceName"], one["Action"]) for one in intentions]
 
     def wait_for_status(is_expected):
-        command = ". shops/keep/env-london.sh; pyconsul operator replication"
-        return until(lambda: is_expected(site.type(command)))
+        path = "/v1/operator/replication"
+        return until(lambda: is_expected(str(london[0].request("GET", path))))
 
     def is_current(status):
-        return status.count("up to date") == 6
+        return status.count("'UpToDate': True") == 6
 
     tokens = servers[0].request("GET", "/v1/acl/tokens")
     [revoked] = [one["AccessorID"] for one in tokens if one["Description"] == "dns"]

@@ -2,18 +2,22 @@
 
 import contextlib
 import json
-import time
 
 from foreign import eventually
 from running_agent import RunningAgent
 
 FAST = '-hcl=performance { leave_drain_time = "10ms" }'
+IDENTITY = "/v1/status/identity"
 ENTRIES = "/v1/config/service-defaults?stale"
 
 
-def warned(agent):
+def findings(agent, check):
     checks = json.loads(agent.run("doctor", "-format=json").stdout)["Checks"]
-    return [finding["Nodes"] for finding in checks["wan-join"]["Findings"]]
+    return checks[check]["Findings"]
+
+
+def warned(agent):
+    return [finding["Nodes"] for finding in findings(agent, "wan-join")]
 
 
 def test_doctor_warns_and_the_secondary_keeps_its_data_until_the_join(tmp_path):
@@ -41,8 +45,6 @@ def test_doctor_warns_and_the_secondary_keeps_its_data_until_the_join(tmp_path):
         primary.put("/v1/agent/leave")  # Gossip does not reconnect after this.
         primary.process.wait(60)
         primary.start()
-        # Without the mesh, a secondary could not tell that this primary is empty.
-        time.sleep(3)
         assert primary.get("/v1/catalog/datacenters") == ["dc1"]
         assert primary.run("snapshot", "restore", backup).returncode == 0
         primary.put(f"/v1/agent/join/127.0.0.1:{secondary.ports['serf_wan']}?wan=1")
@@ -70,6 +72,8 @@ def test_a_secondary_that_reaches_the_empty_primary_waits_for_the_restore(tmp_pa
         primary.put("/v1/config", {"Kind": "service-defaults", "Name": "db"})
         secondary.eventually(ENTRIES, bool)
         eventually(lambda: 'replicated: what="authority"' in secondary.output())
+        first = secondary.get(f"{IDENTITY}?dc=dc1")
+        assert not first["RestoreID"]
         roots = secondary.get("/v1/connect/ca/roots")
         backup = str(tmp_path / "backup.snap")
         assert primary.run("snapshot", "save", backup).returncode == 0
@@ -86,9 +90,22 @@ def test_a_secondary_that_reaches_the_empty_primary_waits_for_the_restore(tmp_pa
         eventually(lambda: report().count("is a new cluster") == 3)
         assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db"]
         assert secondary.get("/v1/connect/ca/roots") == roots
+        for agent in (primary, secondary):
+            [finding] = findings(agent, "replication")
+            assert "dc2 has paused" in finding["Message"]
+            assert primary.get(IDENTITY)["DatacenterID"] in finding["Fix"]
+            assert agent.run("operator", "replication", "-format=json").returncode == 1
 
-        assert primary.run("snapshot", "restore", backup).returncode == 0
+        restore_ids = {""}
+        for _ in range(2):
+            assert primary.run("snapshot", "restore", backup).returncode == 0
+            assert primary.get(IDENTITY)["DatacenterID"] == first["DatacenterID"]
+            restore_ids.add(primary.get(IDENTITY)["RestoreID"])
+        assert len(restore_ids) == 3
         primary.put("/v1/config", {"Kind": "service-defaults", "Name": "web"})
         secondary.eventually(ENTRIES, lambda entries: len(entries) == 2)
         assert [entry["Name"] for entry in secondary.get(ENTRIES)] == ["db", "web"]
         eventually(lambda: "is a new cluster" not in report())
+        assert not findings(primary, "replication")
+        for agent in (primary, secondary):
+            assert agent.run("operator", "replication").returncode == 0

@@ -328,6 +328,7 @@ _OPERATOR = [
     Case("PUT snapshot", "$snapshot", disruptive=True),
     Case("GET snapshot/server?address=none", error="must be the RPC address"),
     Case("GET status/leader"),
+    Case("GET status/identity"),
     Case("GET status/peers"),
 ]
 

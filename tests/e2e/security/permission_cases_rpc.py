@@ -273,6 +273,7 @@ RPC_CASES = [
     Case("Session.Renew", {"SessionID": "$session"}),
     Case("Status.Leader"),
     Case("Status.LargeReply"),
+    Case("Status.Identity"),
     Case("Status.LogRules"),
     Case("Status.Peers"),
     Case("Status.Ping"),

@@ -51,6 +51,7 @@ EXEMPT = {
     "Operator.ReplicationStatus": _LEADER,
     "Operator.ServerCharts": "it reads metrics, and has no index or cache",
     "Operator.ServerHealth": _LEADER,
+    "Status.Identity": "it does not block, and no cache keeps it",
     "Status.Leader": _RAFT,
     "Status.LargeReply": "it returns a constant",
     "Status.LogRules": "it returns version numbers and has no index or cache",

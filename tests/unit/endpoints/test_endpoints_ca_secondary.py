@@ -168,13 +168,16 @@ def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
         off, on = Cluster(), Cluster(connect=ON)
         second = Cluster(datacenter="dc2", primary_datacenter="dc1", connect=BY_DEFAULT)
         second.server.wan = Wan(off)
-        for cluster in (off, on, second):
+        for cluster in (off, second):
             cluster.log.lead(True)
         replication = second.server.replication
         await settle()
         await eventually(lambda: replication.progress["authority"].error)
         assert "authority" not in [one.name for one in replication.status().copies]
         assert "replication failed" not in caplog.text
+        on.state.restore(off.state.snapshot().chunks())
+        on.log.index = off.log.index
+        on.log.lead(True)
         await eventually(on.server.ca.roots)
         second.server.wan = Wan(on)
         replication.retry_now()

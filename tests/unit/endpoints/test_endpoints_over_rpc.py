@@ -545,6 +545,7 @@ READS: list[str] = [
     "query/q1/execute?connect=true",
     "status/leader",
     "status/peers",
+    "status/identity",
     "txn",
 ]
 

@@ -1,27 +1,35 @@
-"""A secondary keeps its data while a new cluster stands in for the primary."""
+"""A secondary follows its own primary, and keeps its data from a new cluster."""
 
 import asyncio
 import contextlib
 import itertools
 import os
 import time
+import uuid
 from random import Random
 
 import pytest
-from endpoints_fakes import Cluster
+from endpoints_fakes import Cluster, settle
 from test_endpoints_acl import ROOT, token
 from test_endpoints_ca_secondary import eventually
 
 from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.endpoints.federation import replication
-from pyconsul.lib.system_clock import SystemClock
+from pyconsul.endpoints.leader.datacenter_id import DatacenterIdInitializer, identity_of
 from pyconsul.mesh.certificates import make_root
 from pyconsul.mesh.settings import Settings
+from pyconsul.state.snapshot import with_restore_id
 from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 
-SEEDS = int(os.environ.get("REBUILD_SEEDS", "12"))
+SEEDS = int(os.environ.get("REBUILD_SEEDS", "16"))
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
 
 
 @pytest.fixture(autouse=True)
@@ -36,8 +44,11 @@ def data(cluster):
         *(row.record.name for row in cluster.state.config_entries("").value),
         *(policy.id for policy in cluster.state.table(POLICIES).all()),
         *(one.accessor_id for one in cluster.state.table(TOKENS).all()),
-        *(root.id for root in cluster.server.ca.roots()),
     }
+
+
+def roots(cluster):
+    return {root.id for root in cluster.server.ca.roots()}
 
 
 def snapshot(cluster):
@@ -52,55 +63,76 @@ def old_root():
 class Federation:
     """Two servers, and a link with random delays between them."""
 
-    def __init__(self, seed, acls=True):
+    def __init__(self, seed, acls, mesh):
         self.random = Random(seed)
-        self.acls = acls
+        self.acls, self.mesh = acls, mesh
         self.replicates_tokens = True
-        self.numbers = itertools.count()
+        self.numbers = itertools.count(1)
         self.calls = set()
         self.primary = self.secondary = None
-        self.after_reply = lambda method: None
+        self.after_reply = {}
 
-    def cluster(self, saved=(), mesh=True, ca_config=None, **options):
-        clock = SystemClock()
-        clock.step(2 * next(self.numbers))  # Certificates have whole seconds.
+    def cluster(self, saved=(), ca_config=None, is_old=False, **options):
+        """Start a leader. With ``is_old``, it ignores the IDs, as Consul does."""
         cluster = Cluster(
-            clock,
             acl=AclOptions(
                 enabled=self.acls,
                 default_allow=False,
                 initial_management=ROOT,
                 replicates_tokens=self.replicates_tokens,
             ),
-            connect=ConnectOptions(enabled=mesh, ca_config=ca_config or {}),
+            connect=ConnectOptions(enabled=self.mesh, ca_config=ca_config or {}),
             **options,
         )
+        cluster.is_old = is_old
+        if is_old:
+            routine = cluster.server.leader_routines.pop(0)
+            assert isinstance(routine, DatacenterIdInitializer)
+            cluster.server.replication._check_primary = None
         if saved:
-            self.restore(cluster, saved)
+            self.install(cluster, saved)
         cluster.server.wan = self
         cluster.server.replication.use_token(ROOT)
         cluster.log.lead(True)
         return cluster
 
-    def restore(self, cluster, saved):
+    def install(self, cluster, saved):
         cluster.state.restore(saved)
         cluster.log.index = cluster.log.applied_index = 1000 * next(self.numbers)
 
-    async def start_primary(self, saved=(), mesh=True, ca_config=None):
+    async def restore(self, saved):
+        """Restore a snapshot in the primary, as an operator does."""
+        if not self.primary.is_old:
+            saved = with_restore_id(saved, str(uuid.uuid4()), 1000 * next(self.numbers))
+        async with self.primary.server.restoring():
+            await settle()
+            self.install(self.primary, saved)
+        self.primary.server.on_restored()
+        await self.initialized()
+
+    async def start_primary(self, saved=(), **options):
         if self.primary:
             self.primary.server.stop()
-        self.primary = self.cluster(saved, mesh, ca_config)
+        self.primary = self.cluster(saved, **options)
         self.drop_connections()
-        if mesh:
+        await self.initialized()
+
+    async def initialized(self):
+        # This link does not detect that a query has an index of the replaced state.
+        await settle()
+        await asyncio.sleep(0.003)
+        await settle()
+        self.drop_connections()
+        if self.mesh:
             await eventually(self.primary.server.ca.roots)
 
-    def start_secondary(self, **ca_config):
+    def start_secondary(self, is_old=False, primary="dc1", **ca_config):
         saved = ()
         if self.secondary:
             self.secondary.server.stop()
             saved = snapshot(self.secondary)
         self.secondary = self.cluster(
-            saved, ca_config=ca_config, datacenter="dc2", primary_datacenter="dc1"
+            saved, ca_config, is_old, datacenter="dc2", primary_datacenter=primary
         )
 
     def drop_connections(self):
@@ -112,13 +144,16 @@ class Federation:
 
     async def _forward(self, method, args):
         await asyncio.sleep(self.random.choice((0, 0, 0.002)))
+        if self.primary.is_old and method == "Status.Identity":
+            raise ConsulError(UNKNOWN_METHOD_PREFIX + method)
         call = asyncio.ensure_future(self.primary.ask(method, args))
         self.calls.add(call)
         call.add_done_callback(self.calls.discard)
         await asyncio.gather(call, return_exceptions=True)
         if call.cancelled():
             raise ConsulError("connection reset")
-        self.after_reply(method)
+        if action := self.after_reply.pop(method, None):
+            await action()
         return call.result()
 
     async def write(self, name=""):
@@ -138,13 +173,14 @@ class Federation:
         await eventually(
             lambda: (
                 data(self.secondary) == data(self.primary)
+                and (not self.mesh or roots(self.secondary) == roots(self.primary))
                 and all(status.up_to_date for status in self.statuses())
             )
         )
 
     async def paused(self, kept):
         """Wait for an error with the new cluster's ID, and return that ID."""
-        cluster_id = self.primary.server.ca.config().cluster_id
+        cluster_id = identity_of(self.primary.state).datacenter_id
 
         def is_reported():
             assert data(self.secondary) == kept
@@ -157,12 +193,10 @@ class Federation:
 
 
 @contextlib.asynccontextmanager
-async def federation(seed=0, acls=True):
-    wan = Federation(seed, acls)
-    await wan.start_primary()
-    wan.standby = snapshot(wan.primary)  # It is empty, and has an older root.
-    await wan.start_primary()
-    wan.start_secondary()
+async def federation(seed=0, acls=True, mesh=True, **primary):
+    wan = Federation(seed, acls, mesh)
+    await wan.start_primary(**primary)
+    wan.start_secondary(is_old=wan.primary.is_old)
     try:
         await wan.write("first")
         await wan.converged()
@@ -172,124 +206,139 @@ async def federation(seed=0, acls=True):
         wan.secondary.server.stop()
 
 
+async def rebuild(wan, backups):
+    """Replace the primary with a new cluster, and then restore or accept that."""
+    random, kept, kept_roots = wan.random, data(wan.secondary), roots(wan.secondary)
+    await wan.start_primary()
+    new_id = await wan.paused(kept)
+    for _ in range(random.randrange(4)):
+        match random.randrange(4):
+            case 0:
+                await wan.write()
+            case 1:
+                wan.start_secondary()
+            case 2:
+                await wan.start_primary(snapshot(wan.primary))
+            case 3:
+                await wan.start_primary(ca_config=random.choice((None, old_root())))
+        new_id = await wan.paused(kept)
+    assert roots(wan.secondary) == kept_roots
+    if random.random() < 0.3:
+        wan.start_secondary(cluster_id=new_id)
+    else:
+        await wan.restore(random.choice(backups))
+
+
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_data_stays_until_a_restore_or_an_explicit_choice(seed):
+def test_a_secondary_follows_its_primary_and_no_new_cluster(seed):
     async def main():
-        async with federation(seed, acls=seed % 2 == 0) as wan:
-            for _ in range(3):
-                backup = snapshot(wan.primary)
-                for _ in range(wan.random.randrange(3)):
-                    await wan.write()
+        acls, mesh, is_old = (bool(seed & bit) for bit in (1, 2, 4))
+        async with federation(seed, acls, mesh, is_old=is_old) as wan:
+            random, backups, knows_id = wan.random, [], False
+            for _ in range(10):
+                backups.append(snapshot(wan.primary))
+                knows_id |= not (wan.primary.is_old or wan.secondary.is_old)
+                step = random.randrange(7)
+                print(step, wan.mesh, wan.primary.is_old, wan.secondary.is_old)
+                match step:
+                    case 0:  # An election, an upgrade or a rollback.
+                        is_old = random.random() < 0.3
+                        await wan.start_primary(backups[-1], is_old=is_old)
+                    case 1:
+                        wan.start_secondary(is_old=random.random() < 0.3)
+                    case 2:
+                        wan.mesh = not wan.mesh
+                        await wan.start_primary(backups[-1], is_old=wan.primary.is_old)
+                        wan.start_secondary(wan.secondary.is_old)
+                    case 3 | 4:
+                        await wan.restore(random.choice(backups))
+                    case _ if knows_id or wan.mesh:
+                        wan.start_secondary()
+                        await rebuild(wan, backups)
+                    case _:  # The secondary cannot recognize this snapshot migration.
+                        await wan.start_primary()
+                        await wan.converged()
+                        await wan.restore(backups[-1])
+                await wan.write()
                 await wan.converged()
-                kept = data(wan.secondary)
-                await wan.start_primary()
-                cluster_id = await wan.paused(kept)
-                for _ in range(wan.random.randrange(5)):
-                    match wan.random.randrange(6):
-                        case 0:
-                            await wan.write()
-                        case 1:
-                            wan.start_secondary()
-                        case 2:
-                            await wan.start_primary()
-                        case 3:
-                            await wan.start_primary(snapshot(wan.primary))
-                        case 4:
-                            await wan.start_primary(ca_config=old_root())
-                        case 5 if "first" in kept:
-                            await wan.start_primary(wan.standby)
-                    cluster_id = await wan.paused(kept)
-                if wan.random.random() < 0.3:
-                    wan.start_secondary(cluster_id=cluster_id)
-                else:
-                    wan.restore(wan.primary, backup)
-                    wan.drop_connections()
-                await wan.converged()
 
     asyncio.run(main())
 
 
-def test_an_empty_list_from_just_before_the_restore_is_not_applied():
-    async def main():
-        async with federation(acls=False) as wan:
-            backup, kept = snapshot(wan.primary), data(wan.secondary)
-
-            def restore_after_the_list(method):
-                if method == "ConfigEntry.ListAll":
-                    wan.restore(wan.primary, backup)
-
-            await asyncio.sleep(0.02)
-            wan.secondary.log.lead(False)
-            await wan.start_primary()
-            wan.after_reply = restore_after_the_list
-            wan.secondary.log.lead(True)
-            await wan.paused(kept)
-
-    asyncio.run(main())
+async def answer_waiting_queries_from_a_new_cluster(wan):
+    new = wan.cluster()
+    await eventually(lambda: len(wan.calls) == len(wan.statuses()))
+    await settle()
+    old, wan.primary = wan.primary, new
+    new.log.index = new.log.applied_index = 500  # The index does not go back.
+    await wan.write("unrelated")
+    wan.install(old, snapshot(new))
+    old.server.stop()
 
 
-def test_a_blocking_query_that_is_retried_on_the_new_cluster_is_not_applied():
-    async def main():
-        async with federation(acls=False) as wan:
-            kept = data(wan.secondary)
-            new = wan.cluster()
-            await eventually(new.server.ca.roots)
-            await eventually(lambda: len(wan.calls) == len(wan.statuses()))
-            old, wan.primary = wan.primary, new
-            new.log.index = new.log.applied_index = 10**6  # The index does not go back.
-            await wan.write("unrelated")
-            wan.restore(old, snapshot(new))  # This completes the waiting queries.
-            old.server.stop()
-            await wan.paused(kept)
-
-    asyncio.run(main())
+async def test_a_blocking_query_that_is_retried_on_the_new_cluster_is_not_applied():
+    async with federation(acls=False, mesh=False) as wan:
+        kept = data(wan.secondary)
+        await answer_waiting_queries_from_a_new_cluster(wan)
+        await wan.paused(kept)
 
 
-def test_a_new_federation_follows_the_snapshot_of_an_older_cluster():
-    async def main():
-        async with federation(acls=False) as wan:
-            backup = snapshot(wan.primary)
+async def test_a_list_from_just_before_the_restore_is_not_applied():
+    async with federation(acls=False, mesh=False) as wan:
+        backup = snapshot(wan.primary)
+        wan.after_reply["ConfigEntry.ListAll"] = lambda: wan.restore(backup)
+        await answer_waiting_queries_from_a_new_cluster(wan)
+        await eventually(lambda: "first" in data(wan.primary))
+        await wan.write("second")
+        await wan.converged()
+        assert b"unrelated" not in b"".join(wan.secondary.log.commands)
+
+
+async def test_a_cluster_id_that_every_datacenter_sets_accepts_no_new_cluster():
+    fixed = {"cluster_id": str(uuid.uuid4())}
+    async with federation(ca_config=fixed) as wan:
+        kept = data(wan.secondary)
+        wan.start_secondary(**fixed)
+        await wan.start_primary(ca_config=fixed)
+        await wan.paused(kept)
+
+
+async def test_the_cluster_id_of_the_new_ca_also_ends_a_pause():
+    async with federation() as wan:
+        await wan.start_primary()
+        wan.start_secondary(cluster_id=wan.primary.server.ca.config().cluster_id)
+        await wan.converged()
+
+
+@pytest.mark.parametrize("mesh", [True, False])
+async def test_a_promoted_secondary_and_then_the_first_primary_are_followed(mesh):
+    async with federation(acls=False, mesh=mesh) as wan:
+        first = snapshot(wan.primary)
+        third = wan.cluster(datacenter="dc3", primary_datacenter="dc1")
+        await eventually(lambda: data(third) and roots(third) == roots(wan.primary))
+        third.server.stop()
+        for name, saved in (("dc3", snapshot(third)), ("dc1", first)):
             wan.secondary.server.stop()
-            wan.secondary = None
-            await wan.start_primary()
-            wan.start_secondary()
-            await wan.converged()
-            await wan.start_primary(backup)
+            await wan.start_primary(saved, datacenter=name)
+            wan.start_secondary(primary=name)
+            await wan.write(name)
             await wan.converged()
 
-    asyncio.run(main())
+
+async def test_a_standalone_datacenter_can_become_the_secondary_of_a_newer_one():
+    async with federation(acls=False) as wan:
+        wan.secondary.server.stop()
+        wan.secondary = wan.cluster(datacenter="dc2")
+        await eventually(wan.secondary.server.ca.roots)
+        await wan.start_primary()
+        await wan.write()
+        wan.start_secondary()
+        await wan.converged()
 
 
-@pytest.mark.parametrize("acls", [True, False])
-def test_an_empty_standby_with_an_older_root_is_not_followed(acls):
-    async def main():
-        async with federation(acls=acls) as wan:
-            kept = data(wan.secondary)
-            await wan.start_primary(wan.standby)
-            await wan.paused(kept)
-
-    asyncio.run(main())
-
-
-def test_a_standalone_datacenter_can_become_the_secondary_of_a_newer_one():
-    async def main():
-        async with federation(acls=False) as wan:
-            wan.secondary.server.stop()
-            wan.secondary = wan.cluster(datacenter="dc2")
-            await eventually(wan.secondary.server.ca.roots)
-            await wan.start_primary()
-            await wan.write()
-            wan.start_secondary()
-            await wan.converged()
-
-    asyncio.run(main())
-
-
-def test_replication_continues_if_the_primary_disables_the_mesh():
-    async def main():
-        async with federation() as wan:
-            await wan.start_primary(snapshot(wan.primary), mesh=False)
-            await wan.write()
-            await eventually(lambda: data(wan.secondary) == data(wan.primary))
-
-    asyncio.run(main())
+async def test_replication_continues_if_the_primary_disables_the_mesh():
+    async with federation() as wan:
+        wan.mesh = False
+        await wan.start_primary(snapshot(wan.primary))
+        await wan.write()
+        await eventually(lambda: data(wan.secondary) == data(wan.primary))

@@ -87,6 +87,7 @@ LATER = AREAS | {
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",
     "Status.LargeReply",
+    "Status.Identity",
     "Status.LogRules",
 }
 """Methods of later versions, and ours: the schema of 1.10 does not have them."""

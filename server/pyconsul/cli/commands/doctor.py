@@ -97,7 +97,7 @@ def _doctor(flags: Flags) -> int:
         expiry_s=flags.seconds("expiry-warning"),
         backup_age_s=flags.seconds("max-backup-age"),
     )
-    cluster = Cluster(partial(_get, from_flags(flags, os.environ)))
+    cluster = cluster_of(flags)
     try:
         _ = cluster.leader
     except UnavailableError as error:
@@ -113,6 +113,11 @@ def _doctor(flags: Flags) -> int:
     else:
         _print_text(status, results)
     return _EXIT_STATUS[status]
+
+
+def cluster_of(flags: Flags) -> Cluster:
+    """Return a reader of the cluster that the flags and the environment select."""
+    return Cluster(partial(_get, from_flags(flags, os.environ)))
 
 
 def _get(options: Options, path: str) -> Response:

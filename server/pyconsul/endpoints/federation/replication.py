@@ -26,7 +26,11 @@ from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_ROOTS
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 from pyconsul.types.messages import QueryOptions, Reply, WriteOptions
-from pyconsul.types.operator import ReplicationStatus, ReplicatorStatus
+from pyconsul.types.operator import (
+    REPLICATION_PAUSED,
+    ReplicationStatus,
+    ReplicatorStatus,
+)
 from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("server")
@@ -50,6 +54,19 @@ PrimaryCall = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
 """Calls an RPC method in the primary datacenter and returns the reply's value."""
 
 
+class PausedError(ConsulError):
+    """A new cluster, whose datacenter ID is ``primary_id``, replaced the primary."""
+
+    def __init__(self, primary_id: str) -> None:
+        super().__init__(
+            f"{REPLICATION_PAUSED}, so this datacenter keeps its replicated data; "
+            "restore the primary's snapshot, or, to discard the data, set "
+            f"connect.ca_config.cluster_id to {primary_id} on this datacenter's "
+            "servers and restart them"
+        )
+        self.primary_id = primary_id
+
+
 class PartialReplicationError(ConsulError):
     """Only the changes in ``commands`` can be replicated now."""
 
@@ -64,6 +81,10 @@ class FilteredByAclError(PartialReplicationError):
 
 class DeferredError(PartialReplicationError):
     """Some changes must wait for another replicator of the same group."""
+
+
+class _OutdatedListError(Exception):
+    """The primary was restored during a round, so its list might be the empty one's."""
 
 
 class Replicator(Protocol):
@@ -100,7 +121,7 @@ class Replication:
         server: FederationContext,
         groups: Sequence[Sequence[Replicator]],
         mesh: Sequence[Replicator] = (),
-        check_primary: Callable[[PrimaryCall], Awaitable[None]] | None = None,
+        check_primary: Callable[[PrimaryCall], Awaitable[object]] | None = None,
     ) -> None:
         """Create the replication routine from groups of replicators.
 
@@ -110,7 +131,8 @@ class Replication:
         time, so that each can check those references against the local state.
 
         The ``mesh`` replicators run only while the service mesh is enabled.
-        Nothing is replicated while ``check_primary`` raises ``ConsulError``.
+        Nothing is replicated while ``check_primary`` raises ``ConsulError``. It returns
+        the primary's identity, or ``None`` if that is unknown.
         """
         self._server = server
         self._check_primary = check_primary
@@ -123,6 +145,10 @@ class Replication:
         the replication token might lack its permissions. Neither is a fault of a
         cluster that has never used the mesh.
         """
+        self._identities: dict[str, object] = {}
+        """The primary's identity before the latest call of each list method."""
+        self.paused_for = ""
+        """The ID of the new primary during a pause."""
         self._token = ""
         self._tasks: list[Task[None]] = []
         self._retry_now = asyncio.Event()
@@ -180,6 +206,7 @@ class Replication:
         self._tasks.clear()
         self.progress.clear()
         self._optional.clear()
+        self.paused_for = ""
 
     def is_up_to_date(self, name: str) -> bool:
         """Return whether the named replicator's last replication attempt succeeded."""
@@ -249,6 +276,8 @@ class Replication:
             try:
                 async with lock:
                     await self._replicate(replicator, reply.value)
+            except _OutdatedListError:
+                watch.poll(0)
             except DeferredError as error:
                 done.set()  # A deletion waits for the later replicators.
                 deferred_rounds += 1
@@ -280,9 +309,17 @@ class Replication:
             args = replace(args, min_query_index=0, max_query_time=0)
         # The check after the read is not enough, because a restore can come between the
         # two. A blocking query directly follows the previous round's check.
-        if self._check_primary is not None:
-            await self._check_primary(self._ask)
+        self._identities[method] = await self._identify_primary()
         return await await_call(self._server, method, args)
+
+    async def _identify_primary(self) -> object:
+        try:
+            identity = self._check_primary and await self._check_primary(self._ask)
+        except PausedError as error:
+            self.paused_for = error.primary_id
+            raise
+        self.paused_for = ""
+        return identity
 
     async def _ask(self, method: str, args: QueryOptions | WriteOptions) -> Any:
         return (await await_call(self._server, method, self._for_primary(args))).value
@@ -327,8 +364,10 @@ class Replication:
             commands = await replicator.changes(server.state, remote, self._ask)
         except PartialReplicationError as error:
             incomplete, commands = error, error.commands
-        if self._check_primary is not None:
-            await self._check_primary(self._ask)
+        method, identity = replicator.list_call[0], await self._identify_primary()
+        if identity and self._identities[method] not in (None, identity):
+            raise _OutdatedListError
+        self._identities[method] = identity
         batch: list[Future[object]] = []
         size = 0
         for number, command in enumerate(commands, 1):

@@ -1,6 +1,6 @@
 """Handlers for ``/v1/status/``, which need no token and return no index headers.
 
-The common read parameters are validated, but only ``?dc`` has an effect.
+The common read parameters are validated, but ``leader`` and ``peers`` use only ``?dc``.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.reads import (
     call,
     checked_write_options,
+    read_options,
 )
 from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.messages import EmptyRequest
+from pyconsul.types.operator import DatacenterIdentity
 
 
 def add_routes(routes: Routes) -> None:
@@ -30,6 +32,16 @@ def add_routes(routes: Routes) -> None:
     Shared: dc
     Example: /v1/status/peers
     """
+    routes.add("status/identity", GET=identity, acl=rpc_acl("Status.Identity"))
+    """
+    GET /v1/status/identity
+    Returns the `DatacenterID`, which snapshots keep, and the `RestoreID`, which is
+    empty at first and changes with each snapshot restore. While a secondary datacenter
+    has paused replication, `PausedFor` is the new primary's ID. This endpoint is a
+    pyconsul extension.
+    Shared: consistency, dc
+    Example: /v1/status/identity
+    """
 
 
 def _call(request: Request, method: str) -> HandlerResult:
@@ -40,6 +52,17 @@ def _call(request: Request, method: str) -> HandlerResult:
 def leader(request: Request) -> HandlerResult:
     """Return the leader's RPC address, or an empty string if there is no leader."""
     return _call(request, "Status.Leader")
+
+
+def identity(request: Request) -> HandlerResult:
+    """Return the datacenter ID and the restore ID."""
+
+    def convert(found: DatacenterIdentity) -> dict[str, str]:
+        ids = {"DatacenterID": found.datacenter_id, "RestoreID": found.restore_id}
+        return ids | ({"PausedFor": found.paused_for} if found.paused_for else {})
+
+    args = EmptyRequest(**read_options(request))
+    return call(request, "Status.Identity", args, convert)
 
 
 def peers(request: Request) -> HandlerResult:

@@ -279,11 +279,17 @@ class Table(Generic[R]):
         Return a function that yields the encoded records of that copy. Later writes to
         the table do not affect the copy.
         """
+        return self.snapshot_records_without()
+
+    def snapshot_records_without(self, *keys: str) -> Callable[[], Iterator[bytes]]:
+        """Like ``snapshot_records``, but omit the records with these keys."""
         rows, verbatim, unparsed = (
             self.rows.copy(),
             self._verbatim.copy(),
             self._unparsed.copy(),
         )
+        for key in keys:
+            rows.pop(key, None)
         write, number = self.schema.write, bytes((self.schema.number,))
 
         def records() -> Iterator[bytes]:

@@ -18,7 +18,8 @@ import msgspec
 
 from pyconsul.entry_kinds.malformed import as_map, maps_in
 from pyconsul.entry_kinds.registry import KINDS
-from pyconsul.state.commands import KVS, RECORD_NAMES, REGISTER
+from pyconsul.state import identity
+from pyconsul.state.commands import KVS, RECORD_NAMES, REGISTER, SYSTEM_METADATA
 from pyconsul.state.snapshot_inspect import Record, plain, records
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
@@ -111,6 +112,8 @@ def hash_records(index: int, state: Iterable[bytes]) -> ServerData:
         if record.number in _SKIPPED:
             continue
         name, fields = _identify(record)
+        if record.number == SYSTEM_METADATA and name[1] in identity.KEYS:
+            continue  # pyconsul saves these entries as index records.
         # A check-and-set on a key depends on the index, and Consul always saves it.
         values = _without_defaults(fields, () if record.number == KVS else _INDEXES)
         hashes = {field: hash(repr(value)) for field, value in values.items()}

@@ -11,6 +11,7 @@ from pyconsul.cli.base import command, require_arguments, wants_json
 from pyconsul.cli.commands.operator.autopilot_state import go_text, hint_at_upgrade
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import STATES, line, print_json, table
+from pyconsul.types.operator import REPLICATION_PAUSED
 from pyconsul_client.commandline import BOOL, DURATION, UINT, Flag, Flags, explained
 
 _PEERS = "/v1/operator/raft/configuration"
@@ -226,24 +227,48 @@ def _set_config(flags: Flags) -> int:
 @command(
     "Usage: pyconsul operator replication [options]\n\n"
     "  Prints the status of replication from the primary datacenter for each type of\n"
-    "  data: whether it is up to date, since when, and the last error.",
+    "  data: whether it is up to date, since when, and the last error. The exit\n"
+    "  status is 1 if this datacenter or one of its secondaries has paused\n"
+    "  replication.",
     server=True,
     listing=True,
 )
 def _replication(flags: Flags) -> int:
     failing = "Error querying replication status"
     report = AgentClient(flags).get(_REPLICATION, failing=failing).record() or {}
-    if wants_json(flags):
-        return print_json(report)
     primary = str(report.get("PrimaryDatacenter"))
     statuses = cast("list[Record] | None", report.get("Copies")) or []
-    if not statuses:
+    if wants_json(flags):
+        print_json(report)
+    elif statuses:
+        _print_replication(primary, statuses)
+    else:
         line(f"{primary} is the primary datacenter: it does not replicate from another")
-        return 0
+    if any(str(one.get("Error")).startswith(REPLICATION_PAUSED) for one in statuses):
+        raise CommandError("Replication is paused, so token revocations do not arrive.")
+    if not statuses:
+        _reject_paused_secondaries(flags, primary)
+    return 0
+
+
+def _reject_paused_secondaries(flags: Flags, primary: str) -> None:
+    # These imports would slow down the other operator commands.
+    from pyconsul.cli.commands.doctor import cluster_of
+    from pyconsul.doctor.cluster import UnavailableError
+    from pyconsul.doctor.replication import pauses
+
+    try:
+        found = list(pauses(cluster_of(flags), primary))
+    except UnavailableError as error:
+        raise CommandError(f"Error querying the secondaries: {error}") from None
+    if found:
+        raise CommandError("\n".join(f"{one.message} {one.fix}" for one in found))
+
+
+def _print_replication(primary: str, statuses: list[Record]) -> None:
     rows = [("Copy", "From", "State", "Since", "Index", "Error")]
     for status in statuses:
         state = "up to date" if status.get("UpToDate") else "behind"
         name, since, error = (str(status.get(at)) for at in ("Name", "Since", "Error"))
         rows.append((name, primary, state, since, str(status.get("Index")), error))
     table(rows, {2: STATES})
-    return 0
