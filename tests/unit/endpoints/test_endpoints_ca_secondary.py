@@ -163,6 +163,37 @@ def test_the_default_mesh_waits_for_the_last_older_server(monkeypatch):
     asyncio.run(main())
 
 
+def test_another_key_size_rotates_the_root_even_after_a_failed_attempt():
+    async def main():
+        first, second = await federated()
+        old = (await roots(second))["ActiveRootID"]
+        body = {"Provider": "consul", "Config": {"PrivateKeyBits": 384}}
+        propose = first.log.propose
+
+        def fail_at_the_roots(command):
+            first.log.failures = int(b"set-roots-config" in command)
+            return propose(command)
+
+        first.log.propose = fail_at_the_roots
+        assert (await ask(first, "PUT configuration", body))[0] == 500
+        authority = first.server.ca
+        assert authority.signer().certificate == authority.active_root().root_cert
+        first.log.propose = propose
+        for config in (body, body, body | {"Config": {}}):
+            for cluster in (second, first):
+                assert await ask(cluster, "PUT configuration", config) == (200, "")
+            await roots(second, authority.active_root().id)
+        found = [(root.id == old, root.private_key_bits) for root in authority.roots()]
+        assert sorted(found) == [(False, 384), (True, 256)]
+        assert len(authority.provider_states()) == 1
+        _, intermediate, crossed = await issued(second)
+        intermediate.verify_directly_issued_by(crossed)
+        for cluster in (first, second):
+            cluster.server.stop()
+
+    asyncio.run(main())
+
+
 def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
     async def main():
         off, on = Cluster(), Cluster(connect=ON)

@@ -35,6 +35,7 @@ from pyconsul.mesh.settings import (
     SettingsError,
     from_file,
     initial_state,
+    plain_names,
     read_settings,
     restore_secrets,
     unknown,
@@ -332,7 +333,8 @@ class CAManager:
             configured = self._server.options.connect.ca_config
             check_client_files(wanted, in_use or {}, configured)
             _warn(given.config)
-            if _is_same(wanted, stored):
+            needs_key = self.is_primary and _needs_new_key(wanted, self.active_root())
+            if _is_same(wanted, stored) and not needs_key:
                 wanted = await self._with_agreed_index(wanted)
                 await self._propose("set-config", config=wanted)
             elif not self.is_primary:
@@ -375,6 +377,10 @@ class CAManager:
             for stored in self.roots()
             if stored.id != root.id
         ]
+        if (old := self._state_of(active)) and old.id == new.id:
+            # Generated keys share one ID, and the old key must survive a failure here.
+            kept = replace(old, id=f"{old.id}:previous")
+            await self._propose("set-provider-state", provider_state=kept)
         await self._propose("set-provider-state", provider_state=new)
         await self._replace_roots([*earlier, root], config)
         for state in self.provider_states():
@@ -549,6 +555,22 @@ def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
         return _provider_id(settings_of(wanted)) == _provider_id(settings_of(stored))
     # A forced update checks Vault again, because it may have lost the root.
     return new.identity == old.identity and not wanted.force_without_cross_signing
+
+
+def _needs_new_key(wanted: CAConfiguration, active: CARoot) -> bool:
+    """Return whether ``wanted`` sets a key type or size that the generated root lacks.
+
+    Omitted settings keep the root, so that a partial update cannot shorten its key.
+    """
+    settings, given = settings_of(wanted), plain_names(wanted.config or {})
+    if wanted.provider != BUILT_IN or settings.private_key:
+        return False
+    # The roots of early Consul versions have the default key, and do not record it.
+    key_type, key_bits = active.private_key_type or "ec", active.private_key_bits or 256
+    return bool(
+        (given.get("privatekeytype") and settings.key_type != key_type)
+        or (given.get("privatekeybits") and settings.key_bits != key_bits)
+    )
 
 
 def _provider_state(issuer: Issuer, settings: Settings) -> CAProviderState:
