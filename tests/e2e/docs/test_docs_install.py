@@ -148,7 +148,7 @@ for module in pkgutil.walk_packages(pyconsul_client.__path__, "pyconsul_client."
 with pyconsul_client.SyncClient() as client, client.lock("installed") as lock:
     lock.check()
 """
-WITH_THE_SUITE = """
+WITH_THE_FIXTURES = """
 from pyconsul.testing import run_agent
 from pyconsul_client import SyncClient
 with run_agent() as agent, SyncClient(agent.address) as client:
@@ -156,25 +156,47 @@ with run_agent() as agent, SyncClient(agent.address) as client:
 """
 
 
-def test_the_client_installs_alone_and_together_with_the_suite(tmp_path, agents):
+def test_the_client_installs_alone(tmp_path, agents):
     address = f"127.0.0.1:{agents('-dev').ports['http']}"
-
-    def run(*found):
-        text = "".join(script(found))
-        shell(f". v/bin/activate\n{text}", tmp_path, CONSUL_HTTP_ADDR=address)
-
-    shell(f"uv build -q --wheel --out-dir {tmp_path}/dist client", ROOT)
-    shell(
-        f"uv venv -q -p {sys.executable} v; uv pip install -q -p v dist/*.whl", tmp_path
-    )
+    shell(f"uv build -q --out-dir {tmp_path}/dist client", ROOT)
+    install = "uv pip install -q --compile-bytecode -p v dist/*.whl"
+    shell(f"uv venv -q -p {sys.executable} v; {install}", tmp_path)
     files = (tmp_path / "v" / "lib").rglob("*")
-    assert sum(path.stat().st_size for path in files) < 10 << 20
-    run(("python", EVERY_MODULE), *blocks("docs/reference/python-client.md"))
-    shell(f"uv build -q --wheel --out-dir {tmp_path}/suite", ROOT)
-    run(
-        ("sh", "uv pip install -q suite/*.whl\nuv pip check\n"),
-        ("python", WITH_THE_SUITE),
+    assert sum(path.stat().st_size for path in files) < 15 << 20
+    found = ("python", EVERY_MODULE), *blocks("docs/reference/python-client.md")
+    text = "".join(script(found))
+    shell(f". v/bin/activate\n{text}", tmp_path, CONSUL_HTTP_ADDR=address)
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
+def test_removing_the_fixtures_leaves_the_client(tmp_path, agents):
+    page = (ROOT / "docs/getting-started/install.md").read_text()
+    lines = [
+        f"uv init -q --bare --name shop -p {sys.executable}",
+        f"uv venv -q -p {sys.executable}",
+        *re.findall(r"(?m)^uv add .*", page),
+        '.venv/bin/python -Ic "$WITH_THE_FIXTURES"',
+        ".venv/bin/envconsul -version",
+        "uv sync --no-dev",
+        '.venv/bin/python -Ic "$EVERY_MODULE"',
+    ]
+    shell(
+        "\n".join(lines),
+        tmp_path,
+        REPO=f"file://localhost{ROOT}",
+        CONSUL_HTTP_ADDR=f"127.0.0.1:{agents('-dev').ports['http']}",
+        WITH_THE_FIXTURES=WITH_THE_FIXTURES,
+        EVERY_MODULE=EVERY_MODULE,
     )
+
+
+def test_the_fixtures_package_requires_and_offers_what_the_suite_does():
+    suite, fixtures = (
+        tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+        for folder in (ROOT, ROOT / "server")
+    )
+    for field in ("requires-python", "dependencies", "scripts"):
+        assert fixtures[field] == suite[field]
 
 
 def test_the_client_requires_the_versions_that_the_suite_tests():

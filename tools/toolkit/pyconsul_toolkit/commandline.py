@@ -236,9 +236,13 @@ class Tool(Command):
         assert isinstance(ctx, ToolArguments)
         try:
             if ctx.switch("version") or ctx.switch("v"):
-                from importlib.metadata import version
+                from importlib.metadata import PackageNotFoundError, version
 
-                print(self.version.format(version("pyconsul-suite")))
+                try:
+                    installed = version("pyconsul-suite")
+                except PackageNotFoundError:
+                    installed = version("pyconsul-testing")
+                print(self.version.format(installed))
                 ctx.exit()
             super().invoke(ctx)
         except KeyboardInterrupt:
