@@ -101,3 +101,12 @@ def duration(value: float | str | None) -> str:
     if value is None or isinstance(value, str):
         return value or ""
     return f"{value:f}".rstrip("0").rstrip(".") + "s"
+
+
+def seconds(argument: str, value: object) -> float:
+    """Return a timeout, which must be a positive number."""
+    if not (isinstance(value, int | float) and value > 0):
+        raise ArgumentError(
+            f"{argument} must be a positive number of seconds, not {value!r}"
+        )
+    return value

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextvars import ContextVar
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote, unquote, urlencode
 
@@ -70,10 +71,22 @@ class Read(msgspec.Struct, frozen=True):
 PLAIN = Read()
 
 
+class _Unset(float):
+    """A default timeout, which the client's own timeout replaces."""
+
+
+CLIENT_TIMEOUT: float = _Unset(REQUEST_TIMEOUT)
+call_timeout = ContextVar[float]("call_timeout", default=0.0)
+"""The timeout of the current ``SyncClient`` call, which overrides every other."""
+
+
 class Caller:
     """Sends API requests and converts the responses to values or exceptions."""
 
-    def __init__(self, transport: Transport, options: Options) -> None:
+    def __init__(
+        self, transport: Transport, options: Options, timeout: float = REQUEST_TIMEOUT
+    ) -> None:
+        self._timeout = timeout
         self._transport = transport
         self._options = options
 
@@ -135,9 +148,9 @@ class Caller:
         if how is not PLAIN:
             _check_read(path, how)
         extra = [*params, *self._read_params(how)]
-        within = REQUEST_TIMEOUT
+        within = self._timeout
         if how.index:
-            within = how.wait + how.wait / 16 + 10.0
+            within = how.wait + how.wait / 16 + min(self._timeout, 10.0)
         return await self.send("GET", path, extra, within=within, dc=how.dc)
 
     async def write(
@@ -175,12 +188,15 @@ class Caller:
         *,
         body: bytes = b"",
         dc: str = "",
-        within: float = REQUEST_TIMEOUT,
+        within: float = CLIENT_TIMEOUT,
     ) -> Response:
         """Send a request and return the response, whatever its status.
 
         ``path`` must not be percent-encoded yet. ``within`` is the timeout in seconds.
         """
+        if within is CLIENT_TIMEOUT:
+            within = self._timeout
+        within = call_timeout.get() or within
         pairs = list(params)
         dc = dc or self._options.datacenter
         if dc:

@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from .alarms import Alarms
-from .arguments import payload
-from .caller import Caller, decode
+from .arguments import payload, seconds
+from .caller import CLIENT_TIMEOUT, Caller, decode
 from .errors import ArgumentError, OptionsError
 from .http.responses import error_of
 from .locks import CLOCK_CHECK_S, Lock, LockRules, Waiters, lead, now
@@ -57,7 +57,8 @@ class Client:
     ``client_key`` are PEM files, and ``server_name`` is the name to verify.
 
     Calls raise ApiError for an error response and TransportError if no response
-    arrives. The first call opens a connection, which belongs to its event loop.
+    arrives within ``timeout`` seconds. The first call opens a connection, which belongs
+    to its event loop.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class Client:
         client_cert: str | os.PathLike[str] = "",
         client_key: str | os.PathLike[str] = "",
         server_name: str = "",
+        timeout: float = 60.0,
         service: str = "",
         options: Options | None = None,
         transport: Transport | None = None,
@@ -102,7 +104,7 @@ class Client:
         self.transport: Transport = transport or HttpTransport(self.options)
         self.queries = Queries(self.options.datacenter, strict=True)
         """Builds the queries that a ``Views`` can watch."""
-        self._caller = Caller(self.transport, self.options)
+        self._caller = Caller(self.transport, self.options, seconds("timeout", timeout))
         self._service = service
         self._alarms = Alarms(now, CLOCK_CHECK_S)
         self._waiters = WeakValueDictionary[tuple[str, int], Waiters]()
@@ -234,7 +236,7 @@ class Client:
         body: object = None,
         *,
         params: Mapping[str, str | list[str]] | None = None,
-        timeout: float = 60.0,  # noqa: ASYNC109
+        timeout: float = CLIENT_TIMEOUT,  # noqa: ASYNC109
     ) -> Any:
         """Call any other endpoint, such as ``/v1/operator/raft/configuration``.
 
@@ -270,7 +272,12 @@ class Client:
         return response.body
 
     def registration(
-        self, definition: Mapping[str, Any], *, ttl: float | None = 15.0
+        self,
+        definition: Mapping[str, Any],
+        *,
+        ttl: float | None = 15.0,
+        drain: float | None = None,
+        required: bool = True,
     ) -> Registration:
         """Return a context manager that keeps a service registered with the agent.
 
@@ -279,10 +286,14 @@ class Client:
 
         A heartbeat check fails ``ttl`` seconds after this process dies, and the agent
         deregisters the service ten minutes later. ``ttl=None`` omits that check.
+
+        With ``drain``, SIGTERM deregisters the service, and reaches the server's own
+        handler that many seconds later. With ``required=False``, a failure to register
+        is logged and retried instead of raised.
         """
         from .registration import Registration
 
-        return Registration(self, definition, ttl)
+        return Registration(self, definition, ttl, drain=drain, required=required)
 
     def lock(
         self,

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import anyio
+import anyio.lowlevel
+import msgspec
 
 from .advice import CLIENT_SETTINGS, advice_for
-from .arguments import checked_path, duration
+from .arguments import checked_path, duration, seconds
 from .background import Background
+from .caller import encode
+from .delayed_stop import DelayedStop
 from .errors import ApiError, ArgumentError, ClientError, TransportError
+from .shared_registration import Share
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -30,12 +36,19 @@ DEREGISTER_AFTER = "10m"
 class Registration:
     """A service that is registered during an ``async with`` block.
 
-    Entering the block raises ClientError if the registration fails. Later errors are
-    logged and retried.
+    Entering the block raises ClientError if the registration fails and is ``required``.
+    Other errors are logged and retried. If several processes register the same ID, the
+    last one that leaves deregisters it.
     """
 
     def __init__(
-        self, client: Client, definition: Mapping[str, Any], ttl: float | None
+        self,
+        client: Client,
+        definition: Mapping[str, Any],
+        ttl: float | None,
+        *,
+        drain: float | None = None,
+        required: bool = True,
     ) -> None:
         # The agent ignores the case of field names.
         fields = {name.lower(): value for name, value in definition.items()}
@@ -53,21 +66,20 @@ class Registration:
         self._permission = f'service:write on "{fields["name"]}"'
         self._ttl = ttl
         self._check_id = f"service:{self.id}:heartbeat"
-        self._token = ""
+        self._drain = drain and seconds("drain", drain)
+        self._is_required = required
+        self._token: str | None = None
+        options = client.options
+        self._share = Share(options.socket_path, options.url, self.id)
+        self._has_left = self._was_accepted = False
         self._background: Background | None = None
+        self._stop: DelayedStop | None = None
+        self._stopping: anyio.Event
+        self._loop: Any
 
     async def __aenter__(self) -> Registration:
-        if self._background is not None:
-            raise RuntimeError("this Registration is already in use")
-        await self._register_service()
-        try:
-            await self._register_heartbeat()
-            background = Background()
-            (await background.start()).start_soon(self._keep)
-        except BaseException:
-            await self._deregister()
-            raise
-        self._background = background
+        await self._start()
+        self.delay_stop()
         return self
 
     async def __aexit__(
@@ -76,17 +88,93 @@ class Registration:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
+        try:
+            return await self._end(error)
+        finally:
+            self.resume_stop()
+
+    @asynccontextmanager
+    async def kept(self) -> AsyncGenerator[Registration]:
+        """Keep the service registered, but leave signals to ``SyncClient``'s caller."""
+        await self._start()
+        try:
+            yield self
+        finally:
+            await self._end(None)
+
+    def delay_stop(self) -> None:
+        """Handle SIGTERM if ``drain`` is set. The client calls this method itself."""
+        if self._drain is not None:
+            loop = self._loop  # This is an asyncio loop or a trio token.
+            soon = getattr(loop, "call_soon_threadsafe", None) or loop.run_sync_soon
+            self._stop = DelayedStop(lambda: soon(self._stopping.set))
+
+    def resume_stop(self) -> None:
+        """Undo ``delay_stop``. The client calls this method itself."""
+        if self._stop is not None:
+            self._stop.resume()
+
+    async def _start(self) -> None:
+        if self._background is not None:
+            raise RuntimeError("this Registration is already in use")
+        self._token, self._has_left, self._was_accepted = None, False, False
+        self._stopping = anyio.Event()
+        self._loop = anyio.lowlevel.current_token().native_token
+        try:
+            await self._share.join()
+            if self._is_required:
+                await self._register()
+            else:
+                await self._renew()
+            background = Background()
+            (await background.start()).start_soon(self._keep)
+        except BaseException:
+            await self._leave(deregisters=self._was_accepted)
+            raise
+        self._background = background
+
+    async def _end(self, error: BaseException | None) -> bool | None:
         background, self._background = self._background, None
         assert background is not None, "__aexit__ without __aenter__"
         try:
             return await background.stop(error)
         finally:
-            await self._deregister()
+            await self._leave()
 
-    async def _register_service(self) -> None:
-        token = self._client.options.token
+    async def _register(self) -> None:
+        token, self._token = self._client.options.token, None
         await self._client.agent.register_service(self._definition)
+        self._was_accepted = True
+        await self._register_heartbeat()
+        # A recycled worker keeps the checks that were added to the running release.
+        release = encode({"definition": self._definition, "ttl": self._ttl})
+        if not self._share.is_recorded(release):
+            try:
+                await self._remove_other_checks()
+            except ClientError as error:
+                self._warn("remove the old checks of", error)
+                if error.retryable:
+                    return  # The next renewal registers the service again.
+            self._share.record(release)
         self._token = token
+
+    async def _remove_other_checks(self) -> None:
+        # The parameter replace-existing-checks would also end maintenance mode.
+        kept = _check_ids(self.id, self._definition)
+        kept.add(f"_service_maintenance:{self.id}")
+        if self._ttl is not None:
+            kept.add(self._check_id)
+        agent = self._client.agent
+        for check_id, check in (await agent.checks()).items():
+            if check.service_id == self.id and check_id not in kept:
+                try:
+                    await agent.deregister_check(check_id)
+                except ArgumentError as error:
+                    self._warn("remove an old check of", error)
+                except ApiError:
+                    # Another worker can remove it at the same time.
+                    if check_id in await agent.checks():
+                        raise
 
     async def _register_heartbeat(self) -> None:
         # Inside the definition, this check would renumber the application's checks.
@@ -119,21 +207,37 @@ class Registration:
     async def _keep(self) -> None:
         interval = INTERVAL_S if self._ttl is None else min(self._ttl / 3, INTERVAL_S)
         while True:
-            await anyio.sleep(interval)
-            error: ClientError | None = _no_response()
-            # A cancelled registration could take effect after the deregistration.
-            with anyio.move_on_after(TIMEOUT_S, shield=True):
-                try:
-                    if not await self._is_current():
-                        await self._register_service()
-                        await self._register_heartbeat()
-                        _log.info("registered the service %s again", self.id)
-                    error = None
-                except ClientError as failure:
-                    error = failure
-            if error is not None and str(error) != str(self.error):
-                self._warn("renew the registration of", error)
-            self.error = error
+            with anyio.move_on_after(interval):
+                await self._stopping.wait()
+                break
+            await self._share.join()
+            await self._renew()
+        await self._leave()
+        await anyio.sleep(self._drain or 0)
+        self.resume_stop()
+
+    async def _renew(self) -> None:
+        error: ClientError | None = _no_response()
+        # A cancelled registration could take effect after the deregistration.
+        with anyio.move_on_after(TIMEOUT_S, shield=True):
+            try:
+                if self._token is None or not await self._is_current():
+                    await self._register()
+                    _log.info("registered the service %s", self.id)
+                error = None
+            except ClientError as failure:
+                error = failure
+        if error is not None and str(error) != str(self.error):
+            action = "renew the registration of" if self._was_accepted else "register"
+            self._warn(action, error)
+        self.error = error
+
+    async def _leave(self, *, deregisters: bool = True) -> None:
+        if not self._has_left:
+            self._has_left = True
+            with self._share.leaving() as is_last:
+                if is_last and deregisters:
+                    await self._deregister()
 
     async def _deregister(self) -> None:
         error: ClientError = _no_response()
@@ -153,6 +257,23 @@ class Registration:
         advice = advice_for(error, self._permission, CLIENT_SETTINGS)
         reason = f"{error}; {advice}" if advice else error
         _log.warning("cannot %s the service %s: %s", action, self.id, reason)
+
+
+def _check_ids(service_id: str, definition: Mapping[str, Any]) -> set[str]:
+    """Return the IDs that the agent gives to the checks of a definition."""
+
+    def fields(record: Mapping[str, Any]) -> dict[str, Any]:
+        return {k.lower().replace("_", ""): v for k, v in record.items() if v}
+
+    service = fields(msgspec.json.decode(encode(definition)))
+    given = [service.get("check"), *service.get("checks", ())]
+    checks = [*filter(None, map(fields, filter(None, given)))]
+    ids: set[str] = set()
+    for number, check in enumerate(checks, 1):
+        suffix = f":{number}" if len(checks) > 1 else ""
+        ids.add(check.get("checkid", f"service:{service_id}{suffix}"))
+        ids.add(check.get("id", ""))
+    return ids
 
 
 def _no_response() -> ClientError:

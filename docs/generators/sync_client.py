@@ -36,7 +36,7 @@ from typing import Any, Generic, TypeVar
 
 {imports}
 from ..api.kv_history import Point
-from ..caller import PLAIN
+from ..caller import CLIENT_TIMEOUT, PLAIN
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
 
@@ -63,7 +63,7 @@ class GeneratedClient(Group):
         client = Client({_arguments(init)})
         self.options = client.options
         self.queries = client.queries
-        portal, path = Portal(client.options), ""
+        portal, path = Portal(client.options, timeout), ""
 {_attributes(client)}'''
     source += "".join(
         _method(one) for one in methods(Client) if one.name not in WRITTEN_SEPARATELY
@@ -119,7 +119,13 @@ def _arguments(method: Function) -> str:
 def _method(method: Function) -> str:
     assert method.returns is not None
     result, arguments = ast.unparse(method.returns), _arguments(method)
-    forwarded = ", ".join(filter(None, (repr(method.name), arguments)))
+    parameters, timeout = copy.deepcopy(method.args), "None"
+    is_call = isinstance(method, ast.AsyncFunctionDef) or "AsyncIterator" in result
+    if is_call and "timeout" not in arguments:
+        parameters.kwonlyargs.append(ast.arg("timeout", ast.Name("float | None")))
+        parameters.kw_defaults.append(ast.Constant(None))
+        timeout = "timeout"
+    forwarded = ", ".join(filter(None, (repr(method.name), timeout, arguments)))
     if result.startswith("AsyncIterator"):
         result, body = result.removeprefix("Async"), f"self._iterate({forwarded})"
     elif isinstance(method, ast.AsyncFunctionDef):
@@ -130,6 +136,6 @@ def _method(method: Function) -> str:
         body = f"{result}(self._portal, {create})"
     text = (ast.get_docstring(method, clean=False) or "").replace("async with", "with")
     return (
-        f"    def {method.name}({ast.unparse(method.args)}) -> {result}:\n"
+        f"    def {method.name}({ast.unparse(parameters)}) -> {result}:\n"
         f'        """{text}"""\n        return {body}\n'
     )

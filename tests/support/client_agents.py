@@ -2,9 +2,11 @@
 
 import contextlib
 import json
+import shutil
 
 import anyio
 import pytest
+from certificates import server_files
 from foreign import eventually
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from running_agent import RunningAgent
@@ -31,6 +33,17 @@ def default_deny(kind, folder, **settings):
         yield agent
     finally:
         agent.stop()
+
+
+def mutual_tls(folder, port):
+    """Write the certificates of the Python guide, and return the agent's settings."""
+    [files] = server_files(folder, "dc1")
+    names = {"ca_file": "ca.pem", "cert_file": "shop.pem", "key_file": "shop-key.pem"}
+    paths = {
+        key: str(shutil.copy(getattr(files, key), folder / name))
+        for key, name in names.items()
+    }
+    return paths | {"ports": {"https": port}, "verify_incoming_https": True}
 
 
 def wait_until_usable(agent):

@@ -21,6 +21,7 @@ class SyncClient(GeneratedClient):
 
     All threads can share one client, and it keeps working in a forked child. Its first
     call starts a daemon thread. It has no ``service``, ``transport`` or ``connect``.
+    Every call also accepts ``timeout``, which overrides the client's.
     """
 
     def __enter__(self) -> Self:

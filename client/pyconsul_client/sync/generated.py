@@ -22,7 +22,7 @@ from ..api.kv_history import (
     Point,
 )
 from ..api.query import PreparedQuery, PreparedQueryResult
-from ..caller import PLAIN, Found, Page, Read
+from ..caller import CLIENT_TIMEOUT, PLAIN, Found, Page, Read
 from ..client import Client
 from ..locks import LockRules
 from ..options import Options
@@ -52,52 +52,78 @@ class SyncACLObjectsApi(Group, Generic[T]):
     ``id`` is a token's accessor ID, an auth method's name, or another object's ID.
     """
 
-    def create(self, definition: Mapping[str, Any], *, dc: str = "") -> T:
+    def create(
+        self,
+        definition: Mapping[str, Any],
+        *,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> T:
         """Create an object and return it."""
-        return self._call("create", definition, dc=dc)
+        return self._call("create", timeout, definition, dc=dc)
 
-    def get(self, id: str, how: Read = PLAIN) -> Found[T | None]:
+    def get(
+        self, id: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[T | None]:
         """Return an object; the result's value is ``None`` if it does not exist."""
-        return self._call("get", id, how)
+        return self._call("get", timeout, id, how)
 
-    def update(self, id: str, changes: Mapping[str, Any], *, dc: str = "") -> T:
+    def update(
+        self,
+        id: str,
+        changes: Mapping[str, Any],
+        *,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> T:
         """Replace the fields in ``changes``, keep the others, and return the object.
 
         This reads and then writes the object, so it can overwrite a concurrent update.
         """
-        return self._call("update", id, changes, dc=dc)
+        return self._call("update", timeout, id, changes, dc=dc)
 
-    def delete(self, id: str, *, dc: str = "") -> None:
+    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> None:
         """Delete an object."""
-        return self._call("delete", id, dc=dc)
+        return self._call("delete", timeout, id, dc=dc)
 
-    def list(self, how: Read = PLAIN) -> Found[builtins.list[T]]:
+    def list(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[builtins.list[T]]:
         """Return all objects of this type."""
-        return self._call("list", how)
+        return self._call("list", timeout, how)
 
 
 class SyncACLNamedObjectsApi(SyncACLObjectsApi[T]):
     """Policies or roles. Definitions use the HTTP API's field names."""
 
-    def get_by_name(self, name: str, how: Read = PLAIN) -> Found[T | None]:
+    def get_by_name(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[T | None]:
         """Return the object with a name; the value is ``None`` if there is none."""
-        return self._call("get_by_name", name, how)
+        return self._call("get_by_name", timeout, name, how)
 
 
 class SyncACLTokensApi(SyncACLObjectsApi[ACLToken]):
     """Tokens. ``id`` is the accessor ID, and definitions use the API's field names."""
 
-    def self(self) -> ACLToken:
+    def self(self, *, timeout: float | None = None) -> ACLToken:
         """Return the client's own token."""
-        return self._call("self")
+        return self._call("self", timeout)
 
-    def delete(self, id: str, *, dc: str = "") -> None:
+    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> None:
         """Delete a token; raise ApiError 404 if no token has this accessor ID."""
-        return self._call("delete", id, dc=dc)
+        return self._call("delete", timeout, id, dc=dc)
 
-    def clone(self, id: str, description: str = "", *, dc: str = "") -> ACLToken:
+    def clone(
+        self,
+        id: str,
+        description: str = "",
+        *,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> ACLToken:
         """Create a token with the same permissions as another one."""
-        return self._call("clone", id, description, dc=dc)
+        return self._call("clone", timeout, id, description, dc=dc)
 
 
 class SyncACLApi(Group):
@@ -115,123 +141,172 @@ class SyncACLApi(Group):
         self.role = SyncACLNamedObjectsApi[ACLRole](portal, path + "role.")
         self.token = SyncACLTokensApi(portal, path + "token.")
 
-    def bootstrap(self, secret: str = "") -> ACLToken:
+    def bootstrap(self, secret: str = "", *, timeout: float | None = None) -> ACLToken:
         """Create the cluster's first management token, optionally with a given UUID."""
-        return self._call("bootstrap", secret)
+        return self._call("bootstrap", timeout, secret)
 
     def login(
-        self, auth_method: str, bearer_token: str, meta: Mapping[str, str] | None = None
+        self,
+        auth_method: str,
+        bearer_token: str,
+        meta: Mapping[str, str] | None = None,
+        *,
+        timeout: float | None = None,
     ) -> ACLToken:
         """Exchange a bearer token for an ACL token. The client's token is unchanged."""
-        return self._call("login", auth_method, bearer_token, meta)
+        return self._call("login", timeout, auth_method, bearer_token, meta)
 
-    def logout(self) -> None:
+    def logout(self, *, timeout: float | None = None) -> None:
         """Delete the client's own token, which a login must have created."""
-        return self._call("logout")
+        return self._call("logout", timeout)
 
-    def templated_policies(self) -> dict[str, Any]:
+    def templated_policies(self, *, timeout: float | None = None) -> dict[str, Any]:
         """Return the templated policies by name, as the API's raw JSON."""
-        return self._call("templated_policies")
+        return self._call("templated_policies", timeout)
 
-    def preview(self, template: str, variables: Mapping[str, Any]) -> ACLPolicy:
+    def preview(
+        self,
+        template: str,
+        variables: Mapping[str, Any],
+        *,
+        timeout: float | None = None,
+    ) -> ACLPolicy:
         """Return the policy that a templated policy generates from ``variables``."""
-        return self._call("preview", template, variables)
+        return self._call("preview", timeout, template, variables)
 
 
 class SyncAgentApi(Group):
     """The local agent's services and checks. Registrations survive agent restarts."""
 
-    def self(self) -> dict[str, Any]:
+    def self(self, *, timeout: float | None = None) -> dict[str, Any]:
         """Return the agent's configuration and member data, as the API's raw JSON."""
-        return self._call("self")
+        return self._call("self", timeout)
 
-    def members(self, *, wan: bool = False) -> list[dict[str, Any]]:
+    def members(
+        self, *, wan: bool = False, timeout: float | None = None
+    ) -> list[dict[str, Any]]:
         """Return the gossip members, as the API's raw JSON objects.
 
         With ``wan``, return the WAN pool, which is empty on a client agent.
         """
-        return self._call("members", wan=wan)
+        return self._call("members", timeout, wan=wan)
 
-    def services(self, filter: str = "") -> dict[str, AgentService]:
+    def services(
+        self, filter: str = "", *, timeout: float | None = None
+    ) -> dict[str, AgentService]:
         """Return the agent's services by service ID, optionally filtered."""
-        return self._call("services", filter)
+        return self._call("services", timeout, filter)
 
-    def service(self, id: str) -> AgentService:
+    def service(self, id: str, *, timeout: float | None = None) -> AgentService:
         """Return one of the agent's services; raise ApiError if it does not exist."""
-        return self._call("service", id)
+        return self._call("service", timeout, id)
 
-    def checks(self, filter: str = "") -> dict[str, HealthCheck]:
+    def checks(
+        self, filter: str = "", *, timeout: float | None = None
+    ) -> dict[str, HealthCheck]:
         """Return the agent's checks by check ID, optionally filtered."""
-        return self._call("checks", filter)
+        return self._call("checks", timeout, filter)
 
-    def register_service(self, definition: Mapping[str, Any]) -> None:
+    def register_service(
+        self, definition: Mapping[str, Any], *, timeout: float | None = None
+    ) -> None:
         """Register a service with the agent.
 
         ``definition`` uses the HTTP API's field names, such as ``Name`` and ``Port``.
         It can include ``Check`` or ``Checks``.
         """
-        return self._call("register_service", definition)
+        return self._call("register_service", timeout, definition)
 
-    def deregister_service(self, id: str) -> None:
+    def deregister_service(self, id: str, *, timeout: float | None = None) -> None:
         """Deregister a service and its checks from the agent."""
-        return self._call("deregister_service", id)
+        return self._call("deregister_service", timeout, id)
 
-    def register_check(self, definition: Mapping[str, Any]) -> None:
+    def register_check(
+        self, definition: Mapping[str, Any], *, timeout: float | None = None
+    ) -> None:
         """Register a check; ``definition`` uses the HTTP API's field names."""
-        return self._call("register_check", definition)
+        return self._call("register_check", timeout, definition)
 
-    def deregister_check(self, id: str) -> None:
+    def deregister_check(self, id: str, *, timeout: float | None = None) -> None:
         """Deregister a check from the agent."""
-        return self._call("deregister_check", id)
+        return self._call("deregister_check", timeout, id)
 
-    def update_check(self, id: str, status: str, output: str = "") -> None:
+    def update_check(
+        self, id: str, status: str, output: str = "", *, timeout: float | None = None
+    ) -> None:
         """Set a TTL check's status to ``passing``, ``warning`` or ``critical``."""
-        return self._call("update_check", id, status, output)
+        return self._call("update_check", timeout, id, status, output)
 
-    def maintenance(self, enable: bool, reason: str = "", service_id: str = "") -> None:
+    def maintenance(
+        self,
+        enable: bool,
+        reason: str = "",
+        service_id: str = "",
+        *,
+        timeout: float | None = None,
+    ) -> None:
         """Enable or disable maintenance mode for the node, or for one service."""
-        return self._call("maintenance", enable, reason, service_id)
+        return self._call("maintenance", timeout, enable, reason, service_id)
 
 
 class SyncCatalogApi(Group):
     """The catalog: the servers' registry of nodes and services."""
 
-    def datacenters(self) -> list[str]:
+    def datacenters(self, *, timeout: float | None = None) -> list[str]:
         """Return the known datacenters, nearest first."""
-        return self._call("datacenters")
+        return self._call("datacenters", timeout)
 
-    def nodes(self, how: Read = PLAIN) -> Found[list[CatalogNode]]:
+    def nodes(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[CatalogNode]]:
         """Return all nodes in the catalog."""
-        return self._call("nodes", how)
+        return self._call("nodes", timeout, how)
 
-    def services(self, how: Read = PLAIN) -> Found[dict[str, list[str]]]:
+    def services(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[dict[str, list[str]]]:
         """Return a mapping from each service name to the tags of its instances."""
-        return self._call("services", how)
+        return self._call("services", timeout, how)
 
     def service(
-        self, name: str, tags: str | Sequence[str] = (), how: Read = PLAIN
+        self,
+        name: str,
+        tags: str | Sequence[str] = (),
+        how: Read = PLAIN,
+        *,
+        timeout: float | None = None,
     ) -> Found[list[CatalogService]]:
         """Return a service's instances that have all ``tags``, regardless of health."""
-        return self._call("service", name, tags, how)
+        return self._call("service", timeout, name, tags, how)
 
-    def node(self, name: str, how: Read = PLAIN) -> Found[NodeServices | None]:
+    def node(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[NodeServices | None]:
         """Return a node and its services; ``value`` is ``None`` for an unknown node."""
-        return self._call("node", name, how)
+        return self._call("node", timeout, name, how)
 
-    def register(self, registration: Mapping[str, Any]) -> None:
+    def register(
+        self, registration: Mapping[str, Any], *, timeout: float | None = None
+    ) -> None:
         """Register a node, and optionally a service and a check, in the catalog.
 
         ``registration`` uses the HTTP API's field names, such as ``Node``, ``Service``
         and ``Check``.
         """
-        return self._call("register", registration)
+        return self._call("register", timeout, registration)
 
     def deregister(
-        self, node: str, *, service_id: str = "", check_id: str = "", dc: str = ""
+        self,
+        node: str,
+        *,
+        service_id: str = "",
+        check_id: str = "",
+        dc: str = "",
+        timeout: float | None = None,
     ) -> None:
         """Deregister a node, or only its ``service_id`` or ``check_id`` entry."""
         return self._call(
-            "deregister", node, service_id=service_id, check_id=check_id, dc=dc
+            "deregister", timeout, node, service_id=service_id, check_id=check_id, dc=dc
         )
 
 
@@ -245,6 +320,7 @@ class SyncChangesApi(Group):
         service: str = "",
         category: str = "",
         how: Read = PLAIN,
+        timeout: float | None = None,
     ) -> Found[ChangeHistory]:
         """Return the changes of a period, newest first, and the gaps in its history.
 
@@ -252,38 +328,51 @@ class SyncChangesApi(Group):
         ``category`` is ``health``, ``deployments``, ``kv`` or ``elections``. Raises
         ApiError if the agent or its servers run Consul.
         """
-        return self._call("list", since, service=service, category=category, how=how)
+        return self._call(
+            "list", timeout, since, service=service, category=category, how=how
+        )
 
 
 class SyncConfigApi(Group):
     """Config entries, including intentions, as dicts with the API's field names."""
 
     def get(
-        self, kind: str, name: str, how: Read = PLAIN
+        self, kind: str, name: str, how: Read = PLAIN, *, timeout: float | None = None
     ) -> Found[dict[str, Any] | None]:
         """Return an entry; the result's value is ``None`` if it does not exist."""
-        return self._call("get", kind, name, how)
+        return self._call("get", timeout, kind, name, how)
 
     def list(
-        self, kind: str, how: Read = PLAIN
+        self, kind: str, how: Read = PLAIN, *, timeout: float | None = None
     ) -> Found[builtins.list[dict[str, Any]]]:
         """Return the entries of a kind, such as ``service-defaults``."""
-        return self._call("list", kind, how)
+        return self._call("list", timeout, kind, how)
 
     def put(
-        self, entry: Mapping[str, Any], *, cas: int | None = None, dc: str = ""
+        self,
+        entry: Mapping[str, Any],
+        *,
+        cas: int | None = None,
+        dc: str = "",
+        timeout: float | None = None,
     ) -> bool:
         """Create or replace an entry, which has a ``Kind`` and a ``Name``.
 
         Returns ``False`` if ``cas`` is given and does not match its ModifyIndex.
         """
-        return self._call("put", entry, cas=cas, dc=dc)
+        return self._call("put", timeout, entry, cas=cas, dc=dc)
 
     def delete(
-        self, kind: str, name: str, *, cas: int | None = None, dc: str = ""
+        self,
+        kind: str,
+        name: str,
+        *,
+        cas: int | None = None,
+        dc: str = "",
+        timeout: float | None = None,
     ) -> bool:
         """Delete an entry; return ``False`` if ``cas`` is not its ModifyIndex."""
-        return self._call("delete", kind, name, cas=cas, dc=dc)
+        return self._call("delete", timeout, kind, name, cas=cas, dc=dc)
 
 
 class SyncEventApi(Group):
@@ -298,6 +387,7 @@ class SyncEventApi(Group):
         service: str = "",
         tag: str = "",
         dc: str = "",
+        timeout: float | None = None,
     ) -> UserEvent:
         """Fire a user event and return it.
 
@@ -305,14 +395,14 @@ class SyncEventApi(Group):
         receive the event.
         """
         return self._call(
-            "fire", name, payload, node=node, service=service, tag=tag, dc=dc
+            "fire", timeout, name, payload, node=node, service=service, tag=tag, dc=dc
         )
 
     def list(
-        self, name: str = "", how: Read = PLAIN
+        self, name: str = "", how: Read = PLAIN, *, timeout: float | None = None
     ) -> Found[builtins.list[UserEvent]]:
         """Return up to 256 recent events, oldest first, optionally filtered by name."""
-        return self._call("list", name, how)
+        return self._call("list", timeout, name, how)
 
 
 class SyncHealthApi(Group):
@@ -325,24 +415,31 @@ class SyncHealthApi(Group):
         *,
         passing: bool = False,
         how: Read = PLAIN,
+        timeout: float | None = None,
     ) -> Found[list[ServiceEntry]]:
         """Return a service's instances that have all ``tags``, with their checks.
 
         With ``passing``, return only the instances whose checks are all passing.
         """
-        return self._call("service", name, tags, passing=passing, how=how)
+        return self._call("service", timeout, name, tags, passing=passing, how=how)
 
-    def node(self, name: str, how: Read = PLAIN) -> Found[list[HealthCheck]]:
+    def node(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[HealthCheck]]:
         """Return all checks of a node."""
-        return self._call("node", name, how)
+        return self._call("node", timeout, name, how)
 
-    def checks(self, service: str, how: Read = PLAIN) -> Found[list[HealthCheck]]:
+    def checks(
+        self, service: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[HealthCheck]]:
         """Return the checks of a service's instances."""
-        return self._call("checks", service, how)
+        return self._call("checks", timeout, service, how)
 
-    def state(self, state: str = "any", how: Read = PLAIN) -> Found[list[HealthCheck]]:
+    def state(
+        self, state: str = "any", how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[HealthCheck]]:
         """Return the checks in a state: any, passing, warning or critical."""
-        return self._call("state", state, how)
+        return self._call("state", timeout, state, how)
 
 
 class SyncKVHistoryApi(Group):
@@ -356,10 +453,12 @@ class SyncKVHistoryApi(Group):
         max_age: float | None = None,
         max_bytes: int | None = None,
         dc: str = "",
+        timeout: float | None = None,
     ) -> KVRetention:
         """Start a prefix's history or change its bounds; ``max_age`` is in seconds."""
         return self._call(
             "enable",
+            timeout,
             prefix,
             max_versions=max_versions,
             max_age=max_age,
@@ -367,25 +466,40 @@ class SyncKVHistoryApi(Group):
             dc=dc,
         )
 
-    def disable(self, prefix: str, *, dc: str = "") -> None:
+    def disable(
+        self, prefix: str, *, dc: str = "", timeout: float | None = None
+    ) -> None:
         """Stop and delete a prefix's history."""
-        return self._call("disable", prefix, dc=dc)
+        return self._call("disable", timeout, prefix, dc=dc)
 
-    def prefixes(self, how: Read = PLAIN) -> Found[list[KVRetention]]:
+    def prefixes(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[KVRetention]]:
         """Return the prefixes that have a history."""
-        return self._call("prefixes", how)
+        return self._call("prefixes", timeout, how)
 
     def changes(
-        self, key: str, how: Read = PLAIN, *, recurse: bool = False
+        self,
+        key: str,
+        how: Read = PLAIN,
+        *,
+        recurse: bool = False,
+        timeout: float | None = None,
     ) -> Iterator[KVChange]:
         """Yield writes and deletions, newest first."""
-        return self._iterate("changes", key, how, recurse=recurse)
+        return self._iterate("changes", timeout, key, how, recurse=recurse)
 
     def entries(
-        self, key: str, at: Point, how: Read = PLAIN, *, recurse: bool = False
+        self,
+        key: str,
+        at: Point,
+        how: Read = PLAIN,
+        *,
+        recurse: bool = False,
+        timeout: float | None = None,
     ) -> Iterator[KVPair]:
         """Yield the entries that existed at a point."""
-        return self._iterate("entries", key, at, how, recurse=recurse)
+        return self._iterate("entries", timeout, key, at, how, recurse=recurse)
 
     def diff(
         self,
@@ -395,9 +509,10 @@ class SyncKVHistoryApi(Group):
         how: Read = PLAIN,
         *,
         recurse: bool = False,
+        timeout: float | None = None,
     ) -> Iterator[KVDifference]:
         """Yield the keys that differ between ``old`` and ``new``, by default now."""
-        return self._iterate("diff", key, old, new, how, recurse=recurse)
+        return self._iterate("diff", timeout, key, old, new, how, recurse=recurse)
 
     def rollback(
         self,
@@ -408,6 +523,7 @@ class SyncKVHistoryApi(Group):
         skip_unknown: bool = False,
         force: bool = False,
         dc: str = "",
+        timeout: float | None = None,
     ) -> KVRollback:
         """Restore the values of a point. Keys that a session holds need ``force``.
 
@@ -416,6 +532,7 @@ class SyncKVHistoryApi(Group):
         """
         return self._call(
             "rollback",
+            timeout,
             key,
             at,
             recurse=recurse,
@@ -424,9 +541,16 @@ class SyncKVHistoryApi(Group):
             dc=dc,
         )
 
-    def purge(self, key: str, *, recurse: bool = False, dc: str = "") -> int:
+    def purge(
+        self,
+        key: str,
+        *,
+        recurse: bool = False,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> int:
         """Delete earlier values, and return their number."""
-        return self._call("purge", key, recurse=recurse, dc=dc)
+        return self._call("purge", timeout, key, recurse=recurse, dc=dc)
 
 
 class SyncKVApi(Group):
@@ -436,29 +560,44 @@ class SyncKVApi(Group):
         super().__init__(portal, path)
         self.history = SyncKVHistoryApi(portal, path + "history.")
 
-    def get(self, key: str, how: Read = PLAIN) -> Found[KVPair | None]:
+    def get(
+        self, key: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[KVPair | None]:
         """Return a key's entry; the result's value is ``None`` for a missing key."""
-        return self._call("get", key, how)
+        return self._call("get", timeout, key, how)
 
-    def list(self, prefix: str = "", how: Read = PLAIN) -> Found[builtins.list[KVPair]]:
+    def list(
+        self, prefix: str = "", how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[builtins.list[KVPair]]:
         """Return the entries whose keys begin with ``prefix``, sorted by key."""
-        return self._call("list", prefix, how)
+        return self._call("list", timeout, prefix, how)
 
     def keys(
-        self, prefix: str = "", separator: str = "", how: Read = PLAIN
+        self,
+        prefix: str = "",
+        separator: str = "",
+        how: Read = PLAIN,
+        *,
+        timeout: float | None = None,
     ) -> Found[builtins.list[str]]:
         """Return the names of the keys that begin with ``prefix``.
 
         With ``separator``, each name is truncated after the first separator that
         follows the prefix.
         """
-        return self._call("keys", prefix, separator, how)
+        return self._call("keys", timeout, prefix, separator, how)
 
     def list_page(
-        self, prefix: str = "", how: Read = PLAIN, *, limit: int = 1000, after: str = ""
+        self,
+        prefix: str = "",
+        how: Read = PLAIN,
+        *,
+        limit: int = 1000,
+        after: str = "",
+        timeout: float | None = None,
     ) -> Page[KVPair]:
         """Return at most ``limit`` entries under a prefix, after the key ``after``."""
-        return self._call("list_page", prefix, how, limit=limit, after=after)
+        return self._call("list_page", timeout, prefix, how, limit=limit, after=after)
 
     def keys_page(
         self,
@@ -468,18 +607,26 @@ class SyncKVApi(Group):
         *,
         limit: int = 1000,
         after: str = "",
+        timeout: float | None = None,
     ) -> Page[str]:
         """Return at most ``limit`` names like ``keys``, after the name ``after``."""
-        return self._call("keys_page", prefix, separator, how, limit=limit, after=after)
+        return self._call(
+            "keys_page", timeout, prefix, separator, how, limit=limit, after=after
+        )
 
     def iterate(
-        self, prefix: str = "", how: Read = PLAIN, *, page_size: int = 1000
+        self,
+        prefix: str = "",
+        how: Read = PLAIN,
+        *,
+        page_size: int = 1000,
+        timeout: float | None = None,
     ) -> Iterator[KVPair]:
         """Yield the entries under a prefix, reading one page at a time.
 
         Unlike ``list``, the entries can be from different moments.
         """
-        return self._iterate("iterate", prefix, how, page_size=page_size)
+        return self._iterate("iterate", timeout, prefix, how, page_size=page_size)
 
     def put(
         self,
@@ -492,6 +639,7 @@ class SyncKVApi(Group):
         release: str = "",
         ttl: float | None = None,
         dc: str = "",
+        timeout: float | None = None,
     ) -> bool:
         """Write a key; return ``False`` if a check-and-set or lock operation failed.
 
@@ -502,6 +650,7 @@ class SyncKVApi(Group):
         """
         return self._call(
             "put",
+            timeout,
             key,
             value,
             flags=flags,
@@ -513,13 +662,19 @@ class SyncKVApi(Group):
         )
 
     def delete(
-        self, key: str, *, recurse: bool = False, cas: int | None = None, dc: str = ""
+        self,
+        key: str,
+        *,
+        recurse: bool = False,
+        cas: int | None = None,
+        dc: str = "",
+        timeout: float | None = None,
     ) -> bool:
         """Delete a key, or all keys with the prefix ``key`` if ``recurse`` is true.
 
         Returns ``False`` if ``cas`` is given and does not match the key's ModifyIndex.
         """
-        return self._call("delete", key, recurse=recurse, cas=cas, dc=dc)
+        return self._call("delete", timeout, key, recurse=recurse, cas=cas, dc=dc)
 
 
 class SyncPeeringApi(Group):
@@ -531,62 +686,95 @@ class SyncPeeringApi(Group):
         *,
         meta: Mapping[str, str] | None = None,
         server_external_addresses: Sequence[str] = (),
+        timeout: float | None = None,
     ) -> str:
         """Create the peering ``name``, and return the token that the peer redeems."""
         return self._call(
             "generate_token",
+            timeout,
             name,
             meta=meta,
             server_external_addresses=server_external_addresses,
         )
 
     def establish(
-        self, name: str, token: str, *, meta: Mapping[str, str] | None = None
+        self,
+        name: str,
+        token: str,
+        *,
+        meta: Mapping[str, str] | None = None,
+        timeout: float | None = None,
     ) -> None:
         """Redeem another cluster's token; ``name`` is the local name of that peer."""
-        return self._call("establish", name, token, meta=meta)
+        return self._call("establish", timeout, name, token, meta=meta)
 
-    def list(self, how: Read = PLAIN) -> Found[list[Peering]]:
+    def list(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[list[Peering]]:
         """Return all peerings. A change of a stream's state does not end a wait."""
-        return self._call("list", how)
+        return self._call("list", timeout, how)
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a peering and its imported services, if it exists."""
-        return self._call("delete", name)
+        return self._call("delete", timeout, name)
 
 
 class SyncPreparedQueryApi(Group):
     """Prepared queries. Definitions use the HTTP API's field names."""
 
-    def create(self, definition: Mapping[str, Any], *, dc: str = "") -> str:
+    def create(
+        self,
+        definition: Mapping[str, Any],
+        *,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> str:
         """Create a prepared query and return its ID."""
-        return self._call("create", definition, dc=dc)
+        return self._call("create", timeout, definition, dc=dc)
 
-    def get(self, id: str, how: Read = PLAIN) -> Found[PreparedQuery | None]:
+    def get(
+        self, id: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[PreparedQuery | None]:
         """Return a definition; the result's value is ``None`` if it does not exist."""
-        return self._call("get", id, how)
+        return self._call("get", timeout, id, how)
 
-    def replace(self, id: str, definition: Mapping[str, Any], *, dc: str = "") -> None:
+    def replace(
+        self,
+        id: str,
+        definition: Mapping[str, Any],
+        *,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> None:
         """Replace the whole definition of a prepared query."""
-        return self._call("replace", id, definition, dc=dc)
+        return self._call("replace", timeout, id, definition, dc=dc)
 
-    def delete(self, id: str, *, dc: str = "") -> None:
+    def delete(self, id: str, *, dc: str = "", timeout: float | None = None) -> None:
         """Delete a prepared query."""
-        return self._call("delete", id, dc=dc)
+        return self._call("delete", timeout, id, dc=dc)
 
-    def list(self, how: Read = PLAIN) -> Found[builtins.list[PreparedQuery]]:
+    def list(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[builtins.list[PreparedQuery]]:
         """Return all prepared queries."""
-        return self._call("list", how)
+        return self._call("list", timeout, how)
 
     def execute(
-        self, name: str, how: Read = PLAIN, *, limit: int | None = None
+        self,
+        name: str,
+        how: Read = PLAIN,
+        *,
+        limit: int | None = None,
+        timeout: float | None = None,
     ) -> Found[PreparedQueryResult]:
         """Run the query with a name or ID, and return at most ``limit`` instances."""
-        return self._call("execute", name, how, limit=limit)
+        return self._call("execute", timeout, name, how, limit=limit)
 
-    def explain(self, name: str, how: Read = PLAIN) -> PreparedQuery:
+    def explain(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> PreparedQuery:
         """Return the query that a name or ID selects, with its template filled in."""
-        return self._call("explain", name, how)
+        return self._call("explain", timeout, name, how)
 
 
 class SyncSessionApi(Group):
@@ -602,6 +790,7 @@ class SyncSessionApi(Group):
         node: str = "",
         node_checks: Sequence[str] | None = None,
         dc: str = "",
+        timeout: float | None = None,
     ) -> str:
         """Create a session and return its ID.
 
@@ -616,6 +805,7 @@ class SyncSessionApi(Group):
         """
         return self._call(
             "create",
+            timeout,
             name,
             ttl=ttl,
             lock_delay=lock_delay,
@@ -625,55 +815,67 @@ class SyncSessionApi(Group):
             dc=dc,
         )
 
-    def destroy(self, id: str, dc: str = "") -> None:
+    def destroy(self, id: str, dc: str = "", *, timeout: float | None = None) -> None:
         """Destroy a session. Its keys can be locked again after the lock delay."""
-        return self._call("destroy", id, dc)
+        return self._call("destroy", timeout, id, dc)
 
-    def renew(self, id: str, dc: str = "") -> Session | None:
+    def renew(
+        self, id: str, dc: str = "", *, timeout: float | None = None
+    ) -> Session | None:
         """Renew a session's TTL and return the session.
 
         Returns ``None`` if the session no longer exists, in which case its locks are
         lost.
         """
-        return self._call("renew", id, dc)
+        return self._call("renew", timeout, id, dc)
 
-    def info(self, id: str, how: Read = PLAIN) -> Found[Session | None]:
+    def info(
+        self, id: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[Session | None]:
         """Return a session by ID; the result's value is ``None`` if it is missing."""
-        return self._call("info", id, how)
+        return self._call("info", timeout, id, how)
 
-    def list(self, how: Read = PLAIN) -> Found[builtins.list[Session]]:
+    def list(
+        self, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[builtins.list[Session]]:
         """Return all sessions."""
-        return self._call("list", how)
+        return self._call("list", timeout, how)
 
-    def node(self, name: str, how: Read = PLAIN) -> Found[builtins.list[Session]]:
+    def node(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[builtins.list[Session]]:
         """Return the sessions of a node."""
-        return self._call("node", name, how)
+        return self._call("node", timeout, name, how)
 
 
 class SyncStatusApi(Group):
     """The addresses of the Raft leader and its peers."""
 
-    def leader(self) -> str:
+    def leader(self, *, timeout: float | None = None) -> str:
         """Return the leader's ``address:port``, or ``""`` if there is no leader."""
-        return self._call("leader")
+        return self._call("leader", timeout)
 
-    def peers(self) -> list[str]:
+    def peers(self, *, timeout: float | None = None) -> list[str]:
         """Return the ``address:port`` of each Raft peer."""
-        return self._call("peers")
+        return self._call("peers", timeout)
 
 
 class SyncTxnApi(Group):
     """Transactions, which apply several operations atomically."""
 
     def apply(
-        self, operations: Sequence[Mapping[str, Any]], dc: str = ""
+        self,
+        operations: Sequence[Mapping[str, Any]],
+        dc: str = "",
+        *,
+        timeout: float | None = None,
     ) -> TxnResponse:
         """Apply the operations atomically and return their results.
 
         If the transaction is rolled back, the result's ``errors`` give the reasons.
         Raises ApiError if the request is rejected before the transaction is attempted.
         """
-        return self._call("apply", operations, dc)
+        return self._call("apply", timeout, operations, dc)
 
 
 class GeneratedClient(Group):
@@ -690,6 +892,7 @@ class GeneratedClient(Group):
         client_cert: str | os.PathLike[str] = "",
         client_key: str | os.PathLike[str] = "",
         server_name: str = "",
+        timeout: float = 60.0,
         options: Options | None = None,
         environ: Mapping[str, str] | None = None,
     ) -> None:
@@ -702,12 +905,13 @@ class GeneratedClient(Group):
             client_cert=client_cert,
             client_key=client_key,
             server_name=server_name,
+            timeout=timeout,
             options=options,
             environ=environ,
         )
         self.options = client.options
         self.queries = client.queries
-        portal, path = Portal(client.options), ""
+        portal, path = Portal(client.options, timeout), ""
         super().__init__(portal, path)
         self.acl = SyncACLApi(portal, path + "acl.")
         self.agent = SyncAgentApi(portal, path + "agent.")
@@ -730,17 +934,24 @@ class GeneratedClient(Group):
         body: object = None,
         *,
         params: Mapping[str, str | list[str]] | None = None,
-        timeout: float = 60.0,
+        timeout: float = CLIENT_TIMEOUT,
     ) -> Any:
         """Call any other endpoint, such as ``/v1/operator/raft/configuration``.
 
         ``path`` is not percent-encoded. ``body`` is sent as JSON unless it is bytes or
         a string. A JSON response is decoded, and any other is returned as bytes.
         """
-        return self._call("request", method, path, body, params=params, timeout=timeout)
+        return self._call(
+            "request", None, method, path, body, params=params, timeout=timeout
+        )
 
     def registration(
-        self, definition: Mapping[str, Any], *, ttl: float | None = 15.0
+        self,
+        definition: Mapping[str, Any],
+        *,
+        ttl: float | None = 15.0,
+        drain: float | None = None,
+        required: bool = True,
     ) -> SyncRegistration:
         """Return a context manager that keeps a service registered with the agent.
 
@@ -749,9 +960,16 @@ class GeneratedClient(Group):
 
         A heartbeat check fails ``ttl`` seconds after this process dies, and the agent
         deregisters the service ten minutes later. ``ttl=None`` omits that check.
+
+        With ``drain``, SIGTERM deregisters the service, and reaches the server's own
+        handler that many seconds later. With ``required=False``, a failure to register
+        is logged and retried instead of raised.
         """
         return SyncRegistration(
-            self._portal, lambda client: client.registration(definition, ttl=ttl)
+            self._portal,
+            lambda client: client.registration(
+                definition, ttl=ttl, drain=drain, required=required
+            ),
         )
 
     def lock(
@@ -801,6 +1019,6 @@ class GeneratedClient(Group):
             ),
         )
 
-    def leader(self, key: str) -> KVPair | None:
+    def leader(self, key: str, *, timeout: float | None = None) -> KVPair | None:
         """Return the leader's KV entry at ``key``, or ``None`` if no leader exists."""
-        return self._call("leader", key)
+        return self._call("leader", timeout, key)

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import os
 import threading
+import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
-
-from anyio import to_thread
+from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
 
 from ..errors import ClientError, LockLostError
 from ..locks import Lock
 from ..view import Rules, View, Views
-from .portal import Entered, Portal
+from .portal import REFRESH_S, SETTLE_S, Entered, Portal
+from .threads import job_starter
 
 if TYPE_CHECKING:
     from ..blocking.trust import Trust
     from ..client import Client
     from ..queries import Query
     from ..registration import Registration
+    from .loop_thread import Loop
 
 T = TypeVar("T")
 _log = logging.getLogger("pyconsul_client")
@@ -28,7 +31,8 @@ _log = logging.getLogger("pyconsul_client")
 class SyncView(Generic[T]):
     """A query's result, kept up to date until ``close`` or the end of a ``with`` block.
 
-    Reading an attribute never blocks. The view also continues in a forked child.
+    A forked child restarts the view on first use, or immediately if it has a callback,
+    and waits up to a second for current data. Otherwise, attributes never block.
     """
 
     def __init__(
@@ -44,20 +48,26 @@ class SyncView(Generic[T]):
         self._on_change = on_change
         self._rules = rules
         self._inherited: dict[Query, T] = {}
+        self._current_in = os.getpid()
+        self._restarts: dict[int, object] = {}
+        self._start_job = job_starter()
         self._entered = Entered(portal, self._open)
-        portal.views.add(self)
+        portal.add(self)
 
     @asynccontextmanager
     async def _open(self, client: Client) -> AsyncGenerator[View[T]]:
-        async def changed(query: Query[T]) -> None:
+        def call_back() -> None:
+            try:
+                if self._on_change is not None:
+                    self._on_change(view.data)
+            except BaseException:  # SystemExit would silently end the callbacks.
+                _log.exception("the callback of the view of %s failed", self.query.path)
+
+        async def changed(_: Query[T]) -> None:
             if self._on_change is not None:
-                try:
-                    # The callback can close this view, which must not wait for it.
-                    await to_thread.run_sync(
-                        self._on_change, view.data, abandon_on_cancel=True
-                    )
-                except Exception:
-                    _log.exception("the callback of the view of %s failed", query.path)
+                # The callback can close this view, which must not wait for it.
+                loop = cast("Loop", asyncio.get_running_loop())
+                await loop.run_job(call_back, self._start_job)
 
         async with Views(client, changed, rules=self._rules) as views:
             views.inherit(self._inherited)
@@ -66,9 +76,43 @@ class SyncView(Generic[T]):
 
     def restart(self) -> None:
         """Continue in a forked child. The client calls this method itself."""
-        if self._entered.is_inherited:
-            self._inherited = {self.query: self.data} if self.ready else {}
-            self._entered = Entered(self._portal, self._open)
+        self._restart(time.monotonic() + REFRESH_S)
+
+    def forked(self, deadline: float) -> None:
+        """Restart a view that has a callback. The client calls this method itself."""
+        if self._on_change is not None:
+            self._restart(deadline)
+
+    def _restart(self, deadline: float) -> None:
+        pid, claim = os.getpid(), object()
+        if self not in self._portal.views or self._current_in == pid:
+            return
+        if self._restarts.setdefault(pid, claim) is claim:
+            view = self._entered.value
+            self._inherited = {self.query: view.data} if view.ready else {}
+            self._start_job = job_starter()
+            try:
+                self._entered = Entered(self._portal, self._open)
+            except BaseException:
+                del self._restarts[pid]
+                raise
+        # The inherited data is as old as the fork.
+        while time.monotonic() < deadline and not self._has_response():
+            time.sleep(0.001)
+        if not self._entered.is_inherited:
+            self._current_in = pid
+
+    def _has_response(self) -> bool:
+        view = (entered := self._entered).value
+        is_new = view.ready and view.data is not self._inherited.get(self.query)
+        return not entered.is_inherited and bool(view.index or view.error or is_new)
+
+    @property
+    def _view(self) -> View[T]:
+        if self._current_in != os.getpid():
+            self._portal.process()
+            self.restart()
+        return self._entered.value
 
     def __enter__(self) -> Self:
         return self
@@ -79,32 +123,33 @@ class SyncView(Generic[T]):
     @property
     def data(self) -> T:
         """The last result; ``None`` before the first, or if nothing exists."""
-        return self._entered.value.data
+        return self._view.data
 
     @property
     def ready(self) -> bool:
         """Whether the first result has arrived."""
-        return self._entered.value.ready
+        return self._view.ready
 
     @property
     def error(self) -> ClientError | None:
         """The error of the last request, or ``None`` if that request succeeded."""
-        return self._entered.value.error
+        return self._view.error
 
     @property
     def index(self) -> int:
         """The data's Raft index; 0 before the first response and after an error."""
-        return self._entered.value.index
+        return self._view.index
 
     @property
     def trust(self) -> Trust:
         """Whether the data is complete, partly hidden by ACLs, or of unknown state."""
-        return self._entered.value.trust
+        return self._view.trust
 
     def wait_ready(self, timeout: float | None = None) -> None:
         """Wait for the first result, and raise the errors of ``View.wait_ready``."""
         if not self.ready:
             self._portal.run(lambda _: self._entered.value.wait_ready(timeout))
+            self._entered.thread.settle(SETTLE_S)
 
     def close(self) -> None:
         """Stop updating the view, but keep its last result."""
@@ -190,10 +235,12 @@ class SyncRegistration:
     def __enter__(self) -> Registration:
         if self._entered is not None:
             raise RuntimeError("this registration is already in use")
-        self._entered = Entered(self._portal, self._create)
+        self._entered = Entered(self._portal, lambda c: self._create(c).kept())
+        self._entered.value.delay_stop()
         return self._entered.value
 
     def __exit__(self, *_: object) -> None:
         entered, self._entered = self._entered, None
         if entered is not None:
             entered.leave()
+            entered.value.resume_stop()

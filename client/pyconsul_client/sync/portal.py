@@ -5,22 +5,27 @@ Session renewals and views need that thread anyway, and all calls share one tran
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import os
-import threading
+import time
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, wait
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
-from contextvars import Context
-from functools import cached_property
 from operator import attrgetter
 from typing import Any, Generic, Protocol, TypeVar
 
-from pyconsul_support.platform.forking import at_fork, never_finalize, unshared_loop
+from pyconsul_support.platform.forking import at_fork, never_finalize
 
+from ..arguments import seconds
+from ..caller import call_timeout
 from ..client import Client
 from ..options import Options
+from ..transport import REQUEST_TIMEOUT
+from .loop_thread import Call, LoopThread, Work
+from .threads import Job, thread_id, unpatched
+from .uwsgi_forks import call_in_workers
 
 T = TypeVar("T")
 
@@ -28,15 +33,17 @@ CLOSE_S = 5.0
 """Seconds for which ``close`` waits for the calls and locks of other threads."""
 BATCH = 256
 """The number of items that an iterator takes from the event loop at a time."""
-PAUSE_S = 2.0
-"""Seconds for which a fork waits for the event loop to pause."""
+REFRESH_S = 1.0
+"""Seconds for which a forked child waits for a view's current data."""
+SETTLE_S = 0.05
+"""Seconds without an event after which new background work counts as started."""
 
 
 class Restartable(Protocol):
     """Background work that ends with the client, and continues in a forked child."""
 
-    def restart(self) -> None:
-        """Start the work in this process."""
+    def forked(self, deadline: float) -> None:
+        """Start the work in this process, unless it can wait for its first use."""
         ...
 
     def close(self) -> None:
@@ -44,112 +51,73 @@ class Restartable(Protocol):
         ...
 
 
-class _LoopThread(threading.Thread):
-    def __init__(self, options: Options) -> None:
-        super().__init__(name="pyconsul-client", daemon=True)
-        self.loop = unshared_loop()
-        self._options = options
-        self._pid = os.getpid()
-        self._retired = asyncio.Event()
-        self._calls: set[Any] = set()
+class _Process:
+    """The part of a portal that a forked child must not use."""
 
-    @cached_property
-    def _client(self) -> Client:
-        return Client(options=self._options)
-
-    def run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-            runner.run(self._serve())
-
-    async def _serve(self) -> None:
-        await self._retired.wait()
-        await asyncio.sleep(0)  # The calls that were submitted last start now.
-        if self._calls:
-            await asyncio.wait(self._calls)
-        await self._client.aclose()
-
-    async def call(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        task = asyncio.current_task()
-        self._calls.add(task)
-        try:
-            return await work(self._client)
-        finally:
-            self._calls.discard(task)
-
-    def retire(self) -> None:
-        """Let the thread exit once its calls have finished."""
-        if self._pid == os.getpid():
-            self.loop.call_soon_threadsafe(self._retired.set)
-
-    def pause(self, resumed: threading.Event) -> None:
-        paused = threading.Event()
-
-        def block() -> None:
-            paused.set()
-            resumed.wait()
-
-        self.loop.call_soon_threadsafe(block)
-        paused.wait(PAUSE_S)
+    def __init__(self) -> None:
+        # gevent does not patch this lock. A signal handler can also call the client.
+        self.lock = _thread.RLock()
+        self.thread: LoopThread | None = None
+        self.finalizer: weakref.finalize[[], Portal] | None = None
 
 
 class Portal:
     """Starts the event loop thread on first use, and again in a forked child."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, timeout: float = REQUEST_TIMEOUT) -> None:
         self.views: set[Restartable] = set()
-        self._options = options
-        self._lock = threading.RLock()  # A signal handler can also call the client.
-        self._thread: _LoopThread | None = None
-        self._retire: Callable[[], object] = lambda: None
+        self._create_client = lambda: Client(options=options, timeout=timeout)
+        self._processes = {os.getpid(): _Process()}
         _portals[id(self)] = self
 
-    def submit(self, work: Callable[[Client], Awaitable[T]]) -> Future[T]:
-        """Start ``work`` with the asynchronous client, and return its future."""
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("SyncClient cannot be called from its own thread")
-        with self._lock:
-            if self._thread is None:
-                thread = _LoopThread(self._options)
-                thread.start()
-                # A client that is never closed must not leak its thread.
-                finalizer = weakref.finalize(self, thread.retire)
-                finalizer.atexit = False
-                self._thread, self._retire = thread, finalizer
-            call, loop = self._thread.call(work), self._thread.loop
-            # Connections must not keep the context variables of a web request alive.
-            return Context().run(asyncio.run_coroutine_threadsafe, call, loop)
+    def process(self) -> _Process:
+        """Return this process's state. The PID reveals a fork that ran no hooks."""
+        if process := self._processes.get(pid := os.getpid()):
+            return process
+        if (process := self._processes.setdefault(pid, new := _Process())) is new:
+            for parent in self._processes.keys() - {pid}:
+                if thread := self._processes.pop(parent).thread:
+                    never_finalize((thread, asyncio.all_tasks(thread.loop)))
+            deadline = time.monotonic() + REFRESH_S
+            for view in list(self.views):
+                view.forked(deadline)
+        return process
 
-    def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
+    def add(self, view: Restartable) -> None:
+        """Close a view with the client, and notify it of forks."""
+        self.views.add(view)
+        call_in_workers(_in_child)
+
+    def submit(
+        self, create_work: Callable[[LoopThread], Work[T]]
+    ) -> tuple[LoopThread, Call[T]]:
+        """Start work, and return the thread that has its result."""
+        process = self.process()
+        with process.lock:
+            if (thread := process.thread) is None:
+                thread = LoopThread(self._create_client)
+                # A client that is never closed must not leak its thread.
+                process.finalizer = weakref.finalize(self, thread.retire)
+                process.finalizer.atexit = False
+                process.thread = thread
+            return thread, thread.submit(create_work(thread))
+
+    def run(self, work: Work[T]) -> T:
         """Return the result of ``work``; cancel it if the caller is interrupted."""
-        future = self.submit(work)
-        try:
-            return future.result()
-        finally:
-            future.cancel()
+        thread, call = self.submit(lambda _: work)
+        return thread.result(call)
 
     def close(self) -> None:
         """Stop the views, and then the thread."""
         for view in list(self.views):
             view.close()
-        with self._lock:
-            thread, self._thread = self._thread, None
-            self._retire()
+        process = self.process()
+        with process.lock:
+            thread, process.thread = process.thread, None
+            if process.finalizer is not None:
+                process.finalizer.detach()
         if thread is not None:
-            thread.join(CLOSE_S)
-
-    def pause(self, resumed: threading.Event) -> None:
-        """Pause the thread, so that a fork copies no lock that the thread holds."""
-        with self._lock:
-            if self._thread is not None:
-                self._thread.pause(resumed)
-
-    def forked(self) -> None:
-        """Abandon the parent's event loop and connections, and restart the views."""
-        if self._thread is not None:
-            never_finalize((self._thread, asyncio.all_tasks(self._thread.loop)))
-        self._lock, self._thread = threading.RLock(), None
-        for view in list(self.views):
-            view.restart()
+            thread.retire(CLOSE_S)
 
 
 class Group:
@@ -159,11 +127,25 @@ class Group:
         self._portal = portal
         self._path = path
 
-    def _call(self, name: str, /, *args: object, **named: object) -> Any:
+    def _call(
+        self, name: str, timeout: float | None, /, *args: object, **named: object
+    ) -> Any:
         method = attrgetter(self._path + name)
-        return self._portal.run(lambda client: method(client)(*args, **named))
+        return self._run(lambda client: method(client)(*args, **named), timeout)
 
-    def _iterate(self, name: str, /, *args: object, **named: object) -> Iterator[Any]:
+    def _run(self, work: Work[T], timeout: float | None) -> T:
+        if timeout is None:
+            return self._portal.run(work)
+
+        def limited(client: Client) -> Awaitable[T]:
+            call_timeout.set(seconds("timeout", timeout))
+            return work(client)
+
+        return self._portal.run(limited)
+
+    def _iterate(
+        self, name: str, timeout: float | None, /, *args: object, **named: object
+    ) -> Iterator[Any]:
         source: tuple[Client, AsyncGenerator[Any]] | None = None
 
         async def take(client: Client) -> list[Any]:
@@ -181,7 +163,7 @@ class Group:
                     break
             return items
 
-        while items := self._portal.run(take):
+        while items := self._run(take, timeout):
             yield from items
 
 
@@ -195,43 +177,68 @@ class Entered(Generic[T]):
         on_enter: Callable[[T, Future[None]], object] | None = None,
     ) -> None:
         """Enter it. ``on_enter`` gets its value and a future that ``leave`` sets."""
-        entered: Future[Any] = Future()
-        self._pid = os.getpid()
+        self.value: T
+        self._holding: asyncio.Task[None]
         self._left = Future[None]()
         self._left.set_running_or_notify_cancel()  # It cannot be cancelled now.
+        self._is_open = unpatched(_thread, "allocate_lock")()
+        entered = asyncio.Event()
 
         async def hold(client: Client) -> None:
-            async with manager(client) as value:
+            async with manager(client) as self.value:
                 if on_enter is not None:
-                    on_enter(value, self._left)
-                entered.set_result(value)
+                    on_enter(self.value, self._left)
+                entered.set()
                 await asyncio.wrap_future(self._left)
 
-        self._exited = portal.submit(hold)
+        async def enter(thread: LoopThread) -> None:
+            self._holding = thread.spawn(hold)
+            self._holding.add_done_callback(lambda _: entered.set())
+            # The thread must outlast a manager that fails before ``leave`` is called.
+            thread.spawn(lambda _: asyncio.wrap_future(self._left))
+            try:
+                await entered.wait()
+            except asyncio.CancelledError:
+                self._holding.cancel()
+                raise
+            if self._holding.done():
+                self._holding.result()
+
+        self.thread, call = portal.submit(lambda thread: lambda _: enter(thread))
         try:
-            wait((entered, self._exited), return_when=FIRST_COMPLETED)
-            if not entered.done():
-                self._exited.result()
-            self.value: T = entered.result()
+            self.thread.result(call)
+            self.thread.settle(SETTLE_S)
         except BaseException:
-            self._exited.cancel()
-            self._left.set_result(None)
+            self.thread.soon(self._release)
             raise
 
     @property
     def is_inherited(self) -> bool:
         """Whether a parent process entered the context manager."""
-        return self._pid != os.getpid()
+        return self.thread.pid != os.getpid()
 
     def leave(self) -> None:
         """Exit the context manager, unless it belongs to a parent process."""
-        if not (self.is_inherited or self._left.done()):
+        if not self.is_inherited and self._is_open.acquire(blocking=False):
+            try:
+                self.thread.result(self.thread.submit(self._leave))
+            except BaseException:
+                self.thread.soon(self._release)  # The call might not have started.
+                raise
+
+    async def _leave(self, _: Client) -> None:
+        self._release()
+        await asyncio.shield(self._holding)
+
+    def _release(self) -> None:
+        # Under gevent, two native threads must not share a future.
+        if not self._left.done():
             self._left.set_result(None)
-            self._exited.result()
 
 
 _portals = weakref.WeakValueDictionary[int, Portal]()
-_fork = threading.local()
+_resumers: dict[int, list[Job]] = {}
+"""The paused event loops, by the thread that is forking."""
 
 
 def _live_portals() -> list[Portal]:
@@ -240,14 +247,22 @@ def _live_portals() -> list[Portal]:
 
 
 def _before_fork() -> None:
-    _fork.resumed = threading.Event()
-    for portal in _live_portals():
-        portal.pause(_fork.resumed)
+    processes = [portal.process() for portal in _live_portals()]
+    resumers = _resumers[thread_id()] = []
+    for process in processes:
+        with process.lock:
+            if process.thread is not None:
+                resumers.append(process.thread.pause())
+
+
+def _in_parent() -> None:
+    for resume in _resumers.pop(thread_id(), ()):
+        resume()
 
 
 def _in_child() -> None:
     for portal in _live_portals():
-        portal.forked()
+        portal.process()
 
 
-at_fork(_before_fork, lambda: _fork.resumed.set(), _in_child)
+at_fork(_before_fork, _in_parent, _in_child)

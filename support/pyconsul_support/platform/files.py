@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from _thread import allocate_lock
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from .linux_calls import memfd_create
 
@@ -113,6 +113,39 @@ def lock(descriptor: int) -> None:
         import fcntl
 
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def open_own_file(path: str) -> int:
+    """Open or create a private file in a shared directory, for ``lock_for_process``.
+
+    Raises OSError for a link, for another user's file, and on Windows.
+    """
+    if sys.platform == "win32":
+        raise OSError(errno.ENOSYS, "Windows has no POSIX locks")
+    else:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        stat = os.fstat(descriptor)
+        if stat.st_uid != os.geteuid() or stat.st_nlink > 1:
+            os.close(descriptor)
+            raise OSError(errno.EPERM, "the file is not private", path)
+        return descriptor
+
+
+def lock_for_process(
+    descriptor: int, kind: Literal["shared", "exclusive", "none"]
+) -> bool:
+    """Set a lock that no child inherits; return false if it conflicts with another."""
+    if sys.platform != "win32":
+        import fcntl
+
+        mode = fcntl.LOCK_SH if kind == "shared" else fcntl.LOCK_EX
+        try:
+            fcntl.lockf(
+                descriptor, fcntl.LOCK_UN if kind == "none" else mode | fcntl.LOCK_NB
+            )
+        except (BlockingIOError, PermissionError):
+            return False
+    return True
 
 
 if sys.platform == "win32":

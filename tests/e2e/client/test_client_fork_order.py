@@ -12,7 +12,7 @@ from pyconsul_client import SyncClient
 client = SyncClient(sys.argv[1])
 # The view connects during this delay, before the hooks of later imports run.
 os.register_at_fork(after_in_child=lambda: time.sleep(0.5))
-client.view(client.queries.kv_key("a")).wait_ready(timeout=30)
+client.view(client.queries.kv_key("a"), str).wait_ready(timeout=30)
 if not (child := os.fork()):
     signal.alarm(15)
     client.kv.put("a", "from the child")

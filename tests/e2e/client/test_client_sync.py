@@ -3,7 +3,6 @@
 import queue
 import subprocess
 import sys
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -80,9 +79,9 @@ def test_an_iterator_reads_every_page(consul):
 
 
 def test_a_forgotten_client_leaves_no_thread(server):
-    before = set(threading.enumerate())
+    before = set(sys._current_frames())
     assert SyncClient(server.address).status.leader()
-    eventually(lambda: set(threading.enumerate()) <= before)
+    eventually(lambda: set(sys._current_frames()) <= before)
 
 
 FORKS = """

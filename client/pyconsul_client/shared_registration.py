@@ -1,0 +1,80 @@
+"""Tells the processes that share a registration which of them is the last one.
+
+Each holds a shared lock on one temporary file. The kernel releases the lock of a killed
+process, and a forked child does not inherit it. If the file is unusable, each process
+acts as the only one.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+
+import anyio
+
+from pyconsul_support.platform.files import lock_for_process, open_own_file
+
+RETRY_S = 0.02
+JOIN_S = 10.0
+"""Seconds for which a process waits while the last one deregisters the service."""
+
+
+class Share:
+    """One process's part in the registration that ``identity`` names."""
+
+    def __init__(self, *identity: str) -> None:
+        digest = sha256(ascii(identity).encode()).hexdigest()[:32]
+        self._name = f"pyconsul-registration-{digest}"
+        self._path = ""
+        self._file: int | None = None
+
+    async def join(self) -> None:
+        """Take part, or do so again if a cleanup job has deleted the file."""
+        with anyio.move_on_after(JOIN_S), suppress(OSError):
+            while self._file is None or not os.fstat(self._file).st_nlink:
+                self._close()
+                self._path = os.path.join(tempfile.gettempdir(), self._name)
+                self._file = open_own_file(self._path)
+                if not lock_for_process(self._file, "shared"):
+                    self._close()
+                    await anyio.sleep(RETRY_S)
+
+    def is_recorded(self, definition: bytes) -> bool:
+        """Return whether ``record`` last got this definition, in any process."""
+        if self._file is not None:
+            with suppress(OSError):
+                os.lseek(self._file, 0, os.SEEK_SET)
+                return os.read(self._file, 64) == sha256(definition).digest()
+        return False
+
+    def record(self, definition: bytes) -> None:
+        """Store the digest of the registered definition for the other processes."""
+        if self._file is not None:
+            with suppress(OSError):
+                os.lseek(self._file, 0, os.SEEK_SET)
+                os.write(self._file, sha256(definition).digest())
+
+    @contextmanager
+    def leaving(self) -> Generator[bool]:
+        """Yield whether this is the last process, and make new ones wait if it is."""
+        is_last = True
+        if self._file is not None:
+            with suppress(OSError):
+                # Two processes that kept their shared locks would each see the other.
+                lock_for_process(self._file, "none")
+                is_last = lock_for_process(self._file, "exclusive")
+        try:
+            yield is_last
+        finally:
+            if is_last and self._file is not None and os.fstat(self._file).st_nlink:
+                with suppress(OSError):
+                    os.unlink(self._path)
+            self._close()
+
+    def _close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+            self._file = None
