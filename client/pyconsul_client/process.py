@@ -276,9 +276,9 @@ class Child:
         self._release()
 
     def detach(self) -> None:
-        """Reap an exited child, and discard what its descendants still write."""
+        """Let the child and its descendants continue, and discard their output."""
         for pipe in (self._popen.stdout, self._popen.stderr):
-            if pipe is not None:
+            if pipe is not None and not pipe.closed:
                 child_io.discard_until_eof(pipe)
         self._release()
 

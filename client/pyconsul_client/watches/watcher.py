@@ -175,7 +175,7 @@ class Watcher:
         )
         self._query = Query(
             plan.path,
-            params,
+            params if slot is None else (*params, ("missed", "")),
             Kind.JSON,
             blocking=plan.type != "query",
             monotonic=plan.type != "event",

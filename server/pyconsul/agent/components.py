@@ -404,13 +404,13 @@ class Components:
             self._update_grpc_servers(event)
         elif isinstance(event, UserEvent):
             self._collectors.on_lan(event)
-            if event.name == NEW_LEADER_EVENT:
+            if event.name == NEW_LEADER_EVENT and not event.is_missed:
                 leader = event.payload.decode(errors="replace")
                 log.info("New leader elected: payload=%s", leader)
                 if leader != self._config.node_name:
                     self._agent.sync.server_up()
             elif (user := decode_user_event(event)) is not None:
-                self._agent.receive_event(user)
+                self._agent.receive_event(user, is_missed=event.is_missed)
 
     def _on_wan(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
@@ -429,6 +429,7 @@ class Components:
         """Leave the cluster gracefully, let requests drain, and shut down."""
         log.info("Requesting agent leave")
         self._systemd.stopping()
+        self._agent.remote_exec.is_leaving = True
         has_peers = self._pools.alive() > 1
         await self._delegate.prepare_to_leave()
         self._agent.sync.leave()

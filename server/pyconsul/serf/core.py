@@ -453,6 +453,7 @@ class Serf:
         self.delegate.event_clock.witness(snapshot.event_clock)
         self._query_manager.clock.witness(snapshot.query_clock)
         self.delegate.has_joined = bool(snapshot.alive.keys() - {self.name})
+        self.delegate.left_ltime = snapshot.left_event_clock
         self.delegate.events.minimum = snapshot.event_clock + 1
         self._query_manager.buffer.minimum = snapshot.query_clock + 1
         self.rejoining.begin(snapshot)

@@ -79,6 +79,8 @@ class PoolDelegate:
         self.events = EventBuffer(serf.settings.event_buffer_slots)
         self.has_joined = False
         """Whether this node has been in the pool, now or according to its snapshot."""
+        self.left_ltime = self._joined_ltime = 0
+        """The event clock at this node's last graceful leave, and at its join."""
         self.intents = BroadcastQueue()
         self.queries = BroadcastQueue()
         self.user_events = BroadcastQueue()
@@ -227,7 +229,9 @@ class PoolDelegate:
         self.has_joined = True
         self.event_clock.witness(ltime - 1)
         if is_new and self.events.minimum < ltime <= self.event_clock.time:
-            self.events.minimum = ltime
+            self._joined_ltime = ltime
+            is_back = 0 < self.left_ltime < ltime
+            self.events.minimum = self.left_ltime + 1 if is_back else ltime
             self._rejoining.note_event(ltime - 1)
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
@@ -323,6 +327,7 @@ class PoolDelegate:
                 name=message.name,
                 payload=message.payload,
                 coalesce=message.coalesce,
+                is_missed=message.ltime < self._joined_ltime,
             )
         )
         return True

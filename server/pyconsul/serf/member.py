@@ -52,3 +52,5 @@ class UserEvent(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     payload: bytes = b""
     coalesce: bool = False
+    is_missed: bool = False
+    """Whether it was fired between this node's graceful leave and its return."""

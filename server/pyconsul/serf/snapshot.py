@@ -30,6 +30,8 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True):
     clock: int = 0
     event_clock: int = 0
     query_clock: int = 0
+    left_event_clock: int = 0
+    """The event clock at the last graceful leave, which resets the other fields."""
 
 
 class SnapshotLog:
@@ -45,7 +47,7 @@ class SnapshotLog:
         self._rejoin_after_leave = rejoin_after_leave
         self._alive: dict[str, tuple[str, int]] = {}
         self._clock = 0
-        self._event_clock = 0
+        self._event_clock = self._left_event_clock = 0
         self._query_clock = 0
         self._left = False
 
@@ -73,6 +75,7 @@ class SnapshotLog:
             clock=self._clock,
             event_clock=self._event_clock,
             query_clock=self._query_clock,
+            left_event_clock=self._left_event_clock,
         )
 
     def should_compact(self) -> bool:
@@ -91,7 +94,8 @@ class SnapshotLog:
         """
         lines = [alive_line(name, address) for name, address in self._alive.items()]
         lines.append(f"clock: {self._clock}")
-        lines.append(f"event-clock: {self._event_clock}")
+        event_clock = self._left_event_clock if self._left else self._event_clock
+        lines.append(f"event-clock: {event_clock}")
         lines.append(f"query-clock: {self._query_clock}")
         if self._left:
             lines.append("leave")
@@ -118,6 +122,7 @@ class SnapshotLog:
             self._query_clock = _parse_clock(rest, self._query_clock)
         elif line == "leave" and not self._rejoin_after_leave:
             self._alive.clear()
+            self._left_event_clock = self._event_clock or self._left_event_clock
             self._clock = self._event_clock = self._query_clock = 0
             self._left = True
             return

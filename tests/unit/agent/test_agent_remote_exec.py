@@ -214,20 +214,23 @@ def test_jobs_that_make_no_sense(job: bytes) -> None:
     assert answers(store) == {}
 
 
-def test_stopping_kills_and_jobs_are_limited(tmp_path: Path) -> None:
+def test_stopping_lets_commands_finish_and_jobs_are_limited(tmp_path: Path) -> None:
     pid = tmp_path / "pid"
 
     async def main() -> None:
-        agent = RemoteExec(
-            "n1", Store({"Command": f"echo $$ > {pid}; sleep 60; true"}), lambda: ""
-        )
+        wait = f"while test -e {pid}; do sleep 0.02; done"
+        command = f"echo $$ > {pid}; {wait}; seq 99999 && touch {pid}"
+        agent = RemoteExec("n1", Store({"Command": command}), lambda: "")
         agent.receive(EVENT)
         async with asyncio.timeout(20):
             while not pid.exists() or not pid.read_text():  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
         agent.stop()
         async with asyncio.timeout(20):
-            while agent.running or _lives(int(pid.read_text())):  # noqa: ASYNC110
+            while agent.running:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+            pid.unlink()
+            while not pid.exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
 
         idle = RemoteExec("n1", Store(None), lambda: "")
@@ -242,14 +245,6 @@ def test_stopping_kills_and_jobs_are_limited(tmp_path: Path) -> None:
         await asyncio.sleep(0.01)
 
     asyncio.run(main())
-
-
-def _lives(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("disabled", [True, False])

@@ -184,6 +184,23 @@ def test_a_crashed_member_gets_only_the_events_that_it_missed() -> None:
     assert [event.name for event in pool.of("c", UserEvent)] == ["missed"]
 
 
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_member_that_left_marks_the_events_that_it_missed(is_compacted) -> None:
+    pool, log = pool_of("a", "b"), SnapshotLog()
+    fire(pool, "old", "missed")
+    pool.run(30.0)
+    log.load(b"event-clock: 1\nleave\nleave\n")
+    if is_compacted:
+        data, log = log.compacted(), SnapshotLog()
+        log.load(data)
+    pool.add("c", snapshot=log.state())
+    pool.join("c", "b")
+    fire(pool, "new")
+    pool.run(90.0)
+    events = [(event.name, event.is_missed) for event in pool.of("c", UserEvent)]
+    assert events == [("missed", True), ("new", False)]
+
+
 @pytest.mark.parametrize("joins", ["ca", "ac", "cd ca da"])
 def test_a_newcomer_skips_earlier_events(joins: str) -> None:
     pool = pool_of("a", "b")

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import random
 from pathlib import Path
 
 import pytest
 
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.watches.change_filter import IDS_MAX
-from pyconsul_watch.seen_events import SeenFile
+from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_watch.seen_events import SeenFile, handler_hash
 
 GIVEN = {"name": "deploy"}
 
@@ -92,3 +94,26 @@ def test_what_cannot_be_written_leaves_the_old_file(
     slot.add(["c"])
     assert list(json.loads(path.read_text())["events"].values()) == [["a", "b", "c"]]
     file.close()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_watches_of_one_event_keep_their_entries_through_edits(tmp_path, seed):
+    rng, last = random.Random(seed), {"first": None}
+    for step in range(20):
+        action = rng.choice(["add", "edit", "remove"]) if last else "add"
+        position = None if action == "add" else last.pop(rng.choice([*last]))
+        if action != "remove":
+            last[f"secret-{step}"] = position
+        plans = [
+            WatchPlan(type="event", path="", given=GIVEN, argv=(handler,))
+            for handler in rng.sample([*last], len(last))
+        ]
+        file = SeenFile(str(tmp_path / "seen"))
+        file.configure(plans)
+        for plan in plans:
+            slot, (handler,) = file.slot(GIVEN, handler_hash(plan)), plan.argv
+            assert last[handler] is None or slot.ids[-1] == last[handler]
+            last[handler] = str(rng.random())
+            slot.add([last[handler]])
+        file.close()
+    assert "secret" not in (tmp_path / "seen").read_text()

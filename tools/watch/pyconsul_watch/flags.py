@@ -132,8 +132,8 @@ _HANDLING = (
     ),
     Flag(
         "state-file",
-        "File that records the IDs of handled events, so that they are not handled "
-        "again after a restart.",
+        "File that records the IDs of handled events, so that a restart of the watch "
+        "or its agent neither repeats nor skips events.",
         FILE,
         placeholder="path",
     ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,7 @@ from pyconsul_support.runtime.daemon import STOP_SIGNALS, Daemon
 from pyconsul_support.system.standard_streams import StreamWriter
 
 from .json_lines import LineHandler, standard_output
-from .seen_events import SeenFile
+from .seen_events import SeenFile, handler_hash
 from .supervised_handler import SupervisedHandler
 
 if TYPE_CHECKING:
@@ -110,6 +111,15 @@ class _Command:
         self.status = 0
         """The exit status, which is 1 if a failure ended a watch."""
 
+    def configure(self, plans: Sequence[WatchPlan]) -> None:
+        """Set or replace the watches."""
+        if seen := self._setup.seen:
+            seen.configure(plans)
+        self.watches.configure(plans)
+        if seen:
+            with suppress(OSError):  # The next event's write reports the error.
+                seen.write()
+
     async def aclose(self) -> None:
         """Close the connections to the agent."""
         for client in self._clients.values():
@@ -128,7 +138,7 @@ class _Command:
             handler = LineHandler(plan, self._lines)
         slot = None
         if setup.seen is not None and plan.type == "event":
-            slot = setup.seen.slot(plan.given)
+            slot = setup.seen.slot(plan.given, handler_hash(plan))
         return Watcher(
             plan,
             handler,
@@ -200,11 +210,11 @@ async def run_watches(
         async def reload_on_signal(load: Callable[[], Sequence[WatchPlan]]) -> None:
             while await daemon.reload_requested.wait() and not daemon.stopped.done():
                 daemon.begin_reload()
-                say(_reload(command.watches, load))
+                say(_reload(command, load))
                 daemon.systemd.ready()
 
         async with group:
-            command.watches.configure(plans)
+            command.configure(plans)
             group.start_soon(stop_on_signal)
             if reload is not None:
                 group.start_soon(reload_on_signal, reload)
@@ -214,11 +224,11 @@ async def run_watches(
     return command.status
 
 
-def _reload(watches: Watches, reload: Callable[[], Sequence[WatchPlan]]) -> str:
+def _reload(command: _Command, reload: Callable[[], Sequence[WatchPlan]]) -> str:
     """Reload the watches and return a message that describes the outcome."""
     try:
         plans = reload()
     except ClientError as error:
         return f"Error reloading, keeping the previous watches: {error}"
-    watches.configure(plans)
+    command.configure(plans)
     return f"Reloaded: {len(plans)} watches"

@@ -7,15 +7,17 @@ replaced atomically, and is locked by the process that uses it.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
 from pyconsul_client.errors import SettingsError
 from pyconsul_client.watches.change_filter import IDS_MAX
+from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.platform import existing_files, files
 from pyconsul_support.system.atomic_files import replacing
 
@@ -29,6 +31,16 @@ class _State(msgspec.Struct, kw_only=True):
     events: dict[str, list[str]] = {}
     pending: dict[str, dict[str, dict[str, Any]]] = {}
     """Each watch's unhandled events by ID, oldest first."""
+    handlers: dict[str, str] = {}
+    """The hash of each watch's handler, which tells watches of one event apart."""
+    configured: list[str] = []
+    """The hashes of the handlers in the last configuration."""
+
+
+def handler_hash(plan: WatchPlan) -> str:
+    """Identify a watch's handler without storing its arguments, which can be secret."""
+    parts = plan.given, plan.argv, plan.http and plan.http.path
+    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
 class Slot:
@@ -78,6 +90,7 @@ class SeenFile:
         """Open and lock the file, creating it if necessary; raises SettingsError."""
         self._path = path
         self._claimed: dict[str, Slot] = {}
+        self._previous: list[str] = []
         try:
             self._descriptor = _locked(path)
         except OSError as error:
@@ -88,18 +101,28 @@ class SeenFile:
             self.close()
             raise
 
-    def slot(self, given: Mapping[str, Any]) -> Slot:
-        """Return the state file entry that stores the handled event IDs of a watch.
+    def configure(self, plans: Iterable[WatchPlan]) -> None:
+        """Announce all watches, so that a new one cannot take another one's entry."""
+        self._previous = self._state.configured
+        self._state.configured = [handler_hash(p) for p in plans if p.type == "event"]
 
-        ``given`` holds the watch's parameters, which identify the entry. The entry is
-        reserved until it is released, so concurrent watches with identical parameters
-        get separate, numbered entries.
+    def slot(self, given: Mapping[str, Any], handler: str = "") -> Slot:
+        """Reserve the entry of the watch with the parameters ``given``.
+
+        Watches with equal parameters have numbered entries. A watch without an entry
+        for its ``handler_hash`` continues that of a removed watch, as after an edit.
         """
         start = json.dumps(given, sort_keys=True, separators=(",", ":"))
-        name, number = start, 1
-        while name in self._claimed:
-            number += 1
-            name = f"{start} #{number}"
+        owners, others = self._state.handlers, {*self._state.configured} - {handler}
+        names = [start]
+        while names[-1] in owners:
+            names.append(f"{start} #{len(names) + 1}")
+        free = {n: owners.get(n) for n in names if n not in self._claimed}
+        name = min(
+            (each for each in free if free[each] not in others),
+            key=lambda each: (free[each] != handler, free[each] not in self._previous),
+        )
+        owners[name] = handler
         ids = self._state.events.get(name)
         slot = self._claimed[name] = Slot(self, name, ids and [*ids])
         return slot

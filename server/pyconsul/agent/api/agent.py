@@ -302,11 +302,13 @@ class Agent(Registrations):
 
         return self._tasks.start(fire())
 
-    def receive_event(self, event: UserEvent) -> None:
+    def receive_event(self, event: UserEvent, *, is_missed: bool = False) -> None:
         """Handle a gossiped user event if its filters match this agent."""
         services = self.local.services().values()
         if matches_filters(event, self.config.node_name, services):
             if event.name == REMOTE_EXEC:
+                if is_missed:
+                    return
                 if not self.config.disable_remote_exec:
                     self.remote_exec.receive(event)
                     return
@@ -316,14 +318,14 @@ class Agent(Registrations):
                     event.id,
                 )
             log.debug("new event: event_name=%s event_id=%s", event.name, event.id)
-            self.event_log.add(event)
+            self.event_log.add(event, is_missed=is_missed)
 
-    def events(self, name: str) -> list[UserEvent]:
+    def events(self, name: str, *, with_missed: bool = False) -> list[UserEvent]:
         """Return the received user events, oldest first.
 
         If ``name`` is not empty, only events with that name are returned.
         """
-        return self.event_log.list_events(name)
+        return self.event_log.list_events(name, with_missed=with_missed)
 
     def on_event(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback for new events; return a function to unsubscribe it."""

@@ -71,15 +71,16 @@ class EventLog:
     """A ring buffer of the user events that this agent has received."""
 
     def __init__(self) -> None:
-        self._ring: deque[UserEvent] = deque(maxlen=RING)
+        self._ring: deque[tuple[UserEvent, bool]] = deque(maxlen=RING)
         self.on_change: list[Callable[[], None]] = []
 
-    def add(self, event: UserEvent) -> None:
+    def add(self, event: UserEvent, *, is_missed: bool = False) -> None:
         """Store a received event and notify the subscribers."""
-        self._ring.append(event)
+        self._ring.append((event, is_missed))
         for callback in list(self.on_change):
             callback()
 
-    def list_events(self, name: str = "") -> list[UserEvent]:
+    def list_events(self, name: str, *, with_missed: bool) -> list[UserEvent]:
         """Return the events, oldest first, optionally filtered by name."""
-        return [event for event in self._ring if not name or event.name == name]
+        events = (event for event, missed in self._ring if with_missed or not missed)
+        return [event for event in events if not name or event.name == name]

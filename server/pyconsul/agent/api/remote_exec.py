@@ -91,6 +91,8 @@ class RemoteExec:
     """
 
     def __init__(self, node: str, caller: Caller, token: Callable[[], str]) -> None:
+        self.is_leaving = False
+        """Whether the agent is leaving, which ends the sessions of its own node."""
         self._node = node
         self._kv = _RetryingCaller(caller, token)
         self._tasks: dict[RemoteExecEvent, asyncio.Task[None]] = {}
@@ -114,7 +116,7 @@ class RemoteExec:
             self._start(announcement)
 
     def stop(self) -> None:
-        """Cancel all jobs and kill their commands."""
+        """Cancel all jobs. Commands continue, because one might restart the agent."""
         for task in list(self._tasks.values()):
             task.cancel()
 
@@ -141,7 +143,8 @@ class RemoteExec:
             )
             await results.write("ack", b"")
             log.info("remote exec: session=%s", announcement.session)
-            await results.write("exit", str(await _execute(job, results)).encode())
+            code = await _execute(job, results, lambda: self.is_leaving)
+            await results.write("exit", str(code).encode())
         except ConsulError as error:
             log.error("failed to get remote exec job: error=%s", error)
         except msgspec.MsgspecError as error:
@@ -237,7 +240,9 @@ class _ResultWriter:
         await self.write(f"out/{number:05x}", data)
 
 
-async def _execute(job: Job, results: _ResultWriter) -> int:
+async def _execute(
+    job: Job, results: _ResultWriter, is_leaving: Callable[[], bool]
+) -> int:
     """Run the command of a ``consul exec`` job and return its exit status.
 
     ``results`` writes the command's output to the KV store.
@@ -251,7 +256,17 @@ async def _execute(job: Job, results: _ResultWriter) -> int:
             argv = job.args
         else:
             argv = shell.user_argv(job.command)
-        return await _run(argv, max(job.wait / 1e9, MIN_WAIT_S), results)
+        child = Child(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        try:
+            await _stream(child, max(job.wait / 1e9, MIN_WAIT_S), results)
+            return max(await child.wait(), KILLED)
+        except _AbandonedError:
+            if not is_leaving():
+                await child.stop(grace=GRACE_S)
+            raise
+        finally:
+            # Closing the pipe would kill the remaining processes at their next write.
+            child.detach()
     except (OSError, StartError) as error:
         log.error("failed to start remote exec: error=%s", error)
         return NOT_STARTED
@@ -267,20 +282,6 @@ def _save(script: bytes) -> str:
         file.write(script)
         permissions.set_mode(file.fileno(), 0o750)
     return path
-
-
-async def _run(argv: list[str], wait: float, results: _ResultWriter) -> int:
-    child = Child(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    async with child:
-        try:
-            await _stream(child, wait, results)
-            code = await child.wait()
-        except _AbandonedError:
-            await child.stop(grace=GRACE_S)
-            raise
-        # Closing the pipe would kill background applications at their next write.
-        child.detach()
-    return KILLED if code < 0 else code
 
 
 async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
@@ -330,3 +331,4 @@ async def _read(
         return reading.result() if reading.done() else None
     finally:
         reading.cancel()
+        await asyncio.wait({reading})  # The caller might close the pipe next.

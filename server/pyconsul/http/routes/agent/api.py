@@ -294,7 +294,7 @@ class AgentApi(Protocol):
         """Send a user event, and return a future of the event with its assigned ID."""
         ...
 
-    def events(self, name: str) -> list[UserEvent]:
+    def events(self, name: str, *, with_missed: bool = False) -> list[UserEvent]:
         """Return the events this agent received, oldest first."""
         ...
 

@@ -80,7 +80,8 @@ class _Events:
         return then(waiting, lambda _: respond(request))
 
     def _readable(self, request: Request, authz: Authorizer) -> list[UserEvent]:
-        events = self._agent.events(request.query.get("name"))
+        query = request.query
+        events = self._agent.events(query.get("name"), with_missed="missed" in query)
         return [event for event in events if authz.event_read(event.name)]
 
     def _list_response(self, request: Request, authz: Authorizer) -> Response:
@@ -118,6 +119,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     Lists the most recent events that this agent received. The `X-Consul-Index` header
     is a hash, so a higher value does not mean newer data. Compare it only for equality.
     ?name: Selects the events that have this name.
+    ?missed: Also lists the events that were fired between this agent's graceful leave
+        and its return. Consul ignores this parameter.
     Shared: blocking
     Example: /v1/event/list
     """
