@@ -16,40 +16,38 @@ from .signals import forwarded
 
 _PR_SET_CHILD_SUBREAPER = 36
 """Source: prctl(2)."""
+_SI_KERNEL = 0x80
+"""The origin of a terminal's signals. Source: sigaction(2)."""
 
 
 def fork_under_init() -> None:
     """Fork and return in the child; the parent becomes the init process.
 
     The parent reaps orphans until the child exits. It then exits with the child's
-    status, or 128 plus the number of the signal that killed the child. Windows has no
-    zombies, so this function does nothing there.
+    status, or 128 plus the number of the signal that killed the child. Only Linux has
+    subreapers and PID namespaces, so this function does nothing elsewhere.
     """
-    if sys.platform == "win32":
+    if sys.platform != "linux":
         return
     if os.getpid() != 1:
         _become_subreaper()
     numbers = {*forwarded(), signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-    # Block signals so that none arrives between the fork and the handler setup.
+    numbers.add(signal.SIGCHLD)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     child = os.fork()
     if not child:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return
-
-    def forward(number: int, _: object) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(child, number)
-
-    for number in numbers:
-        with contextlib.suppress(OSError, ValueError):
-            signal.signal(number, forward)
-    signal.pthread_sigmask(signal.SIG_SETMASK, before)
     while True:
-        pid, raw = os.waitpid(-1, 0)
-        if pid == child:
-            status = os.waitstatus_to_exitcode(raw)
-            os._exit(status if status >= 0 else 128 - status)
+        info = signal.sigwaitinfo(numbers)
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == child:
+                status = os.waitstatus_to_exitcode(ended[1])
+                os._exit(status if status >= 0 else 128 - status)
+        # A terminal sends Ctrl+C to the child too, but a hangup only to this process.
+        is_shared = info.si_code == _SI_KERNEL and info.si_signo != signal.SIGHUP
+        if not is_shared and info.si_signo != signal.SIGCHLD:
+            os.kill(child, info.si_signo)
 
 
 def _become_subreaper() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from stat import S_ISFIFO
 from typing import NamedTuple
 
 import psutil
@@ -75,6 +76,13 @@ class Member(psutil.Process):
                     return file.read(SCRIPT_CHARACTERS)
         return ""
 
+    def pipe(self, descriptor: int) -> tuple[int, int] | None:
+        """Return the device and inode of a descriptor that is known to be a pipe."""
+        with suppress(OSError):
+            found = os.stat(f"/proc/{self.pid}/fd/{descriptor}")
+            return (found.st_dev, found.st_ino) if S_ISFIFO(found.st_mode) else None
+        return None
+
     def send(self, number: int) -> None:
         """Send a signal, unless the process has exited."""
         with suppress(psutil.Error):
@@ -104,12 +112,15 @@ def find(pid: int) -> Member | None:
     return None
 
 
+def pipe_readers(members: list[Member]) -> set[Member]:
+    """Return the members whose standard input is a member's output."""
+    outputs = {each.pipe(number) for each in members for number in (1, 2)} - {None}
+    return {each for each in members if each.pipe(0) in outputs}
+
+
 def leads_group() -> bool:
     """Return whether this process leads its group, as a shell's job does."""
-    if sys.platform == "win32":
-        return False
-    else:
-        return os.getpgrp() == os.getpid()
+    return sys.platform != "win32" and os.getpgrp() == os.getpid()
 
 
 def in_group(leader: int = 0) -> list[Member]:

@@ -35,8 +35,11 @@ def note(text):
     with open("events", "a") as file:
         print(text, file=file)
 def stop(number, _):
-    signal.signal(number, signal.SIG_IGN)
+    signal.signal(number, lambda *_: note("signalled-again"))
     time.sleep(0.3)
+    while os.path.exists("draining"):
+        time.sleep(0.02)
+    print("draining", flush=True)
     note("drained")
     os._exit(0)
 def reload(number, _):
@@ -54,7 +57,13 @@ time.sleep(120)
 RUN = f"{sys.executable} -IS app.py"
 SCRIPTS = {
     "sh": f"#!/bin/sh\n{RUN}\necho continued >> events",
-    "bash with a cleanup": f"#!/bin/bash\ntrap 'rm -f x' EXIT\n{RUN}\n",
+    "bash with a cleanup": "#!/bin/bash\n# It's reloaded by SIGUSR2.\n"
+    f"trap 'rm -f x #y' EXIT # not INT\n{RUN}\n",
+    "log pipe": f"#!/bin/sh\n{RUN} | tee log | while read x; do :; done",
+    "redirected log": f"#!/bin/bash\nexec > >(cat)\n{RUN}\n",
+    "forwarding at exit": "#!/bin/bash\n"
+    f"trap 'sleep .1; kill $!; wait' EXIT\n{RUN} &\nwait",
+    "forwarding only": f"#!/bin/sh\ntrap 'kill $!; sleep .1' TERM\n{RUN} &\nwait",
     "background": f"#!/bin/sh\n{RUN} &\nwait",
     "forwarding": "#!/bin/sh\n"
     "trap 'sleep 0.5; echo trap >> events; kill $!; wait' TERM\n"
@@ -114,10 +123,10 @@ class Scene:
         self.until("started")
         return process
 
-    def lock(self, command, **options):
+    def lock(self, command, *flags, **options):
         rules = policy("docs/how-to/use/locks.md", containing='"jobs/backup/"')
         self.environ["CONSUL_HTTP_TOKEN"] = self.agent.new_token(rules)
-        argv = "pyconsul", "lock", "-child-exit-code", "jobs/backup", command
+        argv = "pyconsul", "lock", "-child-exit-code", *flags, "jobs/backup", command
         return self.run(*argv, **options)
 
     @property
@@ -138,7 +147,9 @@ def scene(tmp_path, agent):
     ("tool", "script", "kill_signal", "has_terminal"),
     [
         ("envconsul", "sh", "SIGINT", False),
-        ("envconsul", "sh", "SIGTERM", True),
+        ("envconsul", "log pipe", "SIGTERM", True),
+        ("envconsul", "redirected log", "SIGINT", False),
+        ("envconsul", "forwarding at exit", "SIGTERM", False),
         ("envconsul", "bash with a cleanup", "SIGINT", False),
         ("pyconsul-template", "background", "SIGTERM", False),
         ("pyconsul-template", "bash with a cleanup", "SIGTERM", True),
@@ -162,16 +173,56 @@ def test_ctrl_c_waits_for_the_application(scene):
     assert (process.wait(60), scene.events) == (12, ["started", "drained"])
 
 
+def test_a_slow_drain_behind_a_trap_gets_a_warning_and_one_signal(scene, capfd):
+    scene.script("forwarding")
+    (draining := scene.folder / "draining").touch()
+    process = scene.tool("envconsul", kill_timeout="0.2s")
+    process.terminate()
+    scene.until("trap")
+    until("the warning", lambda: "signal_target" in capfd.readouterr().err)
+    draining.unlink()
+    process.wait(60)
+    assert scene.events == ["started", "trap", "drained"]
+
+
 @pytest.mark.parametrize(
-    ("script", "timeout", "events"),
-    [("forwarding", "60s", ["trap", "drained"]), ("deferred trap", "1s", ["drained"])],
+    ("tool", "script", "target", "has_terminal"),
+    [
+        ("envconsul", "deferred trap", "group", True),
+        ("pyconsul-template", "deferred trap", "group", False),
+        ("envconsul", "forwarding only", "child", False),
+    ],
 )
-def test_a_script_with_a_trap_gets_the_signal_first(scene, script, timeout, events):
+def test_a_setting_names_the_recipient(scene, tool, script, target, has_terminal):
     scene.script(script)
-    process = scene.tool("envconsul", kill_timeout=timeout)
+    process = scene.tool(tool, signal_target=target, has_terminal=has_terminal)
     process.terminate()
     process.wait(60)
-    assert scene.events == ["started", *events]
+    assert scene.events == ["started", "drained"]
+
+
+BELOW_INIT = """
+import os, signal
+from pyconsul_support.platform.init_process import fork_under_init
+fork_under_init()
+numbers = signal.SIGINT, signal.SIGTERM
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+os.kill(os.getppid(), signal.SIGSTOP)  # Otherwise two signals could merge.
+events = open("events", "a", buffering=1)
+print("started", file=events)
+while signal.sigwait(numbers) == signal.SIGINT:
+    print("interrupted", file=events)
+    os.kill(os.getppid(), signal.SIGCONT)
+"""
+
+
+def test_the_init_process_does_not_repeat_ctrl_c(scene):
+    process = scene.run(sys.executable, "-c", BELOW_INIT, has_terminal=True)
+    scene.until("started")
+    os.write(scene.keyboard, b"\x03")
+    scene.until("interrupted")
+    process.terminate()
+    assert (process.wait(60), scene.events) == (0, ["started", "interrupted"])
 
 
 def test_a_change_waits_until_the_child_can_take_its_signal(scene):
@@ -291,8 +342,21 @@ def change_under_load(scene, url, **keys):
 # pyconsul lock
 
 
-def test_lock_waits_for_the_application(scene):
-    process = scene.lock("./start.sh")
+@pytest.mark.parametrize("status", [0, 2])
+def test_lock_leaves_only_the_processes_of_a_successful_command(scene, status):
+    job = "(read word; echo $word) <&3 &"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    process = scene.lock(f"exec 3<&0; {job} exit {status}", "-pass-stdin", **pipes)
+    assert process.wait(60) == status
+    assert process.communicate(b"alive\n", 60)[0] == (b"" if status else b"alive\n")
+
+
+@pytest.mark.parametrize(
+    ("script", "flags"), [("sh", []), ("forwarding only", ["-signal-target=child"])]
+)
+def test_lock_waits_for_the_application(scene, script, flags):
+    scene.script(script)
+    process = scene.lock("exec ./start.sh" if flags else "./start.sh", *flags)
     scene.until("started")
     process.terminate()
     process.wait(60)

@@ -61,6 +61,7 @@ class Service:
             lambda text: state.log_at("error", text),
         )
         self.child.on_fatal_signal = lambda text: state.log_at("error", text)
+        self.child.on_slow_stop = lambda text: state.config.logger.warn(text)
         self._report = Report(state, self.child)
         self.coordinator: Coordinator | None = None
         self._coordinated = state.config.coordination

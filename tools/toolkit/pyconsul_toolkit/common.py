@@ -42,6 +42,7 @@ from pyconsul_support.settings.schema import (
 )
 from pyconsul_support.settings.values import (
     child_reload_signal,
+    one_of,
     string_map,
     tool_reload_signal,
 )
@@ -255,6 +256,12 @@ class Child(Block):
         "",
         "Signal to send to the child on a change, instead of restarting it.",
         flag="",
+    )
+    signal_target = field(
+        one_of("auto", "child", "group"),
+        "auto",
+        "Recipient of signals: child, group (its process group), or auto, which finds "
+        "the application behind a start script.",
     )
     splay = field(
         duration,

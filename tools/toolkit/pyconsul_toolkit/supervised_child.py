@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from pyconsul_support.platform import processes, signals
 from pyconsul_support.platform.shell import PREFIX, system_argv, with_shell_traps
@@ -29,14 +29,13 @@ TRACK_S = 0.5
 """Seconds between scans for the descendants of a child that has no process group."""
 
 
-class Program:
+class Program(NamedTuple):
     """A command to run: an argument list, and whether it is wrapped in a shell."""
 
-    __slots__ = ("argv", "shell")
-
-    def __init__(self, argv: list[str], *, shell: bool = False) -> None:
-        self.argv = argv
-        self.shell = shell
+    argv: list[str]
+    shell: bool = False
+    signal_target: str = "auto"
+    """``child`` or ``group`` names the recipient of signals, and disables routing."""
 
     @classmethod
     def of(cls, command: str | list[str]) -> Program:
@@ -50,9 +49,15 @@ class Program:
             return cls(system_argv(command[0]), shell=True)
         return cls(command)
 
+    def target_for(self, *, group: bool) -> str:
+        """Return the signal target for a start with or without a process group."""
+        is_whole = self.signal_target == "auto" and self.shell and group
+        return "group" if is_whole else self.signal_target
+
     def argv_for(self, *, group: bool) -> list[str]:
         """Return the argument list for a start with or without a process group."""
-        return with_shell_traps(self.argv) if self.shell and group else self.argv
+        is_wrapped = self.shell and self.target_for(group=group) == "group"
+        return with_shell_traps(self.argv) if is_wrapped else self.argv
 
 
 class ChildProcess:
@@ -61,12 +66,10 @@ class ChildProcess:
     def __init__(
         self, process: int | processes.Process, program: Program, *, has_group: bool
     ) -> None:
-        """Adopt a process. A shell command's whole group gets each signal."""
         self.pid = process if isinstance(process, int) else process.pid
         self._popen = None if isinstance(process, int) else process
         self._has_group, self._started_at = has_group, clock()
-        self._is_shell = program.shell
-        self._has_own_trap = any("trap " in word for word in program.argv)
+        self._program, self._target = program, program.target_for(group=has_group)
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
 
@@ -107,10 +110,6 @@ class ChildProcess:
 
         return ProcessGroup(self.pid, self._started_at, has_group=self._has_group)
 
-    @property
-    def _signals_group(self) -> bool:
-        return self._is_shell and self._has_group
-
     def poll(self) -> int | None:
         """Return the first process's exit status, which is -N after signal N."""
         if self._status is None and self._popen is not None:
@@ -122,13 +121,14 @@ class ChildProcess:
     def meaning(self, status: int) -> int:
         """Return -N for a shell's status 128+N, if the shell was sent signal N."""
         number = self._last_signal
-        is_signal = self._is_shell and number and status == 128 + number
+        is_signal = self._program.shell and number and status == 128 + number
         return -number if is_signal else status
 
     def handling(self, number: int) -> list[Handling]:
         """Return how the recipients of a signal handle it, as far as that is known."""
         # The traps that keep a command's shell alive are not the application's.
-        is_wrapped = self._signals_group and not self._has_own_trap
+        has_trap = any("trap " in word for word in self._program.argv)
+        is_wrapped = self._program.shell and self._target == "group" and not has_trap
         return self._group.handling(number, is_wrapped=is_wrapped)
 
     def send(self, number: int) -> None:
@@ -136,37 +136,34 @@ class ChildProcess:
         if self.poll() is not None:
             return
         self._last_signal = number
-        if not self._signals_group and (found := self._group.recipients(number)):
+        if self._target == "auto" and (found := self._group.recipients(number)):
             for each in found:
                 each.send(number)
         else:
-            processes.send_signal(self.pid, number, group=self._signals_group)
+            self._send(number, to_all=self._target == "group")
 
     def stop(self, number: int) -> None:
         """Send the application and its start script a stop signal."""
-        self._last_signal = number
         if self.poll() is not None:
             self._note_interrupt()
-        elif self._signals_group:
+        elif self._target != "auto" or not self._group.stop(number):
             self._group.note_signalled(number)
-            processes.send_signal(self.pid, number, group=True)
             # A stopped process must be continued to handle the signal.
-            processes.send_signal(self.pid, signals.SIGCONT, group=True)
-        elif not self._group.stop(number):
-            processes.send_signal(self.pid, number, group=False)
-        self._stop_signal = number
-
-    def bypass_traps(self) -> None:
-        """Send the stop signal to an application whose script has not forwarded it."""
-        if self.poll() is None and not self._signals_group:
-            self._group.stop(self._stop_signal, skips_traps=True)
+            for each in (number, signals.SIGCONT):
+                self._send(each, to_all=self._target == "group")
+        self._last_signal = self._stop_signal = number
 
     def kill(self) -> None:
         """Kill the child and the processes that it has started."""
-        if not self._has_group:
-            self._group.kill()
+        self._send(signals.SIGKILL, to_all=True)
+
+    def _send(self, number: int, *, to_all: bool) -> None:
+        others = self._group.members() if to_all and not self._has_group else ()
         if self._has_group or self.poll() is None:
-            processes.send_signal(self.pid, signals.SIGKILL, group=self._has_group)
+            processes.send_signal(self.pid, number, group=to_all and self._has_group)
+        for each in others:
+            if each.pid != self.pid:
+                each.send(number)
 
     async def wait(self, grace_s: float = 0.0) -> int:
         """Wait for the exit, and return the status as ``poll`` does.
@@ -188,12 +185,15 @@ class ChildProcess:
         self._note_interrupt()
         if self._stop_signal:
             deadline = time.monotonic() + grace_s
-            while self._group.stop_orphans(self._stop_signal):
-                if time.monotonic() >= deadline:
-                    break
+            while self._has_stopping_orphans() and time.monotonic() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(ORPHAN_POLL_S)
             self.kill()
         return status
+
+    def _has_stopping_orphans(self) -> bool:
+        if self._target == "child":
+            return bool(self._group.members())
+        return self._group.stop_orphans(self._stop_signal)
 
     def _note_interrupt(self) -> None:
         """Treat Ctrl+C, which the terminal sends to every process, as a stop signal."""

@@ -61,6 +61,8 @@ class Supervisor:
         """Called before the child is sent SIGKILL."""
         self.on_fatal_signal: Callable[[str], None] = lambda _: None
         """Called with a message if a signal ends a child that was not being stopped."""
+        self.on_slow_stop: Callable[[str], None] = lambda _: None
+        """Called with a warning shortly before the kill timeout."""
         self._spawn = spawn
         self._say = say
         self._report = report
@@ -198,7 +200,7 @@ class Supervisor:
             process.kill()
         elif is_stop:
             process.stop(number)
-            self._begin("stop", lambda: self._bypass_traps(process))
+            self._begin("stop", self._report_slow_stop)
         else:
             process.send(number)
             if number == self.core.rules.reload_signal:
@@ -213,10 +215,12 @@ class Supervisor:
             process.send(number)
             self._pacing = ReloadPacing(now(), handling)
 
-    async def _bypass_traps(self, process: ChildProcess) -> None:
-        # A shell runs a trap only after its foreground command has exited.
-        await asyncio.sleep(self.core.rules.kill_timeout / 2)
-        process.bypass_traps()
+    async def _report_slow_stop(self) -> None:
+        await asyncio.sleep(self.core.rules.kill_timeout * 0.9)
+        self.on_slow_stop(
+            "the child has not stopped yet; if its start script traps the signal "
+            'without forwarding it, set exec.signal_target = "group"'
+        )
 
     def _begin(
         self, purpose: str, work: Callable[[], Coroutine[Any, Any, None]]

@@ -22,6 +22,7 @@ from pyconsul_client.commandline import (
     Command,
     Flag,
     Flags,
+    one_of,
 )
 from pyconsul_client.errors import (
     ApiError,
@@ -65,11 +66,10 @@ class Settings:
         self.options = options
         self.prefix = prefix.removeprefix("/").rstrip("/")
         command = shell.join_operands(words)
-        self.argv = (
-            shell.with_shell_traps(shell.user_argv(command))
-            if flags.switch("shell")
-            else words
-        )
+        self.signal_target = flags.text("signal-target")
+        self.argv = shell.user_argv(command) if flags.switch("shell") else words
+        if flags.switch("shell") and self.signal_target == "group":
+            self.argv = shell.with_shell_traps(self.argv)
         self.name = (
             flags.text("name") or f"Consul lock for '{command}' at '{self.prefix}'"
         )
@@ -147,6 +147,12 @@ _FLAGS = (
         "one is generated based on the provided child command.",
     ),
     Flag("shell", "Use a shell to run the command.", BOOL, True),
+    Flag(
+        "signal-target",
+        "Recipient of signals: child, or group (its process group).",
+        one_of("child", "group"),
+        "group",
+    ),
     Flag(
         "skip-if-held",
         "If another process holds the lock, skip the command and exit with status 0. "

@@ -95,6 +95,7 @@ class LockHolder:
         self._lock = lock
         self._acquiring = anyio.CancelScope()
         self._child: Supervisor | None = None
+        self._process: ChildProcess | None = None
         self._stopped = False
         self._lost = ""
         self._over = anyio.Event()
@@ -188,6 +189,7 @@ class LockHolder:
             self._spawn, rules, lambda _: None, errors.append
         )
         child.on_kill = lambda: self._report_kill(child.pid)
+        child.on_running = lambda is_running: None if is_running else self._exited()
         child.start()
         if errors:
             return Outcome(None, reason=errors[0])
@@ -212,9 +214,14 @@ class LockHolder:
             )
         except (OSError, ValueError) as error:
             raise ToolError(FAILED, start_failure(settings.argv[0], error)) from error
-        return _LockedProcess(
-            process, Program(settings.argv, shell=True), has_group=True
-        )
+        program = Program(settings.argv, signal_target=settings.signal_target)
+        self._process = ChildProcess(process, program, has_group=True)
+        return self._process
+
+    def _exited(self) -> None:
+        """Kill the processes of unfinished work, which needs the lock."""
+        if self._process and (self._process.poll() or not self._lock.held):
+            self._process.kill()
 
     async def _guard(self, pid: int) -> None:
         """Keep a watchdog running. Without one, the child could outlive the lock."""
@@ -248,14 +255,3 @@ class LockHolder:
             self.say("Shutdown triggered, killing child")
         self.say(f"Terminating child pid {child.pid}")
         await child.stop(0)
-
-
-class _LockedProcess(ChildProcess):
-    """A child of which no process may keep running without the lock."""
-
-    def meaning(self, status: int) -> int:
-        return status
-
-    def close(self) -> None:
-        self.kill()
-        super().close()

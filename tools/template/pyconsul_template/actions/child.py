@@ -50,7 +50,7 @@ class Child(Supervisor):
             runs_command=plan.reload_command is not None,
         )
         super().__init__(self._open, rules, log.info, log.error)
-        self.on_fatal_signal = log.error
+        self.on_fatal_signal, self.on_slow_stop = log.error, log.warning
         self._consul = consul
         self._configured = plan.command.environment({**os.environ, **consul})
         self._variables: dict[str, str] = {}
@@ -83,7 +83,8 @@ class Child(Supervisor):
 
     def _open(self) -> ChildProcess:
         command = self.plan.command
-        program = Program([*command.argv], shell=command_of(command.argv) is not None)
+        is_shell = command_of(command.argv) is not None
+        program = Program([*command.argv], is_shell, self.plan.signal_target)
         # In a terminal's foreground, the child must stay in our process group.
         group = not processes.is_in_foreground()
         argv, env = program.argv_for(group=group), self._configured | self._variables

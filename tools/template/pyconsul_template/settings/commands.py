@@ -55,6 +55,7 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
         health=health("exec", block.healthy),
         command=replace(command, kill_signal=block.kill_signal or signal.SIGINT),
         reload_signal=block.reload_signal,
+        signal_target=block.signal_target,
     )
 
 

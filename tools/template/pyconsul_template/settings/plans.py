@@ -280,6 +280,7 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     """The child's command. A timeout of 0 means no limit."""
     reload_signal: int
     """The signal that reloads the child; 0 restarts it instead."""
+    signal_target: str = "auto"
     name: str = ""
     restart: str = "never"
     """The restart policy: ``never``, ``on-failure`` or ``always``."""

@@ -11,12 +11,14 @@ from __future__ import annotations
 import os
 import re
 import signal
+from itertools import chain
 
 from pyconsul_support.platform import process_tree
 from pyconsul_support.platform.process_tree import Handling, Member
-from pyconsul_support.platform.signals import SIGCONT, SIGKILL, name_of, parse_signal
+from pyconsul_support.platform.signals import SIGCONT, name_of, parse_signal
 
 _EXIT_TRAP = re.compile(r"\btrap\b.*\s(EXIT|0)\b")
+_QUOTE_OR_COMMENT = re.compile(r"""(\\.|"[^"\n]*"|'[^'\n]*')|(?<![^\s;])#.*""")
 
 
 class ProcessGroup:
@@ -26,10 +28,10 @@ class ProcessGroup:
         """Without ``has_group``, the child is in this process's group."""
         self._pid, self._started_at = pid, started_at
         self._has_group = has_group
-        self._leader = process_tree.find(pid)
-        self._known = {self._leader} if self._leader else set[Member]()
-        self._signalled: set[Member] = set()
-        """The processes that have received a stop signal which they did not ignore."""
+        self._roots = [leader] if (leader := process_tree.find(pid)) else []
+        self._known = set(self._roots)
+        self._stopping: set[Member] = set()
+        """The processes that are expected to exit without another signal."""
 
     def members(self) -> list[Member]:
         """Return the live processes.
@@ -56,15 +58,14 @@ class ProcessGroup:
 
     def recipients(self, number: int) -> list[Member]:
         """Return the processes that are known to expect a signal for the child."""
-        roots = [self._leader] if self._leader else []
-        programs = self._route(roots, number)[1]
+        programs = self._route(self._roots, number)[1]
         return [each for each in programs if any(each.handling(number) or ())]
 
     def handling(self, number: int, *, is_wrapped: bool) -> list[Handling]:
         """Return how the recipients handle a signal; ``is_wrapped`` skips one shell."""
-        roots = [self._leader] if self._leader else []
-        if is_wrapped and self._leader and self._leader.is_shell:
-            roots = self._children(self._leader) or roots
+        roots = self._roots
+        if is_wrapped and roots and roots[0].is_shell:
+            roots = self._children(roots[0]) or roots
         return [
             # A shell blocks signals whenever it starts a command, and loses none.
             found._replace(is_blocked=False) if each.is_shell else found
@@ -75,60 +76,57 @@ class ProcessGroup:
     def _children(self, parent: Member) -> list[Member]:
         return [each for each in self.members() if each.parent_pid == parent.pid]
 
-    def stop(self, number: int, *, skips_traps: bool = False) -> bool:
+    def stop(self, number: int) -> bool:
         """Send a stop signal; return ``False`` if the processes cannot be examined."""
-        if self._leader is None:
-            return False
-        if not self._has_group:
-            self.members()
-        scripts, programs = self._route([self._leader], number, skips_traps=skips_traps)
+        # Without its log pipe's reader, a draining application would get SIGPIPE.
+        readers = process_tree.pipe_readers(self.members()).difference(self._roots)
+        self._stopping |= readers
         # The scripts come first, so that none continues with its next command.
-        for each in (*scripts, *programs):
-            if not (skips_traps and each in self._signalled):
+        for each in chain(*self._route(self._roots, number, is_stop=True)):
+            if each not in readers:
                 self._stop(each, number)
-        return True
+        return bool(self._roots)
 
     def note_signalled(self, number: int) -> None:
         """Record that the whole group gets a stop signal."""
-        self._signalled |= {m for m in self.members() if not _ignores(m, number)}
+        self._stopping |= {m for m in self.members() if not _ignores(m, number)}
 
     def stop_orphans(self, number: int) -> bool:
         """Stop what the exited child has left; return whether any is still stopping."""
         members = self.members()
         pids = {each.pid for each in members}
-        orphans = [each for each in members if each.parent_pid not in pids]
-        new = [each for each in orphans if each not in self._signalled]
-        scripts, programs = self._route(new, number)
-        for each in (*scripts, *programs):
-            if each not in self._signalled:
+        orphans = [m for m in set(members) - self._stopping if m.parent_pid not in pids]
+        for each in chain(*self._route(orphans, number, is_stop=True)):
+            if each not in self._stopping:
                 # A shell starts background jobs with SIGINT ignored.
                 self._stop(each, signal.SIGTERM if _ignores(each, number) else number)
-        return not self._signalled.isdisjoint(members)
-
-    def kill(self) -> None:
-        """Kill every process."""
-        for each in self.members():
-            each.send(SIGKILL)
+        return not self._stopping.isdisjoint(members)
 
     def _stop(self, member: Member, number: int) -> None:
         if not _ignores(member, number):
-            self._signalled.add(member)
+            self._stopping.add(member)
         member.send(number)
         if member.is_stopped:
             member.send(SIGCONT)
 
     def _route(
-        self, roots: list[Member], number: int, *, skips_traps: bool = False
+        self, roots: list[Member], number: int, *, is_stop: bool = False
     ) -> tuple[list[Member], list[Member]]:
         """Return the shells that would not forward a signal, and what they run."""
         scripts, programs, queue = list[Member](), list[Member](), list(roots)
         for each in queue:
-            children: list[Member] = []
-            if each.is_shell and (skips_traps or not _traps(each, number)):
-                children = self._children(each)
+            is_script = each.is_shell and not _traps(each, number)
+            children = self._children(each) if is_script else []
+            if is_stop and _catches(each, number) and all(map(_is_job, children)):
+                children = []  # A trap on INT or EXIT stops them, or they are orphaned.
             (scripts if children else programs).append(each)
             queue += children
         return scripts, programs
+
+
+def _is_job(member: Member) -> bool:
+    """Return whether a shell has started a program with ``&``, as POSIX marks it."""
+    return _ignores(member, parse_signal("SIGQUIT")) and not member.is_shell
 
 
 def _ignores(member: Member, number: int) -> bool:
@@ -143,8 +141,8 @@ def _traps(shell: Member, number: int) -> bool:
         return False
     if _catches(shell, parse_signal("SIGVTALRM")):
         # bash catches every signal for a trap on EXIT, so only the script can tell.
-        text, name = shell.script(), name_of(number).removeprefix("SIG")
-        if _EXIT_TRAP.search(text):
+        if _EXIT_TRAP.search(text := _QUOTE_OR_COMMENT.sub(r"\1", shell.script())):
+            name = name_of(number).removeprefix("SIG")
             pattern = rf"\b(SIG)?{name}\b|\btrap\b.*\s{number}(\s|$)"
             return re.search(pattern, text, re.IGNORECASE) is not None
         return number != signal.SIGINT
