@@ -308,7 +308,8 @@ class Client:
 
         ``value`` is stored in the key, so that other clients can identify the holder.
         ``name`` is the session name. ``timeout`` is the time to wait in seconds:
-        ``None`` waits indefinitely, and 0 tries only once.
+        ``None`` waits indefinitely, and 0 tries only once. The timeout never cancels
+        the first attempt.
 
         To share a lock with ``consul lock PREFIX``, use the key ``PREFIX/.lock``.
         """

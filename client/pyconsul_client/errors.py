@@ -95,7 +95,13 @@ class LockConflictError(ClientError):
 
 
 class LockTimeoutError(ClientError):
-    """A lock was not acquired before the timeout."""
+    """A lock was not acquired before the timeout.
+
+    ``cause`` is ``None`` if another session held the lock. Otherwise, it is the error
+    that prevented the last attempt, and the lock might have no holder.
+    """
+
+    cause: ClientError | None = None
 
 
 class LockLostError(ClientError):

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from .records import KVPair
 
 CONSISTENT = Read(consistent=True)
+RACES = 3
+"""Writes in one attempt, because a holder can come and go between two reads."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -110,12 +112,16 @@ class Mutex:
         ``wait`` seconds.
         """
         pair, seen = await self._read(index, wait)
-        if pair is None or not pair.session:
+        for _ in range(RACES):
+            if pair is not None and pair.session:
+                break
             await self._kv.put(
                 self._key, self._value, flags=LOCK_FLAGS, acquire=session
             )
             # Read again regardless of the result, to get the holder and the index.
-            pair, seen = await self._read(0, wait)
+            before, (pair, seen) = seen, await self._read(0, wait)
+            if seen == before:
+                break
         if pair is None or not pair.session:
             return Attempt(False)
         if pair.session == session:
@@ -170,6 +176,8 @@ class SemaphoreState(msgspec.Struct, frozen=True):
     version: int
     """The ``ModifyIndex`` of the lock key, or 0 if it does not exist."""
     index: int
+    contenders: set[str] = set()
+    """The sessions that have their key locked."""
 
 
 class Semaphore:
@@ -205,6 +213,9 @@ class Semaphore:
                 return Attempt(True, contest.version)
             if len(contest.holders) >= self._limit:
                 return Attempt(False, contest.index)
+            if session not in contest.contenders:
+                # A failed request, a release or the session's end left no key.
+                await self.enter(session)
             await self._write(contest.holders | {session: True}, contest.version)
             index = 0
 
@@ -267,8 +278,8 @@ class Semaphore:
             holders = {
                 session_id: True for session_id in stored.holders if session_id in live
             }
-            return SemaphoreState(holders, pair.modify_index, result.index)
-        return SemaphoreState({}, 0, result.index)
+            return SemaphoreState(holders, pair.modify_index, result.index, live)
+        return SemaphoreState({}, 0, result.index, live)
 
 
 async def holder(kv: KVApi, key: str, how: Read = PLAIN) -> KVPair | None:

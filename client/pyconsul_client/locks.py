@@ -13,8 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    suppress,
+)
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 import anyio
@@ -24,7 +30,13 @@ from pyconsul_support.platform.host import boot_time_clock
 
 from .advice import is_denied
 from .alarms import Alarms
-from .errors import ApiError, ClientError, LockLostError, LockTimeoutError
+from .errors import (
+    ApiError,
+    ClientError,
+    LockLostError,
+    LockTimeoutError,
+    TransportError,
+)
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -37,7 +49,9 @@ T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 CLEANUP_S = 10.0
-"""Timeout in seconds for releasing the lock when an ``async with`` block exits."""
+"""Timeout in seconds for each attempt to release the lock or destroy its session."""
+RELEASE_S = 20.0
+"""Seconds for which a holder retries its release, to outlast an election or restart."""
 CLOCK_CHECK_S = 1.0
 """Seconds between checks of whether the session's TTL has elapsed.
 
@@ -52,8 +66,10 @@ HOLDER_RENEWAL = 0.2
 The rest must outlast an election of the servers, which can take over 10 s.
 """
 WAITER_RENEWAL = 0.5
+_NO_RESPONSE = "the agent did not respond in time"
+_DELAYED = "the lock has no holder, but the lock delay of an ended session applies"
 
-_log = logging.getLogger("pyconsul_client")
+_log = logging.getLogger("pyconsul_client.locks")
 
 
 class LockRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,6 +182,8 @@ class Lock:
         self._renewal_error = ""
         self.was_allowed = False
         """Whether ACLs allowed an attempt during the last ``acquire``."""
+        self.cause: ClientError | None = None
+        """Why the last ``acquire`` returned ``False``; ``None`` if it saw a holder."""
         self._denied_at: float | None = None
         self._context: AbstractAsyncContextManager[Lock] | None = None
         self._held = False
@@ -272,10 +290,13 @@ class Lock:
     @asynccontextmanager
     async def _block(self) -> AsyncGenerator[Lock]:
         failure: Exception | None = None
-        lost = ""
+        lost, is_finished = "", False
         try:
-            if not await self.acquire(self._timeout):
-                raise LockTimeoutError("the lock was not acquired in time")
+            if not await self._acquire(self._timeout):
+                reason = self.cause or "another session holds it"
+                late = LockTimeoutError(f"the lock was not acquired in time: {reason}")
+                late.cause = self.cause
+                raise late from self.cause
             # Re-raise outside the task group, which would wrap the exception.
             async with anyio.create_task_group() as group:
 
@@ -289,52 +310,70 @@ class Lock:
                     yield self
                 except Exception as error:
                     failure = error
+                is_finished = True
                 group.cancel_scope.cancel()
         finally:
             try:
                 await self._wait_for_jobs()
             finally:
-                with anyio.move_on_after(CLEANUP_S, shield=True):
-                    await self._clean_up()
+                with anyio.CancelScope(shield=True):
+                    # A program that is stopping must not wait long for its agent.
+                    await self._clean_up(
+                        RELEASE_S if is_finished else self._rules.retry
+                    )
         if failure is not None:
             raise failure
         if lost:
             raise LockLostError(lost)
 
-    async def _clean_up(self) -> None:
+    async def _clean_up(self, retry_s: float) -> None:
         """Release the lock and destroy its session.
 
         If these requests fail, the lock is freed when the session's TTL expires.
         """
+        was_held, deadline = self.held, anyio.current_time() + CLEANUP_S
         try:
-            await self.release()
+            await self._release(min(retry_s, RELEASE_S))
+            deadline = anyio.current_time() + CLEANUP_S
+        except ClientError as error:
+            if was_held:
+                _log.warning("cannot release the lock, so it must expire: %s", error)
+        with anyio.CancelScope(deadline=deadline), suppress(ClientError):
             await self.close()
             if self._rules.tidy:
                 await self.remove()
-        except ClientError:
-            await self._try_close()
 
     # -- manual control
 
     async def acquire(self, timeout: float | None = None) -> bool:  # noqa: ASYNC109
         """Wait for the lock; return ``False`` if ``timeout`` seconds pass first.
 
-        A ``timeout`` of 0 tries only once. After acquiring the lock, run ``watch``
-        immediately to keep it. Raises LockConflictError if the keys are used for
-        something else, and ClientError after too many errors.
+        The attribute ``cause`` then tells an outage from another holder. The timeout
+        never cancels the first attempt, and 0 tries only once. After acquiring the
+        lock, run ``watch`` immediately to keep it. Raises LockConflictError if the keys
+        are used for something else, and ClientError after too many errors.
         """
-        self._held = False
-        if isinstance(timeout, str):
-            raise TypeError(f"timeout must be a number of seconds, not {timeout!r}")
-        if timeout is not None and timeout <= 0:
-            return await self._attempts(once=True)
-        with anyio.move_on_after(timeout):
-            async with self._waiters.first:
-                await _alongside(self._renew_while_waiting, self._attempts)
-        if not self._held:
-            with anyio.move_on_after(CLEANUP_S, shield=True), suppress(ClientError):
+        if not await self._acquire(timeout) and timeout:
+            with anyio.CancelScope(shield=True), suppress(ClientError):
                 # The cancelled attempt might have succeeded on the server.
-                await self.release()
+                await self._release(0.0)
+        return self._held
+
+    async def _acquire(self, wait_s: float | None) -> bool:
+        self._held = False
+        if isinstance(wait_s, str):
+            raise TypeError(f"timeout must be a number of seconds, not {wait_s!r}")
+        if wait_s is not None and wait_s <= 0:
+            await self._attempts(once=True)
+            return self._held
+        deadline = math.inf if wait_s is None else anyio.current_time() + wait_s
+        async with AsyncExitStack() as queue:
+            # A contender that never reaches the front still makes its first attempt.
+            with anyio.CancelScope(deadline=deadline):
+                await queue.enter_async_context(self._waiters.first)
+            await _alongside(
+                self._renew_while_waiting, lambda: self._attempts(deadline)
+            )
         return self._held
 
     async def watch(self) -> str:
@@ -354,11 +393,26 @@ class Lock:
         return reason
 
     async def release(self) -> None:
-        """Release the lock; do nothing if it is no longer held."""
+        """Release the lock; do nothing if it is no longer held.
+
+        A holder retries a failed request for 20 seconds, and then raises its error.
+        """
         await self._wait_for_jobs()
+        await self._release(RELEASE_S)
+
+    async def _release(self, retry_s: float) -> None:
+        deadline = anyio.current_time() + (retry_s if self.held else 0.0)
         self._held = False
-        if self.session:
-            await self._claim.release(self.session)
+        while self.session:
+            try:
+                with anyio.move_on_after(CLEANUP_S):
+                    return await self._claim.release(self.session)
+                raise TransportError(_NO_RESPONSE)
+            except ClientError as error:
+                left = deadline - anyio.current_time()
+                if left <= 0 or not (error.retryable or is_denied(error)):
+                    raise
+            await anyio.sleep(min(self._rules.retry, left))
 
     async def close(self) -> None:
         """Destroy the lock's session."""
@@ -443,38 +497,48 @@ class Lock:
 
     # -- the keys
 
-    async def _attempts(self, once: bool = False) -> bool:
+    async def _attempts(self, deadline: float = math.inf, once: bool = False) -> None:
+        """Try until the lock is held or ``deadline``; ``cause`` has the last result."""
         failures = index = 0
-        self.was_allowed = False
-        while True:
-            try:
-                if not self.session or self._lease.left(self._clock()) <= 0:
-                    await self._try_close()
-                    await self._open()
-                    index = 0
-                outcome = await self._claim.attempt(
-                    self.session, index, BLOCKING_WAIT_S
-                )
-            except ClientError as error:
-                failures += 1
-                if once or not self._may_retry(error, failures):
-                    raise
-                if isinstance(error, ApiError) and "invalid session" in error.text:
-                    self._lease.end()
-                index = 0
-                await anyio.sleep(self._rules.retry)
-                continue
-            failures, self._denied_at, self.was_allowed = 0, None, True
-            if outcome.held and self._lease.left(self._clock()) > 0:
-                self.fence = outcome.index
-                self._held = True
-                self._renew_at -= self._rules.ttl * (WAITER_RENEWAL - HOLDER_RENEWAL)
-                return True
-            if once:
-                return False
-            index = outcome.index
-            if not index:
-                await anyio.sleep(self._rules.retry)
+        self.was_allowed, self.cause = False, TransportError(_NO_RESPONSE)
+        # The first attempt is useless only once its session could have expired.
+        first_deadline = max(deadline, anyio.current_time() + self._rules.ttl)
+        with anyio.CancelScope(deadline=first_deadline) as scope:
+            while True:
+                try:
+                    index, failures = await self._attempt(index), 0
+                except ClientError as error:
+                    self.cause, index, failures = error, 0, failures + 1
+                    if once or not self._may_retry(error, failures):
+                        raise
+                    if isinstance(error, ApiError) and "invalid session" in error.text:
+                        self._lease.end()
+                    if failures == 1:
+                        _log.warning("cannot acquire the lock: %s", error)
+                if self._held or once or anyio.current_time() >= deadline:
+                    break
+                scope.deadline = deadline
+                if not index:
+                    await anyio.sleep(self._rules.retry)
+        if self.cause and not failures:
+            _log.warning("cannot acquire the lock: %s", self.cause)
+
+    async def _attempt(self, index: int) -> int:
+        """Try after a change from ``index``; return the index at which it is held."""
+        if not self.session or self._lease.left(self._clock()) <= 0:
+            await self._try_close()
+            await self._open()
+            index = 0
+        outcome = await self._claim.attempt(self.session, index, BLOCKING_WAIT_S)
+        self._denied_at, self.was_allowed = None, True
+        if not outcome.held:
+            self.cause = None if outcome.index else ClientError(_DELAYED)
+        elif self._lease.left(self._clock()) <= 0:
+            self.cause = TransportError(_NO_RESPONSE)
+        else:
+            self.cause, self.fence, self._held = None, outcome.index, True
+            self._renew_at -= self._rules.ttl * (WAITER_RENEWAL - HOLDER_RENEWAL)
+        return outcome.index
 
     def _may_retry(self, error: ClientError, failures: int) -> bool:
         if is_denied(error) and self.was_allowed:

@@ -244,9 +244,10 @@ class _Agent:
             except LockLostError as error:
                 self._log.warn(f"Lost leadership: {error}")
                 await self._release(session)
-            except LockTimeoutError:
-                self._lock_error = ""
-                self._locking.succeeded()
+            except LockTimeoutError as error:
+                if error.cause is None:
+                    self._lock_error = ""
+                    self._locking.succeeded()
             except ClientError as error:
                 self._lock_error = f'Cannot lock snapshot.lock_key "{key}": {error}'
                 self._locking.failed(error)

@@ -33,11 +33,12 @@ def test_threads_share_a_client_and_a_lock(consul):
     assert consul.kv.get("counter").value.text == "40"
     assert consul.session.list().value == []
     with (
-        lock,
-        pytest.raises(LockTimeoutError),
+        consul.lock("counter/lock", timeout=1e-9),
+        pytest.raises(LockTimeoutError) as raised,
         consul.lock("counter/lock", timeout=0.1),
     ):
         pass
+    assert raised.value.cause is None
 
 
 def test_a_lost_lock_raises_and_a_leader_starts_again(consul):

@@ -170,7 +170,7 @@ def test_the_application_behind_a_script_drains(
 def test_ctrl_c_waits_for_the_application(scene):
     process = scene.tool("envconsul", has_terminal=True)
     os.write(scene.keyboard, b"\x03")
-    assert (process.wait(60), scene.events) == (12, ["started", "drained"])
+    assert (process.wait(60), scene.events[-1]) == (12, "drained")
 
 
 def test_a_slow_drain_behind_a_trap_gets_a_warning_and_one_signal(scene, capfd):

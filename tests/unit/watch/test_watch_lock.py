@@ -109,3 +109,13 @@ def test_a_guarded_child_that_is_deaf_is_killed():
         assert deaf.wait(60) == -signal.SIGKILL
         os.waitpid(pid, 0)
         assert time.monotonic() - began >= 0.2
+
+
+@pytest.mark.parametrize("limit", ["-n=1", "-n=2"])
+def test_an_outage_is_not_taken_for_a_holder(capfd, monkeypatch, limit):
+    with StubAgent() as stub:
+        monkeypatch.setenv("CONSUL_HTTP_ADDR", stub.address)
+        stub.put("/v1/agent/self", {})
+        stub.put("/v1/session/create", b"No cluster leader", status=500)
+        code, _, err = run(capfd, limit, "-skip-if-held", "-try=1ns", "a", "true")
+    assert (code, err.count("No cluster leader")) == (1, 1)

@@ -156,11 +156,16 @@ _FLAGS = (
     Flag(
         "skip-if-held",
         "If another process holds the lock, skip the command and exit with status 0. "
-        "With -timeout, first wait that long for the lock.",
+        "With -timeout, first wait that long for the lock. Without a known holder, "
+        "as in an outage, the status is 1.",
         BOOL,
     ),
     Flag("pass-stdin", "Pass stdin to the child process.", BOOL),
-    Flag("timeout", "Maximum amount of time to wait to acquire the lock.", DURATION),
+    Flag(
+        "timeout",
+        "Maximum time to wait for the lock. It never cancels the first attempt.",
+        DURATION,
+    ),
     Flag("try", "The same as -timeout.", DURATION),
     Flag(
         "monitor-retry",

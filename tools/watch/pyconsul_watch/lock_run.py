@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import subprocess
@@ -43,6 +44,9 @@ GUARD = watchdog.__file__
 async def run(settings: Settings) -> int:
     """Acquire the lock, run the child command under it, and return the exit status."""
     rules = LockRules(retries=settings.retries)
+    if not settings.verbose:
+        # The final error names its cause, and cron would mail every passing one.
+        logging.getLogger("pyconsul_client.locks").setLevel(logging.ERROR)
     with _stop_signals() as received:
         async with (
             Client(options=settings.options) as client,
@@ -94,6 +98,7 @@ class LockHolder:
         self._settings = settings
         self._lock = lock
         self._acquiring = anyio.CancelScope()
+        self._releasing = anyio.CancelScope()
         self._child: Supervisor | None = None
         self._process: ChildProcess | None = None
         self._stopped = False
@@ -114,6 +119,9 @@ class LockHolder:
         """
         self._stopped = True
         self._acquiring.cancel()
+        self._releasing.deadline = min(
+            self._releasing.deadline, anyio.current_time() + GRACE_S
+        )
         # The first SIGTERM comes from the stop itself.
         is_extra = number != signal.SIGTERM or self._over.is_set()
         if self._child is not None and is_extra:
@@ -140,10 +148,12 @@ class LockHolder:
             )
         if not acquired or self._stopped:
             await self._close()
-            if self._settings.skips and not self._stopped:
+            cause = None if self._stopped else self._lock.cause
+            if self._settings.skips and not (self._stopped or cause):
                 self.say("Lock is held, nothing to do")
                 return 0
-            return fail("Shutdown triggered or timeout during lock acquisition")
+            status = fail("Shutdown triggered or timeout during lock acquisition")
+            return fail(f"Lock acquisition failed: {cause}") if cause else status
         outcome = Outcome(None)
         async with anyio.create_task_group() as group:
             group.start_soon(self._watch)
@@ -156,7 +166,12 @@ class LockHolder:
         if is_windows_service() and (self._lost or not outcome.ok):
             status = CHILD_FAILED  # A requested stop still counts as a success.
         try:
-            await self._lock.release()
+            with anyio.move_on_after(
+                GRACE_S if self._stopped else None
+            ) as self._releasing:
+                await self._lock.release()
+            if self._releasing.cancelled_caught:
+                raise ClientError("shutdown triggered before the agent responded")
         except ClientError as error:
             await self._close()
             return fail(f"Lock release failed: failed to release lock: {error}")
