@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 from collections.abc import (
     AsyncGenerator,
@@ -56,6 +57,8 @@ class Daemon(Lifecycle):
     """A lifecycle that also handles signals. Create it in the running event loop."""
 
     def __init__(self, pid_file: str = "", systemd: Notifier | None = None) -> None:
+        # Daemons report their own lock errors, and a bare line would break a JSON log.
+        logging.getLogger("pyconsul_client.locks").addHandler(logging.NullHandler())
         super().__init__(pid_file, systemd)
         self._loop = asyncio.get_running_loop()
         self.stopped: asyncio.Future[int] = self._loop.create_future()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 from typing import Any
 
 import pytest
+from running_agent import RunningAgent
 
 pytestmark = pytest.mark.grants("key:read")
 
@@ -98,3 +101,24 @@ def test_every_type_is_printed(agent: Any, words: str, names: Any) -> None:
         told = [one.get("Key") or one.get("Name") or one["Node"] for one in found]
         told = [one["Node"] if isinstance(one, dict) else one for one in told]
         assert sorted(told) == sorted(names)
+
+
+def test_only_a_state_file_gets_the_events_of_a_restart(tmp_path) -> None:
+    def payloads(*flags):
+        words = "-once", "-type=event", *flags, "cat"
+        return [base64.b64decode(event["Payload"]) for event in watched(client, *words)]
+
+    with contextlib.ExitStack() as cleanup:
+        server = RunningAgent(tmp_path, "-dev", node="s")
+        cleanup.callback(server.stop, signal.SIGKILL)
+        server.put("/v1/event/fire/deploy", b"before")
+        join = f"-retry-join=127.0.0.1:{server.ports['serf_lan']}"
+        client = RunningAgent(tmp_path, f"-data-dir={tmp_path}/c", join, node="c")
+        cleanup.callback(client.stop, signal.SIGKILL)
+        client.eventually("/v1/agent/members", lambda members: len(members) == 2)
+        client.stop()
+        server.put("/v1/event/fire/deploy", b"during")
+        client.start()
+        client.eventually("/v1/event/list?missed", bool)
+        assert payloads() == []
+        assert payloads(f"-state-file={tmp_path}/seen") == [b"during"]
