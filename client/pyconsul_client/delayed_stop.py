@@ -54,7 +54,7 @@ class DelayedStop:
         except (ValueError, TypeError):
             # Only a signal makes the main thread run a handler.
             if is_pending:
-                send_signal(self._pid, signal.SIGTERM)
+                send_signal(self._pid, signal.SIGTERM, group=False)
         else:
             if is_pending:
                 self._handle(signal.SIGTERM, None)
