@@ -346,8 +346,16 @@ def test_a_template_follows_a_grant_and_survives_a_revocation(tenant, start, tmp
 def test_envconsul_can_treat_hidden_keys_as_deleted(tenant, start, tmp_path):
     child = "env | grep -c '^[ab]1=' >count; exec sleep 120"
     tenant.allow("c")
+    # Consul does not end a blocking query whose result has become hidden.
+    (tmp_path / "c.hcl").write_text('block_query_wait = "1s"')
     start(
-        "envconsul", "-keep-hidden=false", f"-prefix={tenant.name}", "sh", "-c", child
+        "envconsul",
+        "-config=c.hcl",
+        "-keep-hidden=false",
+        f"-prefix={tenant.name}",
+        "sh",
+        "-c",
+        child,
     )
     for step, (part, count) in enumerate([("c", 0), ("", 2), ("a", 1), ("c", 0)]):
         tenant.allow(part)

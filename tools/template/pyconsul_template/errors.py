@@ -39,7 +39,11 @@ class SourceError(GoExecError):
     """A data source rejected a lookup. The message never contains a secret."""
 
 
-class OutputError(Exception):
+class RunError(Exception):
+    """An error that aborts the run with exit status 14, unless it is handled."""
+
+
+class OutputError(RunError):
     """A file cannot be written; the message includes the path and the reason."""
 
 
@@ -58,10 +62,6 @@ class RejectedOutputError(OutputError):
 
 class CommandError(Exception):
     """A configured command failed, timed out or could not be started."""
-
-
-class RunError(Exception):
-    """A fatal error that aborts the run with exit status 14."""
 
 
 class UnavailableFunction:

@@ -9,6 +9,7 @@ command runs once more so that the service loads them.
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Mapping
@@ -73,17 +74,15 @@ class _ScheduledCommand(Struct):
 
     plan: TemplatePlan
     changes: list[Change] = field(default_factory=list[Change])
+    """The changes since the last attempt."""
+    files: dict[Path, Change] = field(default_factory=dict[Path, Change])
+    """A change of each file since the last success."""
     is_fatal: bool = False
     rolls_back: bool = False
     health: HealthPlan | None = None
-
-
-class _Retry(Struct):
-    """A failed command and the time of its next attempt."""
-
-    failures: int
-    at: float
-    due: _ScheduledCommand
+    failures: int = 0
+    at: float = 0.0
+    """The monotonic time of the next attempt."""
 
 
 class Commands:
@@ -93,9 +92,6 @@ class Commands:
         self._environment = server_environment(settings)
         self._once = settings.once
         self._due: dict[Command, _ScheduledCommand] = {}
-        self._retries: dict[Command, _Retry] = {}
-        self._unapplied: dict[Command, dict[Path, Change]] = {}
-        """For each command, the oldest change of each file that it has not applied."""
         self._rolled_back: dict[Command, set[str]] = {}
         """The destinations that are out of date because of each command's rollback."""
         self.gate = HealthGate(settings.options)
@@ -117,10 +113,11 @@ class Commands:
         if error:
             self.errors[plan.command] = error
         pending_marker.create(plan)
-        self._unapplied.setdefault(plan.command, {}).setdefault(
-            change.target.path, change
-        )
         due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
+        if not due.changes:  # A failed command returns to the configuration's order.
+            self._due[plan.command] = self._due.pop(plan.command)
+            due.plan, due.at = plan, 0.0
+        due.files.setdefault(change.target.path, change)
         due.changes.append(change)
         due.is_fatal |= plan.command_error_fatal
         due.rolls_back |= plan.rolls_back
@@ -128,13 +125,13 @@ class Commands:
 
     def inherit_backoff(self, last: Commands) -> None:
         """Keep the delay of a failing command that might have caused the reload."""
-        for command, retry in last._retries.items():
-            if last.has_delayed_reload and (due := self._due.pop(command, None)):
-                self._retries[command] = _Retry(retry.failures, retry.at, due)
+        for command, old in last._due.items():
+            if last.has_delayed_reload and (due := self._due.get(command)):
+                due.failures, due.at, due.changes = old.failures, old.at, []
 
     def unapplied(self) -> list[Change]:
         """Return the changes whose command is due or has failed."""
-        return [change for own in self._unapplied.values() for change in own.values()]
+        return [change for due in self._due.values() for change in due.files.values()]
 
     def forget_rollback(self, plan: TemplatePlan) -> None:
         """Record that a template's files match its data, so a rollback has ended."""
@@ -152,12 +149,12 @@ class Commands:
 
     def is_pending(self, command: Command | None) -> bool:
         """Return whether a command is scheduled or is waiting for a retry."""
-        return command in self._due or command in self._retries
+        return command in self._due
 
     @property
     def has_pending(self) -> bool:
         """Whether any command is scheduled or is waiting for a retry."""
-        return bool(self._due or self._retries)
+        return bool(self._due)
 
     async def run(self, *, at_end: bool = False) -> None:
         """Run the scheduled template commands and any retries that are due.
@@ -168,23 +165,13 @@ class Commands:
         its failure is fatal.
         """
         now = anyio.current_time()
-        for command, retry in list(self._retries.items()):
-            is_due = command not in self._due and retry.at <= now
-            if is_due and await self._may_run(at_end):
-                await self._run(command, retry.due)
         failed: list[str] = []
-        for command in list(self._due):
-            if not await self._may_run(at_end):
-                break
-            pending = self._due.pop(command)
-            error = await self._run(command, pending)
-            if error is not None and pending.rolls_back:
-                await self._roll_back(command, pending)
-                self._forget_changes(command)
-                outdated = self._rolled_back.setdefault(command, set())
-                outdated.update(change.plan.destination for change in pending.changes)
-            if error is not None and (pending.is_fatal or self._once):
-                failed.append(str(error))
+        for command, due in list(self._due.items()):
+            if due.at <= now and await self._may_run(at_end):
+                error = await self._run(command, due)
+                if error and (due.is_fatal or self._once):
+                    failed.append(error)
+                due.changes, due.is_fatal = [], False
         if failed:
             raise RunError(f"command {'; '.join(failed)}")
 
@@ -196,7 +183,7 @@ class Commands:
         """
         if self.gate.is_closed:
             return None
-        return min((retry.at for retry in self._retries.values()), default=None)
+        return min((due.at for due in self._due.values()), default=None)
 
     async def _may_run(self, at_end: bool) -> bool:
         """Return whether the next template command can run now.
@@ -212,53 +199,48 @@ class Commands:
             await self.gate.wait_open()
         return self._once
 
-    async def _run(
-        self, command: Command, due: _ScheduledCommand
-    ) -> CommandError | None:
-        resumed = [change.plan for change in due.changes if change.is_resumed]
+    async def _run(self, command: Command, due: _ScheduledCommand) -> str:
+        """Run a command, and return its error or ``""``."""
+        due.at = math.inf  # A shutdown does not repeat the command that it interrupts.
         try:
             if command.splay_s:
                 await anyio.sleep(random.uniform(0, command.splay_s))
-            if command not in self.errors and len(resumed) == len(due.changes):
+            if command not in self.errors and all(c.is_resumed for c in due.changes):
                 # Otherwise, a command that restarts the tool would run forever.
-                for plan in resumed:
-                    pending_marker.remove(plan)
+                for change in due.changes:
+                    pending_marker.remove(change.plan)
             await self._execute(command, due)
         except CommandError as error:
             for change in due.changes if command not in self.errors else ():
                 pending_marker.create(change.plan, logging.WARNING)
             self.errors[command] = str(error)
             self.failures += 1
+            due.failures += 1
+            delay = retry_delay(due.failures)
+            due.at = anyio.current_time() + delay
             if due.rolls_back:
-                self._retries.pop(command, None)
-                return error
-            before = self._retries.get(command)
-            failures = 1 if before is None else before.failures + 1
-            delay = retry_delay(failures)
-            at = anyio.current_time() + delay
-            self._retries[command] = _Retry(failures, at, due)
-            if due.is_fatal or self._once:
+                await self._roll_back(command, due)
+            elif due.is_fatal or self._once:
                 log.error("command %s", error)
             else:
                 log.error("command %s; retrying in %gs", error, delay)
-            return error
-        self._retries.pop(command, None)
+            return str(error)
         self._forget_changes(command)
         self._rolled_back.pop(command, None)
         self.errors.pop(command, None)
         self.ran_at[command] = time.time()
         log.info("ran %s", command)
         self.gate.close(due.health)
-        return None
+        return ""
 
     def _forget_changes(self, command: Command) -> None:
-        for change in self._unapplied.pop(command, {}).values():
+        for change in self._due.pop(command).files.values():
             pending_marker.remove(change.plan)
 
     async def _execute(self, command: Command, due: _ScheduledCommand) -> None:
-        environment = self._environment_of(due.plan, list(self._unapplied[command]))
+        environment = self._environment_of(due.plan, list(due.files))
         async with AsyncExitStack() as reloads:
-            for address in {change.plan.haproxy for change in due.changes} - {""}:
+            for address in {c.plan.haproxy for c in due.files.values()} - {""}:
                 await reloads.enter_async_context(self.haproxy(address).reload())
             await run_command(command, environment)
 
@@ -283,6 +265,9 @@ class Commands:
                 log.error("command %s, also after the rollback", error)
             else:
                 self.gate.close(due.health)
+        self._forget_changes(command)
+        outdated = self._rolled_back.setdefault(command, set())
+        outdated.update(change.plan.destination for change in due.changes)
 
     async def check(
         self,

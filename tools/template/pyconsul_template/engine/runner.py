@@ -412,9 +412,7 @@ class Runner:
             if self.is_held and isinstance(error, TemplateError):
                 return  # A rollout can replace the data before the first output.
             if self._settings.once or plan.is_fatal(error, has_output=state.has_output):
-                if isinstance(error, TemplateError):
-                    raise
-                raise RunError(str(error)) from error
+                raise
             log.error("%s; keeping the previous output", error)
         if not state.has_failed:
             state.recover()
@@ -553,7 +551,7 @@ class Runner:
     def _report_outage(self) -> None:
         wanted = self.engine.wanted()
         errors = [e for e in wanted if e.view.error is not None]
-        failing = {e.query for e in wanted if e.view.error is not None}
+        failing = {e.query for e in errors}
         self._failures = {q: n for q, n in self._failures.items() if q in failing}
         self._rejected &= failing
         if errors and not self._outage:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING
 
 import anyio
 from msgspec.structs import replace
@@ -48,33 +48,6 @@ if TYPE_CHECKING:
     from pyconsul_template.output.for_each import Ledger
 
 log = logging.getLogger("pyconsul_template")
-T = TypeVar("T", contravariant=True)
-
-
-class OutputBuffer(Protocol[T]):
-    """Holds rendered output or file changes until related templates stop changing."""
-
-    def accept(self, item: T, now: float, /) -> bool:
-        """Buffer a template's rendered output or a file change, to be applied later.
-
-        Returns ``False``, and stores nothing, if this buffer is not responsible for the
-        template that produced the item.
-        """
-        ...
-
-    async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Apply the buffered output or file changes of templates that stopped changing.
-
-        Returns the changed files whose templates' commands must run now.
-        """
-        ...
-
-    def next_timer(self, timers: Timers) -> float | None:
-        """Return the earliest time at which a buffered item can be applied, if any.
-
-        ``timers`` reports when each template's next render is due.
-        """
-        ...
 
 
 class Delivery:
@@ -102,11 +75,6 @@ class Delivery:
         self.variables = Variables(settings, states)
         self._groups = Groups(settings.groups, once=settings.once)
         self._atomic_dirs = AtomicDirs(settings, states, self.commands)
-        self._holders: tuple[OutputBuffer[Any], ...] = (
-            self.variables,
-            self._atomic_dirs,
-            self._groups,
-        )
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
         """What the pending changes require of the children: none, a reload or a
@@ -130,8 +98,7 @@ class Delivery:
             plan = by_destination.get(old.destination) or by_command.get(old.command)
             if plan is None or plan.command is None:
                 continue
-            # The previous file was saved only if the old settings could roll back.
-            plan = replace(plan, rolls_back=plan.rolls_back and old.rolls_back)
+            plan = replace(plan, rolls_back=False)  # The previous file was not saved.
             self.commands.add(replace(change, plan=plan), last.command_error(old))
         self.commands.inherit_backoff(last.commands)
 
@@ -299,7 +266,8 @@ class Delivery:
 
     async def release(self, timers: Timers) -> None:
         """Apply buffered output that has stabilized, and run the scheduled commands."""
-        for holder in self._holders:
+        self.variables.release(timers, anyio.current_time())
+        for holder in (self._atomic_dirs, self._groups):
             for change in await holder.release(timers, anyio.current_time()):
                 self._queue_child_action(change)
                 self.commands.add(change)
@@ -310,7 +278,8 @@ class Delivery:
 
         Returns ``None`` if nothing is scheduled.
         """
-        times = [holder.next_timer(timers) for holder in self._holders]
+        holders = self.variables, self._atomic_dirs, self._groups
+        times = [holder.next_timer(timers) for holder in holders]
         times.append(self.commands.next_retry())
         if self._children_started:
             times.append(self._child_quiescence.due_at(timers))

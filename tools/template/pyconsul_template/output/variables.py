@@ -10,7 +10,6 @@ import logging
 from collections.abc import Sequence
 
 from pyconsul_support.limits import Limit
-from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.quiescence import Quiescence, Timers
 from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.result import Output, Rendered
@@ -65,17 +64,14 @@ class Variables:
             if (value := old.get((plan.variable, plan.children))) is not None:
                 self._new[index] = value
 
-    def accept(self, output: Output, now: float) -> bool:
+    def accept(self, output: Output, now: float) -> None:
         """Store a template's output as the new value of its environment variable.
 
-        Returns ``False`` if the template renders a file instead. One trailing newline
-        is removed from the value. Raises ``OutputError`` if the value contains NUL or
-        is too long, and ``RejectedOutputError`` if it fails a check such as
-        ``on_empty``.
+        One trailing newline is removed. Raises ``OutputError`` if the value contains
+        NUL or is too long, and ``RejectedOutputError`` if ``on_empty`` rejects it.
         """
         index, plan = output.index, output.plan
-        if not plan.variable or not isinstance(output.result, Rendered):
-            return False
+        assert isinstance(output.result, Rendered)
         content = output.result.content.removesuffix(b"\n")
         before = self._new.get(index)
         if b"\0" in content:
@@ -92,23 +88,18 @@ class Variables:
             self._quiet.changed(now)
             self._states[index].wrote()
             log.info("$%s is rendered", plan.variable)
-        return True
 
-    async def release(self, timers: Timers, now: float) -> Sequence[Change]:
+    def release(self, timers: Timers, now: float) -> None:
         """Make the newly rendered environment variables available to child processes.
 
         The initial values become available as soon as every template has been rendered.
         Later values become available once they have stopped changing.
-
-        The ``OutputBuffer`` interface requires this method to return the changed files.
-        Variables are not files, so the result is always empty.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.due_at(timers)
             if self._once or self._published is None or (at is not None and at <= now):
                 self._published = dict(self._new)
                 self._quiet.done()
-        return ()
 
     @property
     def is_published(self) -> bool:
