@@ -55,9 +55,7 @@ defaults
 listen web
     bind 127.0.0.1:{port}
     balance roundrobin
-{{% for s in service('web') %}}
-    server web-{{{{ md5sum(s.node ~ '/' ~ s.id)[:8] }}}} 127.0.0.1:{{{{ s.port }}}}
-{{% endfor %}}
+    {{{{ service('web') | haproxy_servers }}}}
 """
 
 Environments = Mapping[str, dict[str, str]]

@@ -1,7 +1,7 @@
 """Demo of an agent, three backends, a template and, if it is installed, HAProxy.
 
 The demo renders an HAProxy configuration from health checks and KV data. It then
-shows the file being updated when a backend fails and when a key changes. Everything
+shows the time and reloads that each change of an instance or a key needs. Everything
 listens on free ports of 127.0.0.1 and stops at the end or on Ctrl-C.
 """
 
@@ -37,10 +37,11 @@ class DemoError(Exception):
 
 
 class Mark(NamedTuple):
-    """The rendered file, the reload count and the time before a change."""
+    """The rendered file, the update counts and the time before a change."""
 
     text: str
     reloads: int
+    runtime_updates: int
     time: float
 
 
@@ -153,6 +154,7 @@ class Scene:
         if self.haproxy:
             block["check"] = [self.haproxy, "-c", "-q", "-f", "{{ path }}"]
             block["command"] = self.reload_command()
+            block["haproxy_socket"] = str(self.folder / "haproxy.sock")
         settings = self.folder / "template.json"
         content = {
             "consul": {"address": self.agent_url},
@@ -191,19 +193,28 @@ class Scene:
         """Return how many times the reload command has succeeded."""
         return self.log_of("template").count("ran ")
 
+    def runtime_updates(self) -> int:
+        """Return how many changes HAProxy has received without a reload."""
+        return self.log_of("template").count("commands, no reload")
+
     def log_of(self, name: str) -> str:
         """Return the output of a process so far."""
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def mark(self) -> Mark:
         """Record the current state for a later call to ``wait_for_change``."""
-        return Mark(self.config.read_text(), self.reloads(), time.monotonic())
+        counts = self.reloads(), self.runtime_updates()
+        return Mark(self.config.read_text(), *counts, time.monotonic())
 
     def wait_for_change(self, mark: Mark) -> str:
         """Wait until the file has changed and is loaded, then return its contents."""
         self.until("a file update", lambda: self.config.read_text() != mark.text)
         if self.haproxy:
-            self.until("HAProxy to reload", lambda: self.reloads() > mark.reloads)
+            before = mark.reloads + mark.runtime_updates
+            self.until(
+                "HAProxy's update",
+                lambda: self.reloads() + self.runtime_updates() > before,
+            )
         return self.config.read_text()
 
     def start(
@@ -232,7 +243,7 @@ class Scene:
             with contextlib.suppress(OSError):
                 if is_reached():
                     return
-            time.sleep(0.02)
+            time.sleep(0.005)
         raise DemoError(f"timed out waiting for {what}")
 
     def stop(self) -> None:
@@ -268,7 +279,11 @@ def show_change(scene: Scene, mark: Mark) -> None:
         mark.text.splitlines(), new.splitlines(), "before", "after", lineterm="", n=2
     )
     print("\n".join(lines))
-    say(f"the file was updated after {took:.2f} s")
+    if scene.haproxy:
+        reloads = scene.reloads() - mark.reloads
+        say(f"HAProxy was updated after {took * 1000:.0f} ms; reloads: {reloads}")
+    else:
+        say(f"the file was updated after {took * 1000:.0f} ms")
 
 
 def show_traffic(scene: Scene) -> None:
@@ -294,13 +309,20 @@ def play(scene: Scene) -> None:
     print(scene.config.read_text())
     show_traffic(scene)
 
+    for step, enable in (("enters", "true"), ("leaves", "false")):
+        say(f"web-3 {step} maintenance mode")
+        mark = scene.mark()
+        scene.put(f"agent/service/maintenance/web-3?enable={enable}", "")
+        show_change(scene, mark)
+        show_traffic(scene)
+
     say("killing web-2; its health check will fail within two seconds")
     mark = scene.mark()
     scene.kill("web-2")
     show_change(scene, mark)
     show_traffic(scene)
 
-    say("writing KV haproxy/timeouts/server = 90s")
+    say("writing KV haproxy/timeouts/server = 90s, which needs a reload")
     mark = scene.mark()
     scene.put("kv/haproxy/timeouts/server", "90s")
     show_change(scene, mark)

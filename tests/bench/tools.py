@@ -8,6 +8,8 @@ registration until the file contains the port. The tool has default settings.
 per lookup, so the agent's connection limit is raised for them. If ``CONSUL_NEW`` is
 set or ``consul`` is on the PATH, the smallest size also runs against that Consul with a
 raised limit. Nothing asserts a time.
+
+If HAProxy is installed, ``haproxy_updates.py`` and ``haproxy_traffic.py`` run first.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+import haproxy_traffic
+import haproxy_updates
 from harness import (
     BIN,
     BUILD,
@@ -234,17 +238,41 @@ def once(tools: list[Tool], server: Agent) -> str:
     )
 
 
+def follow_haproxy(sizes: list[int], limit: int, scale: float) -> None:
+    """Print the table of times up to the running HAProxy."""
+    changes = max(round(20 * scale), 1)
+    print(f"Registration to HAProxy in ms, for {changes} new instances.\n")
+    print("| Services | Update | Median | Maximum | Reloads | Tool's CPU per change |")
+    print("|--:|---|--:|--:|--:|--:|", flush=True)
+    for size in sizes:
+        with (
+            tempfile.TemporaryDirectory() as name,
+            seeded_agent(Path(name), size, limit) as server,
+        ):
+            haproxy_updates.print_rows(server, size, changes, _ports)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--lookups", type=int, nargs="+", default=[1000, 10_000])
     parser.add_argument("--baseline", nargs="*", default=[], metavar="COMMIT")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies durations")
     parser.add_argument("--consul", default=consul_program(), help="'' skips it")
+    parts = ["haproxy", "traffic", "file"]
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     arguments = parser.parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = 20_000 if hard == resource.RLIM_INFINITY else min(hard, 20_000)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
     raised, smallest = min(RAISED_LIMIT, files - 100), min(arguments.lookups)
+    if not haproxy_updates.HAPROXY:
+        print("Skipping HAProxy, which is not installed.", file=sys.stderr)
+    elif "haproxy" in arguments.only:
+        follow_haproxy(arguments.lookups, raised, arguments.scale)
+    if haproxy_updates.HAPROXY and "traffic" in arguments.only:
+        print(f"\n{haproxy_traffic.measure(2 * round(500 * arguments.scale))}\n")
+    if "file" not in arguments.only:
+        return
     print("Change to file in ms, median / p99, at each rate of changes.\n")
     print("| Agent | Lookups | Tool | 1/s | 10/s | 50/s | Connections | Memory | CPU |")
     print("|---|--:|---|--:|--:|--:|--:|--:|--:|", flush=True)

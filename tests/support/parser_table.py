@@ -77,6 +77,9 @@ from pyconsul_support.formats.pyregex import PythonRegex
 from pyconsul_support.formats.yaml_load import YamlError, parse_yaml
 from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.errors import RemoteProtocolError
+from pyconsul_template.actions.haproxy import plan as haproxy_plan
+from pyconsul_template.actions.haproxy.diff import Outline, changed_backends
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.ctmpl import parser as go_template
 from pyconsul_template.ctmpl.errors import GoSyntaxError
 
@@ -129,6 +132,13 @@ _RULE = 'service "S{}" {{ policy = "read" }}\n'
 _RULES = b'key "a" { policy = "write" } acl = "read" node "" { policy = "read" }'
 _HCL = b'a "b" { c = [1, 0x2, 1.5, "${x}\\n", {d = true}] } # e\nf = <<-E\n  g\n  E\n'
 _JSON = b'{"a": [1, -2.5e3, true, null, "\\u00e9\\ud83d\\ude00"], "b": {"c": {}}}'
+
+
+def _haproxy_change(old: bytes) -> None:
+    new = old.replace(b"server a", b"server z", 1)
+    outline = Outline(new)
+    for pair in filter(None, changed_backends(old, new)):
+        haproxy_plan.validate(outline.backend(*pair))
 
 
 def _text(parse: Callable[[str], object]) -> Callable[[bytes], object]:
@@ -408,6 +418,18 @@ def _text_parsers() -> dict[str, Parser]:
             is_on_loop=False,
             cpu_s=1,
             memory_mib=32,
+        ),
+        "haproxy configuration": Parser(
+            modules="haproxy/diff haproxy/servers",
+            parse=_haproxy_change,
+            errors=(ReloadRequiredError,),
+            samples=[
+                b"defaults d\n default-server check weight 2 # a\nbackend b from d\n"
+                b" server a [::1]:80 no-check\n server b c sni \"a\\ b\" 'c'\n"
+            ],
+            largest=[partial(numbered, "backend b{}\n server a ::1:9\n", 10_000)],
+            limited_by="template_output_bytes",
+            is_on_loop=False,
         ),
         "go template": Parser(
             modules="ctmpl/lexer ctmpl/parser",

@@ -15,7 +15,7 @@ def commands():
 def check_output(output):
     for expected in (
         "\n1 1 8080 ",
-        "  server web1 127.0.0.1:8080\n",
+        " 127.0.0.1:8080 weight 1 check\n",
         "the limit is 10\n",
         '"Service":"web"',
         ": Linux\n",

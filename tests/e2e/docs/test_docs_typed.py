@@ -180,7 +180,7 @@ def test_the_tutorial(tmp_path: Path) -> None:
     assert "app/limit:10\n" in done.stdout
     assert "one at a time in the whole cluster\n" in done.stdout
     assert "reload haproxy here\n" in done.stdout
-    assert "server web1 127.0.0.1:8080" in (tmp_path / "haproxy.cfg").read_text()
+    assert " 127.0.0.1:8080 weight 1 check" in (tmp_path / "haproxy.cfg").read_text()
     assert "the limit is 10\n" in done.stdout
     assert "127.0.0.1 8080\n" in done.stdout
     assert "Saved and verified snapshot to index " in done.stdout

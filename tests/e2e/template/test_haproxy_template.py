@@ -8,6 +8,7 @@ be counted, and one is killed.
 from __future__ import annotations
 
 import importlib.util
+import re
 import shutil
 import signal
 import subprocess
@@ -160,8 +161,10 @@ def test_the_demo_itself_ends_well() -> None:
         [sys.executable, str(DEMO)], capture_output=True, text=True, timeout=100
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "-    server web-2" in done.stdout
-    assert "+    timeout server 90s" in done.stdout
+    assert "-  server web-2" in done.stdout
+    assert "+  timeout server 90s" in done.stdout
+    if "HAProxy is not installed" not in done.stdout:
+        assert re.findall(r"ms; reloads: (\d+)", done.stdout) == ["0", "0", "0", "1"]
 
 
 def test_signals_reload_and_stop_the_template(scene: object, tmp_path: Path) -> None:

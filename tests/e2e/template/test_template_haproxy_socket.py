@@ -6,17 +6,21 @@ import contextlib
 import http.client
 import http.server
 import json
+import re
 import shutil
 import signal
 import socket
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from running_agent import RunningAgent, free_port
+from scale import scaled
 from template_process import Start, run, starter, until
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin:/usr/bin") or ""
@@ -198,7 +202,8 @@ def test_servers_are_set_and_not_reloaded(
         "haproxy_socket": {"haproxy_socket": scene.admin},
         "group": {"haproxy_socket": str(scene.socket), "notify": "lb"},
     }
-    one = start(write(scene, **keys[way]), "-log-level=info", "-status-addr=unix:st")
+    status = f"127.0.0.1:{free_port()}"
+    one = start(write(scene, **keys[way]), "-log-level=info", f"-status-addr={status}")
     worker = scene.worker()
     done = "commands, no reload"
 
@@ -237,6 +242,11 @@ def test_servers_are_set_and_not_reloaded(
     until("it is back", lambda: scene.answers() == {"a2", "b", "c2"})
     assert (reloads(scene), scene.worker()) == (1, worker)
     assert "timeout server 15s" in scene.config.read_text()
+    if way == "notify":
+        text = run(scene.folder, "status", f"-status-addr={status}").stdout
+        assert "1 by reload (last reason: a line other than a server" in text
+        with urlopen(f"http://{status}/metrics", timeout=30) as response:
+            assert b'reason="configuration"} 1' in response.read()
 
 
 def test_a_change_right_after_a_reload_is_not_lost(
@@ -256,10 +266,11 @@ def test_a_change_right_after_a_reload_is_not_lost(
     assert reloads(scene) == 5
 
 
+@pytest.mark.parametrize("more", ["", "on-marked-down shutdown-sessions"])
 def test_a_server_in_use_goes_when_it_is_free(
-    make: Make, start: Start, agent: RunningAgent
+    make: Make, start: Start, agent: RunningAgent, more: str
 ) -> None:
-    scene = make()
+    scene = make(more=more)
     notify = f"haproxy-socket:{scene.socket}"
     one = start(write(scene, notify=notify), "-log-level=info")
     worker = scene.worker()
@@ -283,15 +294,46 @@ def test_a_server_in_use_goes_when_it_is_free(
     # It gets no more requests, and loses none.
     assert scene.answers() == {"a"}
     assert " b 127.0.0.1 " in scene.command("show servers state web")
+    # It returns while HAProxy still has it.
+    scene.register("b", port, weight=3)
+    one.said("commands, no reload", 2)
+    assert scene.answers() == {"a", "b"}
+    agent.put("/v1/agent/service/deregister/b")
+    one.said("commands, no reload", 3)
+    one.send(signal.SIGHUP)
     scene.slow.set()
     for thread in asking:
         thread.join(60)
     assert sorted(answers) == ["a", "a", "b", "b"]
-    # It comes back, although HAProxy still had it.
-    scene.register("b", port, weight=3)
-    one.said("commands, no reload", 2)
-    until("it is back", lambda: scene.answers() == {"a", "b"})
+    until("it is deleted", lambda: len(sessions()) == 1)
     assert (reloads(scene), scene.worker()) == (0, worker)
+
+
+def test_a_change_right_after_a_childs_reload_is_not_lost(
+    start: Start, agent: RunningAgent, tmp_path: Path
+) -> None:
+    scene = Scene(tmp_path, agent, "admin", "")
+    child = f"-exec={HAPROXY} -W -db -f {scene.config}", "-exec-reload-signal=SIGUSR2"
+    config = write(scene, haproxy_socket=str(scene.socket), command="", check="")
+    one = start(config, *child, "-log-level=info")
+    until("HAProxy has started", lambda: scene.command("show info"))
+    worker = scene.worker()
+    agent.put("/v1/kv/timeout", b"9s")
+    one.said("falling back to a reload")
+    scene.register("a", free_port())
+
+    def has_server() -> bool:
+        text = scene.command("show info;show servers state web")
+        return f"{worker}\n" not in text and " a 127.0.0.1 " in text
+
+    until("the new worker has the server", has_server)
+
+
+def test_no_request_fails_while_instances_change() -> None:
+    script = Path(__file__).parents[2] / "bench/haproxy_traffic.py"
+    command = [sys.executable, script, str(scaled(20, 1000))]
+    result = subprocess.check_output(command, text=True)
+    assert re.search(r" 0 reloads, 0 of [1-9].* stayed open", result)
 
 
 def test_what_haproxy_refuses_is_a_reload(make: Make, start: Start) -> None:

@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -11,6 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 from envconsul_process import put
+from haproxy_process import HAPROXY, NGINX
 from running_agent import free_port
 from template_process import run, starter, until
 from typed_docs import ROOT, blocks
@@ -21,10 +21,6 @@ from pyconsul_template.data.source import Source
 from pyconsul_template.languages import open_template
 from pyconsul_template.settings.plans import TemplateSource
 
-HAPROXY, NGINX = (
-    shutil.which(name) or shutil.which(name, path="/usr/sbin:/usr/local/sbin")
-    for name in ("haproxy", "nginx")
-)
 pytestmark = [
     pytest.mark.interop,
     pytest.mark.skipif(not HAPROXY, reason="haproxy is not installed"),
@@ -51,7 +47,9 @@ def examples():
         elif path.suffix == ".py":
             texts = re.findall(r'= """\\\n(.*?)"""', text, re.S)
         for text in texts:
-            if re.search(r"(^ *|\})server .*\{\{|proxy_pass|^backend ", text, re.M):
+            if re.search(
+                r"(^ *|\})server .*\{\{|\| \w+_servers|proxy_pass|^backend ", text, re.M
+            ):
                 if path.suffix == ".py":
                     text = text.format(socket="/run/admin.sock", port=8080)
                 yield path.name, text.split("<<'END'\n")[-1].split("END\n")[0]
@@ -75,9 +73,8 @@ def cases():
         if name.endswith(".md"):
             unknown = {"address": BAD_ADDRESSES[0], "port": 8002}
             yield pytest.param(text, [*INSTANCES, unknown], id=f"{name}-unresolvable")
-        if name == "template.md":
-            weights = zip(INSTANCES, ("1000", "-1", "x", "", "1.5"), strict=True)
-            invalid = [{**i, "meta": {"weight": weight}} for i, weight in weights]
+        if "proxy_pass" not in text:
+            invalid = [{**i, "weights": {"Passing": 9999}} for i in INSTANCES]
             invalid.append({"node": "e", "address": "127.0.0.4", "port": 0})
             yield pytest.param(text, invalid, id=f"{name}-invalid")
             bad = [{"address": address, "port": 8002} for address in BAD_ADDRESSES]
@@ -88,7 +85,9 @@ def cases():
 def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeypatch):
     monkeypatch.setenv("DEMO_SOCKET", "/run/admin.sock")
     monkeypatch.setenv("DEMO_PORT", "8080")
-    data = parse_data(json.dumps({"services": {"web": instances}}), "data")
+    tags = ["public", "host=-a.example", "host=b }\n x", "host=c\n"]
+    web = [{**instance, "tags": tags} for instance in instances]
+    data = parse_data(json.dumps({"services": {"web": web, "a b?c=d": web}}), "data")
     template = open_template(TemplateSource(contents=text), Source(data))
     output, path = template.render().content.decode(), tmp_path / "conf"
     if output.startswith("location"):
@@ -106,6 +105,18 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     path.write_text(output, "utf-8")
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("first", "ports"), [("warning", "1"), ("critical", "12")])
+def test_critical_instances_serve_only_if_no_other_is_left(first, ports):
+    heading = "Keep serving when every check fails"
+    [(_, text)] = blocks("docs/how-to/tools/template.md", heading)
+    maintenance = {"Node": "node", "CheckID": "_node_maintenance", "Status": "critical"}
+    web = [{"port": 1, "status": first}, {"port": 2, "status": "critical"}]
+    web.append({"port": 3, "checks": [maintenance]})
+    data = parse_data(json.dumps({"services": {"web": web}}), "data")
+    output = open_template(TemplateSource(contents=text), Source(data)).render().content
+    assert re.findall(r":(\d)", output.decode()) == list(ports)
 
 
 @pytest.fixture

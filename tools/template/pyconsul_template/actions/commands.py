@@ -36,8 +36,7 @@ from pyconsul_template.settings.plans import (
 )
 
 if TYPE_CHECKING:
-    from pyconsul_template.actions.haproxy import Update
-    from pyconsul_template.actions.haproxy_socket import Haproxy
+    from pyconsul_template.actions.haproxy.client import Haproxy
 
 log = logging.getLogger("pyconsul_template")
 
@@ -63,8 +62,8 @@ class Change(Struct, frozen=True):
     """
     is_new: bool = False
     """Whether the file did not exist before."""
-    update: Update | None = None
-    """A runtime update for HAProxy that can replace the command."""
+    contents: tuple[bytes, bytes] | None = None
+    """The old and the new file, if HAProxy's runtime API might replace the command."""
     is_resumed: bool = False
     """Whether the file was written before the tool restarted."""
 
@@ -143,9 +142,21 @@ class Commands:
 
     def haproxy(self, address: str) -> Haproxy:
         """Return the shared client for the HAProxy stats socket at ``address``."""
-        from pyconsul_template.actions.haproxy_socket import Haproxy
+        from pyconsul_template.actions.haproxy.client import Haproxy
 
         return self._haproxies.setdefault(address, Haproxy(address))
+
+    def inherit_haproxies(self, last: Commands) -> None:
+        """Keep track of HAProxy's removed servers across a configuration reload."""
+        self._haproxies = last._haproxies
+        for haproxy in self._haproxies.values():
+            haproxy.resume()
+
+    async def aclose(self) -> None:
+        """Stop the background tasks."""
+        await self.gate.aclose()
+        for haproxy in self._haproxies.values():
+            await haproxy.aclose()
 
     def is_pending(self, command: Command | None) -> bool:
         """Return whether a command is scheduled or is waiting for a retry."""

@@ -20,6 +20,7 @@ from pyconsul_template.ctmpl.writes import parse_write
 from pyconsul_template.data.modifications import Modifications, copied
 from pyconsul_template.data.result import Write
 from pyconsul_template.errors import GoExecError, UnavailableFunction
+from pyconsul_template.functions import balancers
 from pyconsul_template.functions import helpers as shared
 from pyconsul_template.functions.generated import GeneratedValues
 
@@ -292,6 +293,7 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "nomadVarList": (lookups.nomad_var_list, "s?"),
         "nomadVarListSafe": (lookups.nomad_var_list_safe, "s?"),
         # pyconsul extensions, also available in Jinja2
+        **balancers.Balancers(lookups).go_functions(),
         "secretExists": (lookups.secret_exists, "s"),
         "secretOrDefault": (lookups.secret_or_default, "saa?"),
         "kv": (lookups.kv, "s"),

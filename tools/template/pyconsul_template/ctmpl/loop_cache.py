@@ -28,6 +28,7 @@ from pyconsul_template.ctmpl.nodes import (
     Variable,
 )
 from pyconsul_template.data.pending import PENDING, joined
+from pyconsul_template.functions import balancers
 
 LIST_LOOKUPS = frozenset(
     ("service", "connect", "services", "nodes", "tree", "safeTree")
@@ -47,7 +48,9 @@ PURE_FUNCTIONS = frozenset(
 )
 """Pure functions, whose result depends only on their arguments."""
 _TRACKED_FUNCTIONS = PURE_FUNCTIONS.union(
-    LIST_LOOKUPS, ("key", "keyExists", "keyOrDefault", "ls", "safeLs", "node")
+    LIST_LOOKUPS,
+    balancers.NAMES,
+    ("key", "keyExists", "keyOrDefault", "ls", "safeLs", "node"),
 )
 """Functions whose result depends only on their arguments and on recorded queries."""
 

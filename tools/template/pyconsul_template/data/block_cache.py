@@ -5,7 +5,7 @@ results that its iterations read, and is reused while the list and those results
 same objects. If one of 10,000 services changes, only its block runs again.
 
 The caller guarantees that an iteration depends only on its item and on those results,
-and that it has no effect other than its output.
+and that it has no effect other than its output and its warnings.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ class _Block(Struct, frozen=True):
     """The number of iterations of the loops in the body."""
     entries: list[Entry]
     results: list[Any]
+    skipped: list[str]
 
     def is_current(self) -> bool:
         entries = self.entries
@@ -87,14 +88,16 @@ class BlockCache:
     def _iterate(
         self, items: Sequence[Any], blocks: dict[int, _Block], output: list[str]
     ) -> Iterator[Any]:
-        used = self._tracker.used
+        used, skipped = self._tracker.used, self._tracker.skipped
         for start in range(0, len(items), BLOCK_ITEMS):
             block = blocks.pop(start, None)
             if block is not None and block.is_current():
                 used += block.entries
+                skipped += block.skipped
                 self._count(block.iterations)
             else:
                 written, read, counted = len(output), len(used), self._iterations()
+                warned = len(skipped)
                 # After a `break` or an error, the generator is not resumed.
                 yield from items[start : start + BLOCK_ITEMS]
                 if self._tracker.is_incomplete():
@@ -105,6 +108,7 @@ class BlockCache:
                     self._iterations() - counted,
                     entries,
                     [*map(_DATA, entries)],
+                    skipped[warned:],
                 )
                 del output[written:]
             blocks[start] = block

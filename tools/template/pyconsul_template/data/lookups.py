@@ -111,6 +111,8 @@ class QueryTracker:
         """Reset the tracked queries and files for a new render."""
         self.used: list[Entry] = []
         """The query of each lookup that the render has called, in order."""
+        self.skipped: list[str] = []
+        """A warning for each unusable instance that the render has left out."""
         self._waiting: set[Entry] = set()
         self._missing: set[Entry] = set()
         self.files: frozenset[Path] = frozenset()
@@ -133,7 +135,12 @@ class QueryTracker:
             missing=frozenset(self._missing),
             failed=failed,
             has_secrets=self.reads_secrets,
+            skipped=frozenset(self.skipped),
         )
+
+    def poll(self, query: Query) -> Any:
+        """Return the list that a provider has for a query, or ``PENDING``."""
+        return self._fetch(query, or_empty_list)
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
         """Return the lookup functions: the public methods that subclasses add."""

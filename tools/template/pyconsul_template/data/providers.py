@@ -25,6 +25,7 @@ PROVIDERS = {
     "http": "pyconsul_template.data.http_json:UrlProvider",
     "https": "pyconsul_template.data.http_json:UrlProvider",
     "reachable": "pyconsul_template.data.reachability:ReachabilityProvider",
+    "host": "pyconsul_template.functions.host_addresses:HostProvider",
     "nomad": "pyconsul_template.data.nomad_provider:NomadProvider",
     "vault": "pyconsul_template.data.vault_provider:VaultProvider",
 }

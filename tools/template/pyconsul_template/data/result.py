@@ -56,6 +56,8 @@ class Outcome(Struct, Generic[Q], frozen=True):
     """Whether the render raised an error."""
     has_secrets: bool = False
     """Whether the template reads secrets, so that its output must not be shown."""
+    skipped: frozenset[str] = frozenset()
+    """A warning for each unusable instance that the output leaves out."""
 
     @property
     def complete(self) -> bool:

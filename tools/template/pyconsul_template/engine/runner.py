@@ -312,7 +312,7 @@ class Runner:
             raise
         finally:
             with anyio.CancelScope(shield=True):
-                await self.delivery.commands.gate.aclose()
+                await self.delivery.commands.aclose()
 
     async def _run(self) -> None:
         timeout = self._settings.once_timeout

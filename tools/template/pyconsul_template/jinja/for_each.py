@@ -204,5 +204,6 @@ def _merge_outcomes(outcomes: list[Outcome[Entry]]) -> Outcome[Entry]:
         waiting=frozenset(entry for outcome in outcomes for entry in outcome.waiting),
         missing=frozenset(entry for outcome in outcomes for entry in outcome.missing),
         failed=any(outcome.failed for outcome in outcomes),
+        skipped=frozenset(text for outcome in outcomes for text in outcome.skipped),
         has_secrets=any(outcome.has_secrets for outcome in outcomes),
     )

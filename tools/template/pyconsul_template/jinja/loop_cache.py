@@ -13,6 +13,7 @@ from typing import Any
 
 from jinja2 import nodes
 
+from pyconsul_template.functions import balancers
 from pyconsul_template.functions.helpers import HELPERS, camel_case
 from pyconsul_template.jinja.effects import READING_METHODS, bound_names, jumps, walk
 
@@ -108,7 +109,9 @@ class CacheableLoop:
             case nodes.Call(node=nodes.Getattr(attr=method)):
                 is_pure = method in READING_METHODS
             case nodes.Filter():
-                is_pure = node.name in _FILTERS
+                # Only a block repeats the warnings and queries of these filters.
+                self.has_lookups |= node.name in balancers.NAMES
+                is_pure = node.name in _FILTERS or node.name in balancers.NAMES
             case nodes.Test():
                 is_pure = node.name not in _LOOKUPS
             case _:

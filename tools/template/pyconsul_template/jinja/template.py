@@ -38,6 +38,7 @@ from pyconsul_template.data.result import (
 )
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import CallError, TemplateError
+from pyconsul_template.functions import balancers
 from pyconsul_template.functions.generated import GeneratedValues
 from pyconsul_template.functions.helpers import (
     as_filter,
@@ -153,6 +154,9 @@ class Template(CompiledTemplate):
             {name: lookups[name] for name in LOOKUP_FILTERS}, source.denied
         )
         environment.filters.update(piped)
+        own = balancers.Balancers(self._lookups).filters()
+        own = {name: propagate_pending(function) for name, function in own.items()}
+        environment.filters.update(with_aliases(own, source.denied))
         environment.tests["key_exists"] = piped["key_exists"]
         return environment
 

@@ -90,6 +90,7 @@ class Delivery:
         Their files are already written, so no render would run them. A change follows
         its destination, because the reload might have corrected the command.
         """
+        self.commands.inherit_haproxies(last.commands)
         plans = (*self._settings.templates, *self._atomic_dirs.plans().values())
         by_destination = {plan.destination: plan for plan in plans}
         by_command = {plan.command: plan for plan in plans}
@@ -136,6 +137,7 @@ class Delivery:
 
         Raises ``OutputError`` if the write fails, and ``RunError`` for a fatal check.
         """
+        _report_skipped(self._states[index], made)
         if self._settings.explain:
             return
         plan, state = self._settings.templates[index], self._states[index]
@@ -244,21 +246,35 @@ class Delivery:
         Returns ``True`` on success. Returns ``False`` if the template's command must
         run instead.
         """
-        plan = change.plan
-        if change.update is None:
+        plan, state = change.plan, self._states[index]
+        if change.contents is None:
             return False
-        if self._groups.is_pending(plan.group) or self.commands.is_pending(
-            plan.command
-        ):
-            return False  # HAProxy has not loaded the previous file yet.
-        from pyconsul_template.actions.haproxy_socket import HaproxyError
+        from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 
+        haproxy = self.commands.haproxy(plan.haproxy)
+        is_child = plan.command is None and bool(self._settings.children)
+        is_pending = (
+            self._groups.is_pending(plan.group)
+            or self.commands.is_pending(plan.command)
+            or (is_child and (self.child_action != NONE or not self._children_started))
+        )
         try:
-            count = await self.commands.haproxy(plan.haproxy).apply(change.update)
-        except HaproxyError as error:
-            log.warning("haproxy at %s; falling back to a reload", error)
+            if is_pending:
+                raise ReloadRequiredError("pending", "a reload was already pending")
+            count = await haproxy.apply(change.target.path, *change.contents)
+        except ReloadRequiredError as error:
+            counts, reason = state.haproxy_reloads, error.reason
+            counts[reason] = counts.get(reason, 0) + 1
+            # HAProxy's replies can quote the file.
+            is_hidden = state.has_secrets and reason != "socket"
+            text = state.haproxy_reload_reason = reason if is_hidden else str(error)
+            report = log.warning if error.is_failure else log.info
+            report("haproxy at %s: %s; falling back to a reload", plan.haproxy, text)
+            if is_child and plan.child_action != NONE and not is_pending:
+                async with haproxy.reload():
+                    pass  # The child gets its signal after this pass.
             return False
-        self._states[index].runtime_updates += 1
+        state.runtime_updates += 1
         log.info(
             "haproxy at %s: updated with %d commands, no reload", plan.haproxy, count
         )
@@ -317,3 +333,11 @@ class Delivery:
         for change in self._groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)
+
+
+def _report_skipped(state: TemplateState, made: Rendered | RenderedFiles) -> None:
+    """Log each unusable instance once, for as long as it stays in the data."""
+    skipped = made.outcome.skipped
+    for warning in sorted(skipped - state.skipped):
+        log.warning("%s", warning)
+    state.skipped = state.skipped | skipped if made.outcome.waiting else skipped

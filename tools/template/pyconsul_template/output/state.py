@@ -38,6 +38,11 @@ class TemplateState(Struct):
     """Whether a service might be using output from this process."""
     runtime_updates: int = 0
     """The number of HAProxy runtime updates that replaced a reload."""
+    haproxy_reloads: dict[str, int] = {}
+    """The number of changes that the runtime API could not apply, by reason."""
+    haproxy_reload_reason: str = ""
+    skipped: frozenset[str] = frozenset()
+    """A warning for each unusable instance that the last render left out."""
     source_error: str = ""
     """The error that prevented reloading the template's source."""
     texts: dict[Path, bytes] = field(default_factory=dict[Path, bytes])

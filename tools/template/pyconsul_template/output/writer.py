@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,9 +25,6 @@ from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.settings.addresses import NO
 from pyconsul_template.settings.plans import Settings, Target, TemplatePlan
 
-if TYPE_CHECKING:
-    from pyconsul_template.actions.haproxy import Update
-
 log = logging.getLogger("pyconsul_template")
 
 
@@ -47,11 +43,14 @@ class OutputFile(Struct, frozen=True):
 
 
 def _change(
-    plan: TemplatePlan, target: Target, old: bytes | None, update: Update | None = None
+    plan: TemplatePlan,
+    target: Target,
+    old: bytes | None,
+    contents: tuple[bytes, bytes] | None = None,
 ) -> Change:
     kept = old if plan.rolls_back else None
     plan = replace(plan, target=target)
-    return Change(plan, target, partial(restore, target, kept), old is None, update)
+    return Change(plan, target, partial(restore, target, kept), old is None, contents)
 
 
 class Writer:
@@ -215,9 +214,5 @@ def _report(
         why = why or ("a file changed" if state.written else "first render")
         log.info("wrote %s: +%d -%d lines (%s)", target.path, added, removed, why)
     state.wrote()
-    update = None
-    if plan.haproxy and current is not None:
-        from pyconsul_template.actions.haproxy import diff_configs
-
-        update = diff_configs(current, content)
-    return _change(plan, target, current, update)
+    contents = (current, content) if plan.haproxy and current is not None else None
+    return _change(plan, target, current, contents)

@@ -34,6 +34,7 @@ _TEMPLATE_METRICS = (
     ("renders", "counter", "Renders of the template."),
     ("writes", "counter", "Writes of the template's output."),
     ("runtime_updates", "counter", "HAProxy updates applied without a reload."),
+    ("skipped_instances", "gauge", "Unusable instances that the output leaves out."),
     (
         "written_timestamp_seconds",
         "gauge",
@@ -60,6 +61,12 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     written_at: float
     runtime_updates: int = 0
     """The number of times that HAProxy's servers were updated without a reload."""
+    haproxy_reloads: dict[str, int] = {}
+    """The number of changes that the runtime API could not apply, by reason."""
+    haproxy_reload_reason: str = ""
+    """Why the last of those changes needed a reload."""
+    skipped_instances: list[str] = []
+    """A warning for each unusable instance that the output leaves out."""
     missing: list[str]
     """The dependencies that the template is waiting for."""
     error: str
@@ -183,6 +190,9 @@ def status_of(
             writes=state.written,
             written_at=state.written_at,
             runtime_updates=state.runtime_updates,
+            haproxy_reloads=dict(state.haproxy_reloads),
+            haproxy_reload_reason=state.haproxy_reload_reason,
+            skipped_instances=sorted(state.skipped),
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
             error=state.error or state.source_error,
             command=str(plan.command or ""),
@@ -273,6 +283,17 @@ def metrics(status: Status) -> list[Metric]:
         )
         for template in status.templates
     ]
+    samples += [
+        Metric(
+            "template_haproxy_reloads_total",
+            "counter",
+            "Changes that HAProxy's runtime API could not apply.",
+            count,
+            (*labels, ("reason", reason)),
+        )
+        for template, labels in labelled
+        for reason, count in template.haproxy_reloads.items()
+    ]
     return [*samples, *attribute_metrics(_TEMPLATE_METRICS, labelled, "template_")]
 
 
@@ -300,6 +321,14 @@ def explanation(status: Status) -> str:
             lines.append(f"{template.source}: {template.error}")
         if template.command_error:
             lines.append(f"{template.source}: command {template.command_error}")
+        lines += [f"{template.source}: {text}" for text in template.skipped_instances]
+        if template.runtime_updates or template.haproxy_reloads:
+            reason = template.haproxy_reload_reason
+            lines.append(
+                f"{template.source}: HAProxy updates: {template.runtime_updates} at "
+                f"runtime, {sum(template.haproxy_reloads.values())} by reload"
+                + (f" (last reason: {reason})" if reason else "")
+            )
     lines += [
         f"{child.name or 'exec'}: {child.reload_error}"
         for child in status.children

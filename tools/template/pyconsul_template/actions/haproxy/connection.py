@@ -1,0 +1,94 @@
+"""Send commands to one HAProxy worker process through its stats socket."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Iterator
+
+from pyconsul_support.platform.sockets import open_unix_connection
+from pyconsul_support.runtime.addresses import split_address
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.state import ServerState, parse_state
+
+TIMEOUT_S = 5.0
+LINE_BYTES_MAX = 8000
+"""The maximum bytes per command line, which fits into HAProxy's 16 kB buffer."""
+RESPONSE_BYTES_MAX = 32 * 1024 * 1024
+
+
+class Worker:
+    """The process that responds first. Every failure is a ``ReloadRequiredError``.
+
+    During a reload, the old and the new worker might both be listening briefly, so each
+    command line also asks for the PID.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.pid = ""
+        self.version: tuple[int, ...] = ()
+
+    async def send(self, commands: Iterable[str]) -> str:
+        """Run commands and return their responses."""
+        return "".join([await self._send_line(line) for line in _lines(commands)])
+
+    async def identify(self) -> None:
+        """Set ``pid`` and ``version``."""
+        await self._send_line("")
+
+    async def servers(
+        self, backends: Iterable[str]
+    ) -> dict[str, dict[str, ServerState]]:
+        """Return the servers of some backends."""
+        found: dict[str, dict[str, ServerState]] = {name: {} for name in backends}
+        text = await self.send(f"show servers state {name}" for name in found)
+        try:
+            return found | parse_state(text)
+        except ValueError as error:
+            raise ReloadRequiredError("state", f"HAProxy replied: {error}") from error
+
+    async def _send_line(self, line: str) -> str:
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                response = await self._exchange(f"show info{line}\n".encode())
+        except OSError as error:
+            raise ReloadRequiredError("socket", str(error) or "no response") from error
+        about, _, text = response.decode(errors="replace").partition("\n\n")
+        if not (pid := re.search(r"\nPid: (\d+)", about)):
+            raise ReloadRequiredError("socket", about[:200] or "no response")
+        if self.pid not in ("", pid[1]):
+            raise ReloadRequiredError("state", "HAProxy was reloaded during the update")
+        self.pid = pid[1]
+        if version := re.search(r"\nVersion: (\d+)\.(\d+)", about):
+            self.version = tuple(map(int, version.groups()))
+        return text
+
+    async def _exchange(self, request: bytes) -> bytearray:
+        address = self._address
+        if address.startswith("/"):
+            reader, writer = await open_unix_connection(address)
+        else:
+            reader, writer = await asyncio.open_connection(*split_address(address)[1:])
+        try:
+            writer.write(request)
+            response = bytearray()
+            while part := await reader.read(65536):
+                response += part
+                if len(response) > RESPONSE_BYTES_MAX:
+                    raise ReloadRequiredError("socket", "the response is too large")
+        finally:
+            writer.close()
+        return response
+
+
+def _lines(commands: Iterable[str]) -> Iterator[str]:
+    """Join commands, each after a semicolon, into lines that fit HAProxy's buffer."""
+    line = ""
+    for command in commands:
+        if line and len(line) + len(command) >= LINE_BYTES_MAX:
+            yield line
+            line = ""
+        line += f";{command}"
+    if line:
+        yield line

@@ -1,0 +1,20 @@
+"""Why a change cannot be applied at runtime."""
+
+from typing import Literal
+
+Reason = Literal[
+    "configuration", "server", "order", "size", "pending", "rejected", "state", "socket"
+]
+
+
+class ReloadRequiredError(Exception):
+    """HAProxy must be reloaded. ``reason`` is the label of the metric."""
+
+    def __init__(self, reason: Reason, text: str) -> None:
+        super().__init__(text)
+        self.reason = reason
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether a runtime update was attempted."""
+        return self.reason in ("rejected", "state", "socket")
