@@ -10,8 +10,8 @@ import pytest
 from client_stub import StubAgent
 from watch_mains import lock_main
 
+from pyconsul_support.platform import watchdog
 from pyconsul_watch import guard
-from pyconsul_watch.lock_run import GUARD
 
 
 def run(capfd, *words):
@@ -68,7 +68,8 @@ def child():
 
 def guarding(child):
     return subprocess.Popen(
-        [sys.executable, "-I", "-S", GUARD, str(child.pid), "2"], stdin=subprocess.PIPE
+        [sys.executable, "-I", "-S", watchdog.__file__, str(child.pid), "2"],
+        stdin=subprocess.PIPE,
     )
 
 

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from pyconsul_support.platform import processes, signals
-from pyconsul_support.platform.shell import PREFIX, system_argv, with_shell_traps
+from pyconsul_support.platform.shell import system_argv, with_shell_traps
 from pyconsul_support.platform.watchdog import clock
 from pyconsul_support.runtime.exits import FAILED, ToolError
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from .signalling.process_group import ProcessGroup
 
-SHELL = PREFIX[0]
 ORPHAN_POLL_S = 0.05
 TRACK_S = 0.5
 """Seconds between scans for the descendants of a child that has no process group."""

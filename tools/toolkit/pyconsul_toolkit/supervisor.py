@@ -15,7 +15,7 @@ from pyconsul_support.runtime.daemon import cancel
 from pyconsul_support.runtime.exits import STOPPED, ToolError
 
 from .signalling.reload_pacing import ReloadPacing
-from .supervised_child import SHELL, ChildProcess, Program, fatal_signal_message
+from .supervised_child import ChildProcess, fatal_signal_message
 from .supervisor_rules import (
     DRAIN,
     EXIT,
@@ -28,7 +28,6 @@ from .supervisor_rules import (
     Supervision,
 )
 
-__all__ = ["SHELL", "Program", "Supervisor"]
 RELOAD_POLL_S = 0.02
 KILL_WAIT_S = 1.0
 

@@ -15,12 +15,11 @@ import anyio
 
 from pyconsul_client import Client, ClientError, LockRules
 from pyconsul_client.process import Outcome, start_failure
-from pyconsul_support.platform import processes, signals, watchdog
+from pyconsul_support.platform import processes, signals
 from pyconsul_support.platform.foreground import lend_terminal
 from pyconsul_support.platform.service import is_windows_service
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.exits import FAILED, ToolError
-from pyconsul_toolkit.child_watchdog import TICK_S as TICK_S
 from pyconsul_toolkit.child_watchdog import keep_watchdog
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
@@ -29,8 +28,6 @@ from pyconsul_toolkit.supervisor_rules import ChildRules
 from .messages import fail, fail_with_advice
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
-
     from pyconsul_client import Lock
 
     from .lock import Settings
@@ -38,7 +35,6 @@ if TYPE_CHECKING:
 GRACE_S = 5.0
 """Seconds the child has between SIGTERM and SIGKILL."""
 CHILD_FAILED = 2
-GUARD = watchdog.__file__
 
 
 async def run(settings: Settings) -> int:
@@ -47,48 +43,22 @@ async def run(settings: Settings) -> int:
     if not settings.verbose:
         # The final error names its cause, and cron would mail every passing one.
         logging.getLogger("pyconsul_client.locks").setLevel(logging.ERROR)
-    with _stop_signals() as received:
-        async with (
-            Client(options=settings.options) as client,
-            anyio.create_task_group() as group,
-        ):
-            key = f"{settings.prefix}/.lock".removeprefix("/")
-            if settings.limit == 1:
-                what = f"lock at path: {key}"
-                lock = client.lock(key, name=settings.name, rules=rules)
-            else:
-                at = f"at prefix: {settings.prefix}"
-                what = f"semaphore (limit {settings.limit}) {at}"
-                lock = client.semaphore(
-                    settings.prefix, settings.limit, name=settings.name, rules=rules
-                )
-            holder = LockHolder(settings, lock)
+    async with Client(options=settings.options) as client:
+        prefix, limit = settings.prefix, settings.limit
+        if limit == 1:
+            key = f"{prefix}/.lock".removeprefix("/")
+            what = f"lock at path: {key}"
+            lock = client.lock(key, name=settings.name, rules=rules)
+        else:
+            what = f"semaphore (limit {limit}) at prefix: {prefix}"
+            lock = client.semaphore(prefix, limit, name=settings.name, rules=rules)
+        holder, loop = LockHolder(settings, lock), asyncio.get_running_loop()
+        with contextlib.ExitStack() as handlers:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signals.add_handler(loop, number, holder.on_stop_signal, number)
+                handlers.callback(signals.remove_handler, loop, number)
             holder.say(f"Setting up {what}")
-
-            async def listen() -> None:
-                while True:
-                    holder.on_stop_signal(await received.get())
-
-            group.start_soon(listen)
-            status = await holder.run()
-            group.cancel_scope.cancel()
-            return status
-    raise AssertionError(
-        "unreachable: the task group is never cancelled before it returns"
-    )
-
-
-@contextlib.contextmanager
-def _stop_signals() -> Generator[asyncio.Queue[int]]:
-    loop, received = asyncio.get_running_loop(), asyncio.Queue[int]()
-    numbers = (signal.SIGINT, signal.SIGTERM)
-    for number in numbers:
-        signals.add_handler(loop, number, received.put_nowait, number)
-    try:
-        yield received
-    finally:
-        for number in numbers:
-            signals.remove_handler(loop, number)
+            return await holder.run()
 
 
 class LockHolder:
@@ -120,7 +90,7 @@ class LockHolder:
         self._stopped = True
         self._acquiring.cancel()
         self._releasing.deadline = min(
-            self._releasing.deadline, anyio.current_time() + GRACE_S
+            self._releasing.deadline, asyncio.get_running_loop().time() + GRACE_S
         )
         # The first SIGTERM comes from the stop itself.
         is_extra = number != signal.SIGTERM or self._over.is_set()
