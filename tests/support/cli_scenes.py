@@ -230,6 +230,11 @@ SCENES: dict[str, tuple[Step, ...]] = {
             status=1,
         ),
         Step(
+            "rollout revert -to=1 rollouts/web",
+            err=("-to must be an earlier release: none",),
+            status=1,
+        ),
+        Step(
             "rollout revert -dry-run -previous -undo-file=none rollouts/web",
             err=("The rollout rollouts/web has no previous version",),
             status=1,

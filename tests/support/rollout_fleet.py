@@ -64,6 +64,9 @@ class Fleet:
         has_templates=False,
         requires_mode=False,
         registers=False,
+        has_rollout=True,
+        keys=None,
+        judge=Judge,
     ):
         _close_processes()
         self.processes, self.errors = _processes, []
@@ -71,6 +74,10 @@ class Fleet:
         self.has_templates, self.requires_mode = has_templates, requires_mode
         self.broken, self.crashing = set(), set()
         """The values with which a child is now unhealthy, or exits as it starts."""
+        self.logins = {}
+        """The password of each user in ``extra``, until a rotation revokes it."""
+        self.has_rollout = has_rollout
+        self.has_sites = bool(keys)
         self.has_leader = True
         self.other_sessions = []
         self.random = Random(seed)
@@ -82,7 +89,8 @@ class Fleet:
         self.clock, self.api = Clock(), Api(self)
         self.raft_index = self.keys_index = 1
         self.keys = {
-            "app/MODE": KVPair(key="app/MODE", value=b"good 0", modify_index=1)
+            key: KVPair(key=key, value=value.encode(), modify_index=1)
+            for key, value in {"app/MODE": "good 0", **(keys or {})}.items()
         }
         self.secrets = {name: make_secret(name, "0", 1) for name in secrets}
         self.versions = {(name, 1): each for name, each in self.secrets.items()}
@@ -97,7 +105,9 @@ class Fleet:
         self.peak = 0
         self.tried = []
         """Each change that a host has started, as (time, host, values in ``app/``)."""
-        self.judge = Judge(self)
+        self.attempts = []
+        """The same for hosts whose own version did not work, outside their turn."""
+        self.judge = judge(self)
         for _ in range(size):
             self.add()
         assert self.run(600, lambda: len(self.running()) == size and self.is_complete)
@@ -251,7 +261,7 @@ class Fleet:
 
     @property
     def is_complete(self):
-        return self.overview.phase == "complete"
+        return self.overview.phase == "complete" or not self.has_rollout
 
     def running(self):
         return [host.running[APP] for host in self.hosts if host.running]

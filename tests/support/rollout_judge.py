@@ -43,7 +43,7 @@ class Attempt:
             or (trial and name in trial.changed)
         }
         self.text, self.accepted_text = host.values.get("text"), accepted_text
-        self.hosts, self.unhealthy = set(), set()
+        self.hosts = set()
 
     def is_repeated_by(self, host, accepted_text):
         if not self.content.items() <= host.running.items():
@@ -68,7 +68,7 @@ class Judge:
     6. A host that is shown as current runs everything that it has read.
 
     1 and 2 do not count a host that runs a change early because its accepted content
-    has crashed twice and was not running. Nor do they count the content with which a
+    was crashing or unhealthy. Nor do they count the content with which a
     host starts early; ``started_early`` checks that. Their health proves nothing.
     """
 
@@ -81,7 +81,6 @@ class Judge:
         self._healthy_s = defaultdict(float, dict.fromkeys(self._current, math.inf))
         """For how long any host has been healthy with each source's content."""
         self._attempts = []
-        self._failed_at = {}
         self._accepted_texts = {}
         self._suspects = set()
         rules = fleet.rules
@@ -99,7 +98,6 @@ class Judge:
 
     def allow_retry(self):
         self._attempts.clear()
-        self._failed_at.clear()
 
     def secret_written(self, name):
         self._attempts = [each for each in self._attempts if name not in each.content]
@@ -121,16 +119,10 @@ class Judge:
             for each in host.claimed.items() - self._current:
                 if (
                     each[0] in (APP, EXTRA)
+                    and not all(name.startswith("secret") for name in trial.changed)
                     and self._replaced_at[each] < self._ledger_at
                 ):
                     raise Violation(3, name, each)
-        state = fleet.shared.state
-        if (
-            state.halt
-            and state.version == fleet.keys_index
-            and not (fleet.secrets or fleet.has_templates)
-        ):
-            self._failed_at.setdefault(frozenset(self._current), fleet.now)
         self._ledger_at = fleet.now
 
     def began(self, host, before):
@@ -149,15 +141,12 @@ class Judge:
             self._check_spread(host)
 
     def started_early(self, host):
-        """Check that the host had no released version, and runs no failed one."""
+        """Check that the host had no released version."""
         fleet = self.fleet
         # Templates and secrets without a version have no history.
         is_recallable = COUNTED not in fleet.secrets and not fleet.has_templates
         if is_recallable and (fleet.has_history or any(host.disk.values())):
             raise Violation(1, host.name, "had a released version")
-        failed_at = self._failed_at.get(frozenset(host.first), math.inf)
-        if max(failed_at, host.cut_until) < fleet.now - 1 and not host.is_exempt:
-            raise Violation(2, host.name, "starts with failed content", host.first)
 
     def _check_spread(self, host):
         if host.runs_early:
@@ -170,10 +159,7 @@ class Judge:
         step = fleet.rules.step(0).hosts(len(fleet.hosts))
         for attempt in repeated:
             attempt.hosts.add(host)
-            if host.is_sick or fleet.broken:
-                attempt.unhealthy.add(host)
-            # Two hosts that were already unhealthy can try a change without a verdict.
-            if len(attempt.hosts) > step + min(len(attempt.unhealthy), 2):
+            if len(attempt.hosts) > step:
                 raise Violation(2, "it has spread", [h.name for h in attempt.hosts])
 
     def accepted(self, host):
@@ -184,7 +170,10 @@ class Judge:
 
     def healthy(self, host):
         if host.runs_early:
-            host.since = dict.fromkeys(host.since, self.fleet.now)
+            # A secret can have its trial on keys that the host runs early.
+            turn = host.core.turn
+            tried = turn.changed if turn and turn.trial and turn.is_applied else ()
+            host.since |= {e: self.fleet.now for e in host.since if e[0] not in tried}
         for each in host.running.items():
             since = self.fleet.now - host.since[each]
             self._healthy_s[each] = max(self._healthy_s[each], since)

@@ -26,16 +26,18 @@ class Host:
         """Whether the host is unhealthy while it tries any change."""
         self.is_sick = False
         """Whether the host is unhealthy whatever it runs."""
+        self.needs, self.exits_without = "", True
+        """A variable without which this build exits, or else is unhealthy."""
+        self.is_retired = False
         self.is_exempt = self.ignores_changes = self.uses_files = False
-        self._has_early_files = False
+        self._has_early_files = self._has_accepted = False
         self.cut_until = self.read_at = self._ready_at = -1.0
         self.restarts, self.exits = -1, 0
-        self.crashes = 0
-        """How often the child of this process has crashed with its accepted data."""
         self.was_down = False
-        """Whether it left that data after two crashes, while no child was running."""
+        """Whether it was crashing or unhealthy when it began its last change."""
+        self._turn, self._failed_at = None, -math.inf
         self.first = None
-        """What the first child ran, if this process had no released version."""
+        """What the host has kept early, for lack of another version that works."""
         self.since, self.read = {}, {}
         self._phase = fleet.random.random()
         self._health = [(-math.inf, True)]
@@ -66,8 +68,9 @@ class Host:
             turn and turn.kind == "change" and turn.is_applied and not turn.is_over
         ):
             return True
-        is_leaving = turn and turn.kind == "rollback" and not turn.is_applied
-        return bool(self.was_down and turn and (turn.is_early or is_leaving))
+        if self.first and turn and turn.candidate.is_early:
+            return True  # It applies a secret to the keys that it runs early.
+        return bool(self.was_down and turn and turn.is_early)
 
     @property
     def has_only_first(self):
@@ -77,15 +80,35 @@ class Host:
         return any(not values.isdisjoint(each) for each in self.running.values())
 
     @property
+    def _lacks_variable(self):
+        return bool(self.needs) and self.needs not in self.values
+
+    @property
+    def cannot_run(self):
+        is_fatal = self._lacks_variable and self.exits_without
+        return is_fatal or self.runs_any(self.fleet.crashing)
+
+    @property
+    def _has_wrong_login(self):
+        fleet = self.fleet
+        return any(
+            self.runs_any({user}) != self.runs_any({password})
+            for user, password in fleet.logins.items()
+            if password not in fleet.broken | fleet.crashing
+        )
+
+    @property
     def is_healthy(self):
         if self.is_sick or not self.running or self.runs_any(self.fleet.broken):
+            return False
+        if self._lacks_variable or self._has_wrong_login:
             return False
         return not (is_bad(self.running) or "bad" in self.values.get("text", ""))
 
     # What a test does to the host
 
     def start(self):
-        if self.process is None:
+        if self.process is None and not self.is_retired:
             self.process, self.read, self.uses_files = self.tool(self), {}, False
             self.fleet.processes.append(self.process)
             self.process.call(lambda: None)
@@ -125,7 +148,7 @@ class Host:
 
     def _ended(self, back_in):
         self.process = self.running = self.first = None
-        self.crashes, self.was_down = 0, False
+        self.was_down = self._has_accepted = False
         self.fleet.applying.discard(self)
         if back_in is not None:
             self.fleet.after(back_in, self.start)
@@ -137,8 +160,12 @@ class Host:
 
     def trying(self, values):
         fleet, turn = self.fleet, self.core and self.core.turn
-        self.was_down |= self.crashes >= 2 and not self.running
-        if turn and not turn.has_passed and self not in fleet.applying:
+        is_unhealthy = not self.is_healthy or fleet.now < self._failed_at + 4
+        if turn is not self._turn:
+            self._turn, self.was_down = turn, is_unhealthy
+        if turn and (turn.is_early or not turn.session) and self.was_down:
+            fleet.attempts.append((fleet.now, self.name, values))
+        elif turn and not turn.has_passed and self not in fleet.applying:
             self.is_exempt &= self.is_cut_off
             fleet.applying.add(self)
             fleet.peak = max(fleet.peak, len(fleet.applying))
@@ -152,7 +179,7 @@ class Host:
 
     def child_crashed(self):
         self.running = None
-        self.crashes += not (self.core and self.core.turn)
+        self._failed_at = self.fleet.now
 
     def child_started(self, running, values):
         fleet, before = self.fleet, self.running
@@ -161,7 +188,7 @@ class Host:
         if accepted and accepted.is_early and self.process.child is None:
             self.first = {each for each in running.items() if each[0] != ROTATED}
             self._judge(fleet.judge.started_early, self)
-        self._has_early_files = self.has_only_first
+        self._has_early_files = self.has_only_first or self.runs_early
         kept = self.since if before else {}
         self.since = {each: kept.get(each, fleet.now) for each in running.items()}
         self._health = [*self._health[-9:], (fleet.now, not is_bad(running))]
@@ -179,9 +206,12 @@ class Host:
 
     def accepted(self, candidate):
         if candidate.is_early:
+            if self.running and (self.first or self.was_down or not self._has_accepted):
+                self.first = {e for e in self.running.items() if e[0] != ROTATED}
+                self._has_early_files = True
             return
-        self.first = None
-        self.crashes, self.was_down = 0, False
+        self.first, self._has_accepted = None, True
+        self.was_down = False
         self._judge(self.fleet.judge.accepted, self)
 
     def _judge(self, check, *arguments):
@@ -200,6 +230,8 @@ class Host:
         turn = self.core and self.core.turn
         if self.is_broken and turn and turn.kind == "change":
             return "broken"
+        if not self.is_healthy:
+            self._failed_at = fleet.now
         is_left_to_check = fleet.check_s and self.running and is_bad(self.running)
         return "" if self.is_healthy or is_left_to_check else "unhealthy"
 

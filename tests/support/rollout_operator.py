@@ -32,9 +32,9 @@ def release(fleet):
     _run(fleet, command)
 
 
-def revert(fleet, *, previous=False):
+def revert(fleet, **target):
     async def command(rollout, backend):
-        plan = await plan_revert(backend, fleet.overview, previous=previous)
+        plan = await plan_revert(backend, fleet.overview, **target)
 
         async def write():
             for each in plan.restores:

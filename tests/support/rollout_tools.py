@@ -90,7 +90,7 @@ class Child:
         running[EXTRA] = (values["extra"],) if values.get("extra") else ()
         if process is host.process:
             host.child_started(running, values)
-            if host.runs_any(host.fleet.crashing):
+            if host.cannot_run:
                 loop.call_later(0.005, self.crash)
 
     def crash(self):
@@ -178,6 +178,8 @@ class Process:
         settings = {"rollout": block, "vault": {"renew_token": False}}
         if fleet.registers:
             settings["register"] = {"name": "web", "drain": "0s"}
+        if not fleet.has_rollout:
+            return {name: each for name, each in settings.items() if name != "rollout"}
         return settings | ({"cache": "cache"} if host.has_cache is True else {})
 
     def spawn(self, values):
@@ -303,11 +305,16 @@ class TemplateProcess(Process):
         for name in fleet.secrets:
             field = ".Data" + ".data" * (name == VERSIONED) + f".{_FIELDS[name]}"
             lines.append(f'{_FIELDS[name]}={{{{ (secret "{name[7:]}"){field} }}}}')
+        if fleet.has_sites:
+            lines.append(
+                '_={{ range ls "app/" }}{{ if .Key | regexMatch "SITE" }}'
+                ';port={{ key (print "port/" .Key) }}{{ end }}{{ end }}'
+            )
         if fleet.backends is not None:
             lines.append('_={{ range service "db" }};db/id={{ .ID }}{{ end }}')
         values = self.settings() | {"exec": {"command": "app"}}
         values["env_template"] = {"ALL": {"contents": ";".join(lines)}}
-        values["rollout"]["templates"] = fleet.has_templates
+        values.get("rollout", {})["templates"] = fleet.has_templates
         return settings_from_dict(values, environ=_ENVIRON)
 
     async def run(self):
@@ -323,7 +330,8 @@ class TemplateProcess(Process):
         tool.supervise([child])
         self.fleet.after(0.002, self.host.read_data)
         try:
-            async with background(self._render(settings), tool.run()) as tasks:
+            work = [tool.run()] if settings.rollout else []
+            async with background(self._render(settings), *work) as tasks:
                 done, _ = await asyncio.wait(
                     [*tasks, child.done, tool.adapter.failure],
                     return_when=asyncio.FIRST_COMPLETED,
@@ -379,7 +387,7 @@ class TemplateProcess(Process):
         elif query.kind is Kind.KV_PAIRS:
             data = results[APP]
         elif query.kind is Kind.KV_PAIR:
-            data = next(iter(results[EXTRA]), None) if "extra" in query.path else None
+            data = self._keys.get(query.path.removeprefix("/v1/kv/"))
         else:
             rows = [
                 {"Node": {}, "Service": {"ID": name}, "Checks": []}
@@ -394,6 +402,7 @@ class TemplateProcess(Process):
 
     async def _read(self):
         self._results, self._index = self.host.reading(), self.fleet.keys_index
+        self._keys = self.fleet.keys
         for query, view in [*self._views.items()]:
             self._fill(query, view)
             self._tool.held.changed(query)

@@ -54,6 +54,7 @@ pyconsul_toolkit/vault/credentials.py _removed_files
 # Both the number of entries and the size of each entry are limited.
 agent/xds/streams.py _logged
 calls/repeats.py _hashes
+pyconsul_toolkit/rollout/host/recovery.py _attempts
 net/gateway_dialer.py _failed_at
 calls/views/registry.py _retry_at _seen
 gossip/probe.py tcp_only

@@ -18,7 +18,7 @@ from .next_step import command_line
 from .overview import Overview, UnchangedError
 from .release_plan import ReleasePlan, plan_release, read_present
 from .releases import Release
-from .revert import Revert, differences, revert_command
+from .revert import Revert, differences
 from .stamps import KeySource, Mark
 from .sync_watches import lagging_watch
 
@@ -37,6 +37,10 @@ SYNC_READS = 10
 
 class ControlError(ClientError):
     """A command has not had its effect; the message says why."""
+
+
+class PauseDeniedError(ApiError):
+    """ACLs have denied the first write of a revert, so that nothing has changed."""
 
 
 class Backend(Keys, Protocol):
@@ -165,7 +169,12 @@ class Control:
         ``is_unchanged`` recognizes an error after which no key was written. The rollout
         is paused meanwhile, so that no host runs a part of the revert.
         """
-        await self._write(Shared.paused)
+        try:
+            await self._write(Shared.paused)
+        except ApiError as error:
+            raise (
+                PauseDeniedError(403, error.text) if error.status == 403 else error
+            ) from None
         paused_at = (await self._read()).index
         try:
             await write()
@@ -195,14 +204,15 @@ class Control:
                 "in that program's source, and then run "
                 f"'{command_line('release', self._prefix)}'"
             )
-        command = revert_command(previous=revert.is_previous)
-        release = _dated(by, command, _version(revert, marks))
+        release = _dated(by, revert.command, _version(revert, marks))
         states = {name: [mark] for name, mark in marks.items()}
 
         def reverted(shared: Shared) -> Shared:
             shared = shared.forced(states, release, is_change=False)
             # A second revert would otherwise restore what this one has removed.
-            return shared.with_ledger(latest=()) if revert.is_previous else shared
+            return (
+                shared if revert.command == "revert" else shared.with_ledger(latest=())
+            )
 
         await self._write(reverted)
         if lagging:

@@ -32,7 +32,7 @@ from .records import (
     state_key,
 )
 from .releases import Release, decode_release, release_key, tag_of
-from .stamps import SECRETS, TEMPLATES, Mark, Marks
+from .stamps import SECRETS, TEMPLATES, Mark, Marks, key_source, secrets_among
 
 LEDGER_BYTES_MAX = Limit(192 * 1024, "rollout_ledger_bytes")
 """Bytes in the ledger of a rollout; the sources that starting hosts have not read for
@@ -43,6 +43,8 @@ sources of all hosts together.
 """
 VARIANTS = 4
 """Released stamps of a source at one index. Hosts can differ in ACLs and templates."""
+RELEASES = 100
+"""How many earlier releases a revert can choose from."""
 UNRESTORED = 256
 """How many hosts with unproven files are remembered. Many of them never return."""
 
@@ -58,7 +60,7 @@ class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
     """Whether the host has stopped or lost its session."""
     is_retry: bool = False
     was_unhealthy: bool = False
-    """Whether the host was already failing, so that it cannot fail the change."""
+    """Whether a host of 0.4 was already failing, so that it cannot fail the change."""
 
 
 class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -87,7 +89,9 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     unaffected: int = 0
     """The number of hosts on which the change had no effect."""
     inconclusive: tuple[str, ...] = ()
-    """The hosts that were unhealthy both before the change and with it."""
+    """Only hosts of 0.4 use it, to list those that stayed unhealthy."""
+    lost: int = 0
+    """How often the trial has had to replace a healthy member."""
     probe_was_failing: bool = False
     """Whether the fleet-wide probe was already failing, so that it can only hold."""
     skips_probe: bool = False
@@ -163,7 +167,13 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     previous: dict[str, Mark] = {}
     """The state that was released before, and is again if the newest one fails."""
     latest: tuple[str, ...] = ()
-    """The sources of the last trial that has passed."""
+    """The sources of the last release that has changed more than secrets."""
+    rotated: tuple[str, ...] = ()
+    """The secrets of the last release, if it has changed nothing else."""
+    releases: tuple[tuple[int, dict[str, Mark]], ...] = ()
+    """The version of each earlier release, and its keys that the next has replaced."""
+    repair: tuple[str, int] = ("", 0)
+    """The tag of the last change that made an unhealthy host healthy, and the index."""
     trial: Trial | None = None
     passed: int = 0
     """The ID of the last trial that has passed."""
@@ -188,6 +198,15 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     def before_release(self) -> dict[str, Mark]:
         """The sources of the last released change, and their marks before it."""
         return {n: self.previous[n] for n in self.latest if n in self.previous}
+
+    def marks_at(self, version: int) -> dict[str, Mark]:
+        """Return the KV sources that have changed since a release, as it had them."""
+        marks: dict[str, Mark] = {}
+        for number, replaced in reversed(self.releases):
+            marks |= replaced
+            if number == version:
+                return marks
+        return {}
 
     def unreleased(self, marks: Marks) -> dict[str, Mark]:
         """Return those of ``marks`` that are not released."""
@@ -340,13 +359,6 @@ class Shared(Struct, frozen=True):
         host = self.ledger.trial.members[key].host
         return self.with_unrestored(host).with_member(key, None)
 
-    def excused(self, key: str) -> Shared:
-        """Return the record in which an unhealthy member has proven nothing."""
-        trial = self.ledger.trial
-        assert trial is not None
-        hosts = (*dict.fromkeys((*trial.inconclusive, trial.members[key].host)),)
-        return self.with_trial(inconclusive=hosts)
-
     def begun(self, trial: Trial) -> Shared:
         """Return the record at the start of a trial, which ends any halt."""
         begun = self.with_ledger(trial=trial, stops=0)
@@ -382,11 +394,8 @@ class Shared(Struct, frozen=True):
         """Return the record in which the trial has passed."""
         trial = self.ledger.trial
         assert trial is not None
-        shared = (
-            self._repaired()
-            .released(trial.changed)
-            .with_ledger(trial=None, passed=trial.id, latest=(*trial.changed,))
-        )
+        shared = self.released(trial.changed).with_ledger(trial=None, passed=trial.id)
+        shared = shared._listed(self.ledger, trial.changed)._repaired()
         if trial.replaces_unused:
             shared = shared.skipping(self.ledger)
         done = self.state.done + len(trial.members)
@@ -403,14 +412,14 @@ class Shared(Struct, frozen=True):
 
         That ends the pause, the halt and the trial.
         """
-        shared, trial = self._repaired(), self.ledger.trial
+        shared, trial = self, self.ledger.trial
         tags = frozenset(tag_of(name, mark) for name in marks for mark in marks[name])
 
         def are_forced(changed: Marks) -> bool:
             return all(tag_of(*each) in tags for each in changed.items())
 
         released, previous = dict(self.ledger.released), dict(self.ledger.previous)
-        latest: list[str] = []
+        latest: dict[str, Mark] = {}
         for name, states in marks.items():
             before = released.pop(name, ())
             stamps, oldest = {m.stamp for m in states}, min(m.index for m in states)
@@ -418,15 +427,15 @@ class Shared(Struct, frozen=True):
             released[name] = (*kept[-max(VARIANTS, self.state.hosts) :], *states)
             if is_change and before and not stamps <= {mark.stamp for mark in before}:
                 previous[name] = before[-1]
-                latest.append(name)
+                latest[name] = states[-1]
         failures = shared.ledger.failures
         shared = shared.with_ledger(
             released=released,
             previous=previous,
-            latest=(*latest,) or self.ledger.latest,
             failures=(*(each for each in failures if not are_forced(each.changed)),),
             stops=0,
         )
+        shared = shared._listed(self.ledger, latest)._repaired()
         if trial is not None and not trial.is_over and are_forced(trial.changed):
             shared = shared.with_ledger(trial=None, passed=trial.id)
         elif trial is not None:
@@ -439,10 +448,37 @@ class Shared(Struct, frozen=True):
             is_release_new=True,
         )
 
+    def _listed(self, before: Ledger, changed: Marks) -> Shared:
+        """Return the record with the release of ``changed`` after the earlier ones."""
+        keys = {n: m[-1] for n, m in before.released.items() if m and key_source(n)}
+        releases = before.releases
+        if replaced := self.ledger.unreleased(keys):
+            version = max(mark.index for mark in keys.values())
+            releases = (*releases, (version, replaced))[-RELEASES:]
+        if secrets_among(changed) == changed and before.latest:
+            return self.with_ledger(releases=releases, rotated=(*changed,))
+        return self.with_ledger(releases=releases, latest=(*changed,), rotated=())
+
     def _repaired(self) -> Shared:
         """Return the record in which a failed edit holds only that very text."""
         failures = (replace(each, text="") for each in self.ledger.failures)
-        return self.with_ledger(failures=tuple(failures))
+        return self.with_ledger(failures=tuple(failures)).pruned()
+
+    def pruned(self) -> Shared:
+        """Return the record without the failures whose keys have a later release."""
+        ledger, kept = self.ledger, list[Failure]()
+        for failure in ledger.failures:
+            # A secret that has since passed its own trial was not the cause.
+            changed = ledger.unreleased(failure.changed) or failure.changed
+            are_replaced = [
+                key_source(name)
+                and (new := ledger.newest(name))
+                and new.index > max(m.index, failure.version)
+                for name, m in changed.items()
+            ]
+            if not (changed and (all if failure.is_aborted else any)(are_replaced)):
+                kept.append(replace(failure, changed=changed))
+        return self.with_ledger(failures=tuple(kept))
 
     def edit_undone(self, failure: Failure) -> Shared:
         """Return the record in which the rest of a failed change can be tried alone."""
@@ -460,7 +496,10 @@ class Shared(Struct, frozen=True):
             if before and not kept and name in previous:
                 kept = (previous.pop(name),)
             released[name] = kept
-        others = (each for each in ledger.failures if each != failure)
+        others = [each for each in ledger.failures if each != failure]
+        if (secrets := secrets_among(failure.changed)) and secrets == failure.changed:
+            # The secrets and the keys that have failed without them get a joint trial.
+            others = [f for f in others if f.is_aborted or secrets_among(f.changed)]
         shared = self.with_ledger(
             released=released,
             previous=previous,
@@ -579,7 +618,9 @@ def _bounded(ledger: Ledger) -> bytes:
     """Encode the ledger, without its least important entries if it is too large."""
     while LEDGER_BYTES_MAX.is_below(len(encoded := msgspec.json.encode(ledger))):
         failures, trial = ledger.failures, ledger.trial
-        if any(failure.context for failure in failures) or (trial and trial.context):
+        if releases := ledger.releases:
+            ledger = replace(ledger, releases=releases[len(releases) // 2 + 1 :])
+        elif any(failure.context for failure in failures) or (trial and trial.context):
             failures = tuple(replace(failure, context={}) for failure in failures)
             trial = trial and replace(trial, context={})
             ledger = replace(ledger, failures=failures, trial=trial)

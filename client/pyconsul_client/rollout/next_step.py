@@ -15,6 +15,12 @@ class NextStep(NamedTuple):
     purpose: str
     command: str
 
+    @property
+    def action(self) -> str:
+        """The subcommand, or ``previous`` for ``revert -previous``."""
+        words = self.command.split()
+        return "previous" if words[3] == "-previous" else words[2]
+
 
 def command_line(words: str, prefix: str, label: str = "") -> str:
     """Return a ``pyconsul rollout`` command that is safe to paste into a shell."""
@@ -31,8 +37,13 @@ def next_step(overview: Overview) -> NextStep:
         return NextStep(purpose, command_line(words, overview.prefix, label))
 
     can_undo = any(map(key_source, overview.before_release))
+    needs_it = any(host.is_early and not host.health for host in overview.hosts)
+    if overview.halt == "failed" and needs_it:
+        purpose = "Some hosts have no other version that works. If it is good, retry it"
+        return step(purpose, overview.retry_command)
     if overview.halt and any(map(key_source, overview.unreleased)):
-        return step("Write a fix, or restore the released keys", "revert")
+        first = "Repair the unhealthy hosts. " * bool(overview.unavailable)
+        return step(f"{first}Write a fix, or restore the released keys", "revert")
     if overview.halt:
         return step("Correct the change, or try it again", overview.retry_command)
     if overview.state.paused:

@@ -189,6 +189,13 @@ class Overview(Struct, frozen=True):
         return sorted({host.host for host in self.hosts if host.is_unavailable})
 
     @property
+    def alarm(self) -> str:
+        """A sentence that names the unavailable hosts, or ``""``."""
+        names = self.unavailable
+        count = f"{len(names)} of {self.total} hosts {'are' if names[1:] else 'is'}"
+        return f"{count} unhealthy or cannot start: {_listed(names)}." * bool(names)
+
+    @property
     def blocked_starts(self) -> list[str]:
         """The hosts that run nothing, because they wait to start."""
         return sorted({h.host for h in self.hosts if h.is_starting and h.waits_for})
@@ -197,10 +204,9 @@ class Overview(Struct, frozen=True):
     def warning(self) -> str:
         """A sentence about the hosts that do not keep the guarantee, or ``""``."""
         names = sorted({host.host for host in self.hosts if host.is_older})
-        more = f" and {len(names) - _NAMES_SHOWN} more" if names[_NAMES_SHOWN:] else ""
         return (
             "Hosts with an older release of the tool can run a change before it is "
-            f"proven: {', '.join(names[:_NAMES_SHOWN])}{more}."
+            f"proven: {_listed(names)}."
         ) * bool(names)
 
     @property
@@ -211,7 +217,6 @@ class Overview(Struct, frozen=True):
         for member in self.trial.members.values() if self.trial else ():
             if member.is_interrupted:
                 return f"the trial waits for {member.host}, which has stopped"
-        trial = self.shared.ledger.trial
         if not self.hosts:
             return "no host is running"
         if self.is_down:
@@ -220,14 +225,10 @@ class Overview(Struct, frozen=True):
             return "some hosts cannot run the released version"
         if self.unavailable and self.phase == "complete":
             return "some hosts are unhealthy"
-        if trial is None or trial.is_over:
-            return ""
-        if not trial.members:
+        if (trial := self.trial) is None:
             waiting = [host for host in self.hosts if host.next_sources]
-            is_stuck = (
-                trial.inconclusive
-                and waiting
-                and all(h.waits_for == "trial" for h in waiting)
+            is_stuck = waiting and all(
+                host.waits_for == "trial" and host.is_unavailable for host in waiting
             )
             return "the hosts are unhealthy with and without the change" * bool(
                 is_stuck
@@ -292,7 +293,14 @@ class Overview(Struct, frozen=True):
     @property
     def change(self) -> dict[str, Mark | None]:
         """The sources of the newest change, and their marks before it."""
-        return self.unreleased or self.before_release
+        ledger = self.shared.ledger
+        rotated = {name: ledger.previous.get(name) for name in ledger.rotated}
+        return self.unreleased or rotated or self.before_release
+
+    @property
+    def releases(self) -> list[int]:
+        """The versions of the earlier releases, newest first."""
+        return [*dict(reversed(self.shared.ledger.releases))]
 
     def is_current(self, host: HostRecord) -> bool:
         """Return whether a host has no change to apply, and has missed none."""
@@ -447,6 +455,11 @@ def explanation_of(failure: Failure) -> str:
 def may_be_halted(shared: Shared) -> bool:
     """Return whether a monitor must also read the hosts' records, which are many."""
     return bool(shared.state.halt or shared.ledger.failures)
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - _NAMES_SHOWN} more" if names[_NAMES_SHOWN:] else ""
+    return ", ".join(names[:_NAMES_SHOWN]) + more
 
 
 def _has_version(name: str) -> bool:

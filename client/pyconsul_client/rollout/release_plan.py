@@ -15,7 +15,7 @@ from .groups import is_group
 from .keys import Keys, read_source
 from .overview import Overview
 from .releases import tag_of
-from .stamps import TEMPLATES, Mark, key_source
+from .stamps import TEMPLATES, Mark, key_source, secrets_among
 
 Present = Mapping[str, Mark | None]
 """The mark of each KV source, or ``None`` if the operator cannot read it."""
@@ -71,10 +71,15 @@ class ReleasePlan(Struct, frozen=True):
         unread = ", ".join(
             [name for name in self.unconfirmed if name in self.marks][:5]
         )
+        secrets = secrets_among(_reported(self.overview)).keys() - self.marks.keys()
         texts = (
             f"This includes the failed change. {self.overview.explanation}" * is_failed,
             f"The hosts do not report the keys that your token reads in {unread}."
             * bool(unread),
+            f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. Hosts "
+            "read Vault at their refresh interval and at a restart. If you have "
+            "changed a secret, release again once the status shows it as new."
+            * bool(secrets),
         )
         return [*filter(None, texts)]
 

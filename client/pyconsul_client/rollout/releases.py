@@ -21,7 +21,7 @@ class Release(Struct, frozen=True, rename="pascal", kw_only=True):
     """Who has released which stamps without a trial, as the command reports it."""
 
     command: str = ""
-    """``release``, ``revert`` or ``revert -previous``."""
+    """``release``, or ``revert`` with its ``-previous`` or ``-to``."""
     user: str = ""
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     time: str = ""

@@ -56,7 +56,8 @@ class Revert(Struct, frozen=True):
     others: list[str]
     targets: dict[KeySource, list[KVPair]]
     """The keys that each reverted source must have."""
-    is_previous: bool
+    command: str
+    """The words after ``pyconsul rollout``."""
 
     @property
     def fingerprint(self) -> str:
@@ -68,9 +69,9 @@ class Revert(Struct, frozen=True):
         return blake2b(msgspec.msgpack.encode(indexes), digest_size=12).hexdigest()
 
 
-def revert_command(*, previous: bool) -> str:
+def revert_command(*, previous: bool, to: int = 0) -> str:
     """Return the words of a revert after ``pyconsul rollout``."""
-    return "revert -previous" if previous else "revert"
+    return f"revert -to={to}" if to else "revert" + " -previous" * previous
 
 
 async def plan_revert(
@@ -78,15 +79,16 @@ async def plan_revert(
     overview: Overview,
     *,
     previous: bool = False,
+    to: int = 0,
     recorded: Recorded | None = None,
 ) -> Revert:
-    """Plan to restore the last released version, or the ``previous`` one.
+    """Plan to restore the last release, the ``previous`` one, or version ``to``.
 
     Raises RevertError unless all of its changed keys can be restored.
     """
     prefix, ledger = overview.prefix, overview.shared.ledger
-    earlier = overview.before_release if previous else {}
-    targets = overview.unreleased | earlier
+    earlier = overview.before_release if previous else ledger.marks_at(to)
+    targets = {**overview.unreleased, **earlier}
     wanted: dict[KeySource, list[KVPair]] = {}
     restores: dict[tuple[str, str], Restore] = {}
     for name, mark in targets.items():
@@ -106,7 +108,9 @@ async def plan_revert(
         if restore.current and restore.current.session:
             raise RevertError(f'the key "{restore.key}" is locked by a session')
     others = sorted(name for name in targets if not key_source(name))
-    return Revert([restores[key] for key in sorted(restores)], others, wanted, previous)
+    others += ledger.rotated * previous
+    command = revert_command(previous=previous, to=to)
+    return Revert([restores[key] for key in sorted(restores)], others, wanted, command)
 
 
 async def _find(

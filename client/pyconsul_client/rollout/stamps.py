@@ -77,9 +77,7 @@ class Candidate(Struct, Generic[T], eq=False):
     regrouped: dict[str, set[str]] = {}
     """The stamps that each group had before its members were added or removed."""
     is_early: bool = False
-    """Whether the host has started with it before its release; see ``as_early``."""
-    is_unconfirmed: bool = False
-    """Whether the host has only just started with it, and no trial has tested it."""
+    """Whether the host runs it before its turn; see ``as_early``."""
     _inputs: Inputs = {}
     _groups: dict[str, list[str]] = {}
     _is_grouped: bool = False
@@ -101,7 +99,7 @@ class Candidate(Struct, Generic[T], eq=False):
     @property
     def is_cacheable(self) -> bool:
         """Whether a restart can rely on this data."""
-        return not (self.is_incomplete or self.is_early or self.is_unconfirmed)
+        return not (self.is_incomplete or self.is_early)
 
     def as_early(self, unproven: Iterable[str]) -> Candidate[T]:
         """Return a copy to run, after which ``unproven`` still needs its turn."""
@@ -112,6 +110,14 @@ class Candidate(Struct, Generic[T], eq=False):
             for name, each in self.reads.items()
         }
         return Candidate(copy(self.data), reads, self.version, is_early=True)
+
+    def with_secrets(self, other: Candidate[T], data: T) -> Candidate[T]:
+        """Return these keys with the secrets of ``other``, which make up ``data``."""
+        reads = self.reads | secrets_among(other.reads)
+        mixed = Candidate(data, reads, self.version)
+        mixed.inputs.update(secrets_among(other.inputs))  # Groups keep their numbers.
+        mixed.is_early = any(each.digest == EARLY for each in reads.values())
+        return mixed
 
     def add(self, name: str, read: Input) -> None:
         """Add a source that the tool has begun to read."""
@@ -166,8 +172,6 @@ class Memory(Struct):
     """Whether the tool's files might have a change that has not passed."""
     live: list[str] = []
     """The hexadecimal names of the cached variables that are service membership."""
-    rolled_back: dict[str, str] = {}
-    """The digest of each source of a change that did not run on this host."""
 
     def restore(self, stored: Memory) -> None:
         """Take over a cache's memory. The protocol keeps using ``numbers``."""
@@ -177,16 +181,7 @@ class Memory(Struct):
             stored.version,
         )
         self.is_on_trial, self.live = stored.is_on_trial, stored.live
-        self.rolled_back = stored.rolled_back
         self.numbers.update(stored.numbers | self.numbers)
-
-    def has_rolled_back(self, candidate: Candidate[T]) -> bool:
-        """Return whether a candidate includes the change in ``rolled_back``."""
-        inputs = candidate.inputs
-        return bool(self.rolled_back) and all(
-            name in inputs and inputs[name].digest == digest
-            for name, digest in self.rolled_back.items()
-        )
 
     def digest(self, content: object) -> str:
         """Return the keyed digest of a source's content."""
@@ -238,6 +233,11 @@ def key_source(name: str) -> KeySource | None:
         return KeySource(path, True, datacenter, kind)
     is_keys = kind in ("key", "prefix")
     return KeySource(path, kind == "prefix", datacenter) if is_keys else None
+
+
+def secrets_among(sources: Mapping[str, T]) -> dict[str, T]:
+    """Return the entries of secrets and of their groups."""
+    return {name: each for name, each in sources.items() if name.startswith(SECRETS)}
 
 
 def grouped(reads: Inputs) -> Inputs:

@@ -133,3 +133,16 @@ def in_group(leader: int = 0) -> list[Member]:
                 if os.getpgid(pid) == group and (member := Member(pid)).is_alive:
                     found.append(member)
     return found
+
+
+def named(pid: int, name: str) -> set[int]:
+    """Return the PIDs of a program among a process and its descendants."""
+    found: set[int] = set()
+    with suppress(psutil.Error):
+        for each in (
+            (root, *root.children(recursive=True)) if (root := find(pid)) else ()
+        ):
+            with suppress(psutil.Error):
+                if each.name() == name:
+                    found.add(each.pid)
+    return found

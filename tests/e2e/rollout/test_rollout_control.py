@@ -174,6 +174,26 @@ def test_history_names_the_changes_and_reverts_them(tmp_path, monkeypatch):
         pyconsul(f"rollout revert -previous {PREFIX}")
         pyconsul(f"rollout wait {PREFIX}")
         assert modes(tool)[-2:] == ["two", "one"]
+
+        last = json.loads(pyconsul(f"rollout status -format=json {PREFIX}"))[
+            "Releases"
+        ][0]
+        assert str(last) in pyconsul(f"rollout revert -to=1 {PREFIX}", 1)
+        pyconsul(f"rollout revert -to={last} {PREFIX}")
+        pyconsul(f"rollout wait {PREFIX}")
+        assert modes(tool)[-1] == "two"
+
+        # A token that cannot pause the rollout can still restore the keys.
+        pyconsul("kv put app/MODE crash")
+        pyconsul(f"rollout wait {PREFIX}", 2)
+        rules = {"Name": "keys", "Rules": 'key_prefix "rollouts/" { policy = "read" }'}
+        agent.put(f"/v1/acl/policy?token={secret}", rules)
+        token = agent.put(
+            f"/v1/acl/token?token={secret}", {"Policies": [{"Name": "keys"}]}
+        )
+        monkeypatch.setenv("CONSUL_HTTP_TOKEN", token["SecretID"])
+        assert "Without key:write" in pyconsul(f"rollout revert {PREFIX}")
+        assert values(agent)["MODE"] == "two"
     finally:
         tool.process.kill()
         tool.wait()
@@ -204,12 +224,19 @@ def test_a_halt_reaches_the_monitors(tmp_path, agent, start, pyconsul):
             until("the alert", lambda: ("rollout", PREFIX, "critical") in alerts())
             assert doctor()["Status"] == "warning"
 
-            start("c")
+            start("c", on_halted_start="wait")
             until_statuses(agent, "failed", "held", "held")
             assert "Hosts cannot start: c." in doctor()["Findings"][0]["Message"]
             status = pyconsul(f"rollout status {PREFIX}", 2)
             assert re.search(r"\nc +waiting +- +\d+ +waits to start", status)
             assert re.search(r"\napp/MODE +set", status)
+            assert "1 of 3 hosts is unhealthy or cannot start: c." in status
+            link = re.search(
+                r'href="[^"]*(rollouts/rollouts[^"]*)"', agent.get("/ui/dc1/rollouts")
+            )
+            page = agent.get(f"/ui/dc1/{link[1]}").partition("Other actions")[0]
+            assert page.index("1 of 3 hosts is unhealthy") < page.index(" failed on ")
+            assert ("Revert…" in page, "Release…" in page) == (True, False)
             page = agent.get("/ui/dc1/overview")
             assert "1 rollout has failed." in page
             changes = page.partition("Recent changes")[2]

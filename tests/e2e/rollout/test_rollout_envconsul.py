@@ -78,7 +78,7 @@ def test_a_bad_change_stops_at_the_first_host(agent, start):
     assert other.end() == 12
     other = start(other.folder.name, keys=keys)
     other.said("has failed; starting with the cached keys")
-    new = start("c")
+    new = start("c", on_halted_start="wait")
     new.said("has failed; the child starts when the rollout continues")
     other.until("start one 2")
     assert modes(new) == []

@@ -1,4 +1,4 @@
-"""The runbook's incidents, and the upgrade of a fleet from pyconsul 0.3."""
+"""The runbook's incidents, and the upgrade of a fleet from earlier releases."""
 
 import json
 import subprocess
@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from rollout_incidents import INCIDENTS, PREFIX_BLOCK, Stage
+from scale import soak_only
 
-RELEASE_0_3 = "b698270b"
+RELEASES = {"0.3": "b698270b", "0.4": "1ea88dd4"}
 PACKAGES = "client", "support", "tools/toolkit", "tools/envconsul", "tools/template"
 READS = {
     "envconsul": PREFIX_BLOCK,
@@ -24,10 +25,10 @@ def stage(agent, tmp_path):
 
 
 @pytest.fixture
-def older_release(tmp_path):
+def older_release(tmp_path, release):
     """Return the start of a command that runs that release's code, from Git."""
     root = Path(__file__).parents[3]
-    argv = "git", "-C", root, "archive", "--prefix=older/", RELEASE_0_3, *PACKAGES
+    argv = "git", "-C", root, "archive", "--prefix=older/", RELEASES[release], *PACKAGES
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("the Git history lacks the previous release")
@@ -41,8 +42,18 @@ def test_an_incident_is_repaired(stage, incident):
     incident(stage)
 
 
-@pytest.mark.parametrize("tool", READS)
-def test_a_fleet_is_upgraded_during_a_failed_rollout(agent, stage, older_release, tool):
+@pytest.mark.parametrize(
+    ("tool", "release"),
+    [
+        ("envconsul", "0.3"),
+        ("template", "0.4"),
+        pytest.param("envconsul", "0.4", marks=soak_only()),
+        pytest.param("template", "0.3", marks=soak_only()),
+    ],
+)
+def test_a_fleet_is_upgraded_during_a_failed_rollout(
+    agent, stage, older_release, tool, release
+):
     program = sys.executable, "-c", f"from pyconsul_{tool}.cli import main; main()"
     settings = {"reads": READS[tool], "promote": "manual"}
     stage.start("a", "b", program=(*older_release, *program), **settings)
@@ -50,7 +61,7 @@ def test_a_fleet_is_upgraded_during_a_failed_rollout(agent, stage, older_release
     stage.rollout("wait", 2)
     stage.hosts["b"].end()
     stage.start("b", program=program, **settings)
-    assert [name for name, each in stage.records().items() if "Health" in each] == ["b"]
+    assert ("Health" in stage.records()["a"]) == (release != "0.3")
     stage.run(stage.next_command(2))
     stage.until_all_run("one")
     assert (stage.ran("a") + stage.ran("b")).count("crash") == 1

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, app, rollout, until_statuses
+from rollout_hosts import PREFIX, app, needs_haproxy, rollout, until_statuses
 from running_agent import free_port
 from scale import scaled
 from template_process import PROGRAM, Process, until
@@ -61,7 +62,8 @@ def test_a_failed_command_restores_the_files_and_membership_continues(agent, sta
     other.end()
     other = start(other.folder.name, template=command, cache="cache")
     other.said("has failed; starting with the cached keys")
-    new, once = start("c"), start("d", "-once")
+    waits = {"lock": PREFIX, "host": "c", "on_halted_start": "wait"}
+    new, once = start("c", rollout=waits), start("d", "-once")
     new.said("has failed; no file is written")
     assert once.process.wait(60) == 14
     assert not any((tool.folder / "out").exists() for tool in (new, once))
@@ -168,3 +170,26 @@ def test_thousands_of_separately_read_keys_roll_out(agent, start):
     assert "restore app/mode" in agent.run("rollout", "revert", PREFIX).stdout
     until_statuses(agent, "current", "current")
     assert (runs(tool), runs(new)) == (["one", "two", "bad", "two"], ["two"])
+
+
+@needs_haproxy
+def test_a_reload_that_haproxy_rejects_fails_the_change(agent, start):
+    port = free_port()
+    contents = (
+        "defaults\nmode http\ntimeout client 5s\nfrontend web\n"
+        f"bind 127.0.0.1:{port}\nhttp-request return status 200\n"
+        'bind 127.0.0.1:{{ key "app/mode" }}\n'
+    )
+    haproxy = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin:/usr/bin")
+    child = {"command": [haproxy, "-W", "-db", "-f", "out"], "reload_signal": "SIGUSR2"}
+    put(agent, app__mode=str(free_port()))
+    block = rollout(port, "a", healthy={"timeout": "15s"})
+    tool = start("a", template={"contents": contents}, exec=child, rollout=block)
+    until_statuses(agent, "current")
+    for value, status in ((free_port(), 0), (agent.ports["http"], 2)):
+        put(agent, app__mode=str(value))
+        done = agent.run("rollout", "wait", PREFIX)
+        assert done.returncode == status, done
+    state, _ = until_statuses(agent, "failed")
+    assert state["Reason"] == "haproxy has rejected the reload"
+    tool.end()

@@ -92,15 +92,15 @@ def test_hosts_that_start_during_a_canary(agent, start, tool):
     assert f'rollout_waiting_to_start{{prefix="{PREFIX}"}} 1' in get(port, "/metrics")
     assert once.process.wait(60) == 14
 
-    # The canary has no cache, so it starts with its own retry.
-    canary.said("start two")
-    canary.end()
-    canary = start(tool, "a", canary="1h")
-    canary.said("start two")
-    canary.end()
-    state, _ = until_statuses(agent, "held")
-    assert state["Reason"] == "the host stopped twice during its trial"
+    # The waiting host replaces a canary that leaves while it is healthy.
+    until(
+        "its health",
+        lambda: all(m.has_passed for m in overview(agent).trial.members.values()),
+    )
     assert starts(new) == starts(once) == []
+    canary.end()
+    new.said("start two")
+    until_statuses(agent, "current")
 
 
 @both_tools
@@ -257,4 +257,4 @@ def test_the_drain_of_a_stopped_canary_is_no_failure(agent, start):
 
     until("a healthy canary", lambda: any(member.has_passed for member in members()))
     tool.end()
-    assert [member.is_interrupted for member in members()] == [True]
+    assert (members(), overview(agent).halt) == ([], "")

@@ -58,7 +58,7 @@ def test_a_fallback_that_crashes_is_followed_by_a_trial(cache, first):
 def test_a_crash_ends_the_tool_if_no_other_version_is_coming():
     fleet = Fleet(2, RULES, has_caches=True)
     halt(fleet)
-    restart(fleet)
+    restart(fleet, seconds=70)
     for host in fleet.hosts:
         host.crash_child()
     fleet.run(0.9)
@@ -79,7 +79,7 @@ def test_membership_follows_the_catalog_after_a_restart_in_a_halt(cache):
 
 
 def test_the_file_of_a_host_without_a_cache_needs_the_ledgers_key():
-    fleet = Fleet(2, RULES, has_caches=SEALED)
+    fleet = Fleet(2, replace(RULES, starts_early=False), has_caches=SEALED)
     halt(fleet)
     for host in fleet.hosts:
         assert b"good 0" not in host.disk["state"]
@@ -205,7 +205,7 @@ def test_a_host_reads_a_secret_without_a_version_when_another_has_numbered_it():
 
 
 def test_a_waiting_host_does_not_give_a_new_number_to_its_old_secret():
-    fleet = Fleet(1, replace(RULES, steps=()), secrets=(COUNTED,))
+    fleet = Fleet(1, replace(RULES, steps=(), starts_early=False), secrets=(COUNTED,))
     fleet.put_secret(COUNTED, "bad 1")
     fleet.run(60)
     waiting = fleet.add()

@@ -2,7 +2,6 @@
 
 import pytest
 from rollout_fleet import Fleet
-from rollout_operator import release
 from rollout_tools import SEALED
 from scale import scaled
 
@@ -19,9 +18,7 @@ def crash_loop(seed=0, survivors=0):
     cache = (True, SEALED, False)[seed % 3]
     fleet = Fleet(4, RULES, seed, has_caches=cache, has_history=True)
     fleet.put("mistake")
-    fleet.run(2)
-    release(fleet)
-    assert fleet.run(60, lambda: fleet.all_run("mistake") and fleet.is_complete)
+    assert fleet.run(120, lambda: fleet.all_run("mistake") and fleet.is_complete)
     fleet.crashing.add("mistake")
     for host in fleet.hosts[survivors:]:
         host.stop(is_graceful=True, back_in=2)
@@ -50,7 +47,7 @@ def test_a_bad_fix_reaches_only_one_of_the_hosts_that_are_up(seed):
     fleet.run(60)
     tried = {name for _, name, values in fleet.tried if values == ("bad fix",)}
     assert len(tried & {"host-0", "host-1"}) == 1
-    assert ("bad fix",) not in fleet.running()
+    assert [host.restarts for host in fleet.hosts[:2]].count(1) == 1
 
 
 @pytest.mark.parametrize("value", ["bad fix", "crashing fix"])
@@ -64,15 +61,16 @@ def test_a_fix_follows_one_that_did_not_work(value):
     assert fleet.run(200, lambda: fleet.is_complete)
 
 
-def test_a_pause_prevents_an_early_run_and_an_abort_ends_it():
+def test_a_pause_prevents_an_early_run_and_an_abort_causes_no_outage():
     fleet = crash_loop()
     assert fleet.operate("paused")
     fleet.put("fix")
     assert not fleet.run(20, lambda: ("fix",) in fleet.running())
     assert fleet.operate("resumed")
     assert fleet.run(10, lambda: fleet.all_run("fix"))
+    fleet.run(10)
     assert fleet.operate("aborted")
-    assert fleet.run(60, lambda: ("fix",) not in fleet.running())
+    assert not fleet.run(60, lambda: fleet.running() != [("fix",)] * 4)
 
 
 def test_hosts_that_crash_while_a_fix_is_pending_are_unavailable():

@@ -13,6 +13,8 @@ from pyconsul_toolkit.workload_settings import RolloutBlock
 
 
 class Target:
+    tool = None
+
     def __init__(self):
         self.accepted = asyncio.Event()
 

@@ -42,10 +42,11 @@ def test_an_early_host_follows_the_catalog_during_a_halt_and_gets_the_undo():
     assert fleet.run(30, lambda: fleet.all_run("good 0") and fleet.is_complete)
 
 
-def test_a_host_starts_with_a_fix_but_not_with_a_value_that_has_failed():
+def test_a_host_starts_with_a_fix_but_not_with_a_value_that_was_aborted():
     fleet = Fleet(2, RULES)
     fleet.put("bad 1")
-    fleet.run(20)
+    fleet.run(5)
+    assert fleet.operate("aborted")
     added = fleet.add(), fleet.add()
     fleet.run(5)
     fleet.put("unrelated", "app/OTHER")
@@ -80,5 +81,5 @@ def test_a_wiped_host_does_not_cache_a_release_that_crashes(cache):
     fleet.put("mistake")
     release(fleet)
     fleet.run(60)
-    assert all(host.exits for host in fleet.hosts[:2])
+    assert not any(host.exits for host in fleet.hosts[:2])
     assert fleet.all_run("good 0")

@@ -190,7 +190,8 @@ def test_hosts_that_stay_unhealthy_prove_nothing_until_one_recovers():
         host.is_sick = True
     fleet.put("good 1")
     fleet.run(150)
-    assert (len(fleet.tried), fleet.all_run("good 0")) == (2, True)
+    assert (fleet.tried, fleet.overview.trial) == ([], None)
+    assert not fleet.run(60, lambda: len(runners(fleet, "good 1")) > 1)
     assert fleet.overview.word == "waiting"
     assert " release " in next_step(fleet.overview).command
     fleet.hosts[0].is_sick = False
@@ -257,22 +258,22 @@ def test_a_key_that_failed_with_an_edit_waits_for_that_edit_to_change(text):
 
 @pytest.mark.parametrize("source", [VERSIONED, COUNTED])
 @pytest.mark.parametrize("command", ["revert", "resume"])
-def test_a_rotated_secret_does_not_retry_a_failed_key(source, command):
+def test_a_rotated_secret_arrives_without_the_failed_key(source, command):
     fleet = Fleet(2, CANARY, secrets=(source,), has_history=True)
     fleet.broken.add("new")
     fleet.put("new")
     fleet.run(40)
     fleet.put_secret(source, "rotated")
     fleet.run(40)
-    assert (len(fleet.tried), fleet.overview.word) == (1, "failed")
+    assert [values for *_, values in fleet.tried] == [("new",), *[("good 0",)] * 2]
+    assert {host.running[source] for host in fleet.hosts} == {("rotated",)}
+    assert fleet.overview.word == "failed"
     if command == "revert":
         revert(fleet)
     else:
         fleet.broken.clear()
         fleet.operate("resumed")
-    assert fleet.run(
-        100, lambda: all(h.running[source] == ("rotated",) for h in fleet.hosts)
-    )
+    assert fleet.run(100, lambda: fleet.is_complete)
 
 
 # Commands

@@ -138,7 +138,7 @@ def test_a_fix_does_not_wait_for_a_killed_canary_that_has_returned():
     assert fleet.run(2 * SESSION_TTL + 10, lambda: tries(fleet, "good 2"))
 
 
-def test_a_canary_that_does_not_return_fails_the_change():
+def test_a_canary_that_never_was_healthy_and_does_not_return_fails_the_change():
     fleet = Fleet(3, CANARY)
     canary(fleet, "good 1").stop(is_graceful=False)
     assert fleet.run(60, lambda: "which has stopped" in fleet.overview.stage)
@@ -346,7 +346,7 @@ def test_a_fleet_that_starts_with_a_change_proves_it_on_one_host(value):
 
 @pytest.mark.parametrize("has_rolled_back", [True, False])
 def test_a_waiting_host_uses_its_files_unless_a_trial_has_left_them(has_rolled_back):
-    fleet = Fleet(3, CANARY)
+    fleet = Fleet(3, WAITING)
     host = canary(fleet, "bad 1")
     fleet.run(60 * has_rolled_back)
     host.stop(is_graceful=False)
@@ -467,7 +467,7 @@ def test_a_refresh_passes_a_halt_and_keeps_the_previous_data():
 def test_a_host_that_restarts_during_the_halt_of_a_secret_gets_credentials(origin):
     fleet = Fleet(2, QUICK, secrets=(VERSIONED, ROTATED), **{origin: True})
     fleet.put("bad 1")
-    fleet.put_secret(VERSIONED, "new")
+    fleet.put_secret(VERSIONED, "bad 2")
     fleet.run(100)
     for host in fleet.hosts:
         host.stop(is_graceful=True, back_in=1)

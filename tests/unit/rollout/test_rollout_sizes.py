@@ -101,7 +101,9 @@ def test_hosts_start_after_their_own_keys_have_filled_the_ledger():
 
     shared = Shared()
     for number in range(20):
-        start = Admission(Rules(), Numbering({}), None, None, is_reload=False)
+        start = Admission(
+            Rules(), Numbering({}), None, None, is_reload=False, problem_of=lambda _: ""
+        )
         records = start.next(shared, host(number), None).shared.records("r")
         assert len(records[-1][1]) <= LEDGER_BYTES_MAX
         pairs = (KVPair(key=k, value=v, flags=SEMAPHORE_FLAGS) for k, v, _ in records)

@@ -48,6 +48,7 @@ class Held(NamedTuple):
     """The variables that are not from Vault; ``None`` if they cannot be told apart."""
     secrets: Mapping[str, str] = {}
     """The static secrets as JSON, by query."""
+    from_vault: Mapping[bytes, bytes] = {}
 
 
 class HeldVariables:
@@ -210,6 +211,11 @@ class HeldVariables:
         from_consul = self._collect(self._config.sources, results)
         return self._candidate(from_consul, results, version)
 
+    def with_secrets(self, data: Held, newest: Held) -> Held:
+        """Return ``data``, but with the static secrets of ``newest``."""
+        keys = data.variables if data.keys is None else data.keys
+        return newest._replace(variables={**keys, **newest.from_vault}, keys=data.keys)
+
     def digest(self, secret: Secret | None) -> str:
         """Return the digest of a static secret."""
         return secret_input(secret and secret.fields(str), self.memory).digest
@@ -254,9 +260,9 @@ class HeldVariables:
                 if secret is not None:
                     secrets[each.query[0]] = bytes(secret.data).decode()
         keys = {k: v for k, v in from_consul.items() if k not in self.live}
-        variables = keys | self._collect(config.secrets, results)
-        held = {k: v for k, v in variables.items() if k not in self.live}
-        return Candidate(Held(held, keys, secrets), inputs, version)
+        from_vault = self._collect(config.secrets, results)
+        held = {k: v for k, v in from_vault.items() if k not in self.live}
+        return Candidate(Held(keys | held, keys, secrets, held), inputs, version)
 
     def _input(self, source: KeySource, keys: KeyValues) -> Input:
         indexes = dict(zip((key for key, _ in keys), keys.indexes, strict=True))

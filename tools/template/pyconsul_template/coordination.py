@@ -79,7 +79,9 @@ class Coordination:
         self.adapter = adapter = Adapter(_plan(settings), self, link)
         adapter.quiet = QUIET_S, QUIET_MAX_S
         held.on_change, held.on_credential = adapter.changed, adapter.refresh
+        held.on_missing = adapter.recall
         self._has_runner = self._has_read = self._is_on_trial = False
+        self._reloaded = asyncio.Event()
         self._compiled: list[tuple[Texts, bool]] = []
         """The last texts that were checked, and whether each is valid."""
 
@@ -126,7 +128,9 @@ class Coordination:
         # A key that the newest version lacks must not end the tool before its choice.
         if self._is_on_trial or (runner.is_held and not self._settings.once):
             runner.on_error = self._trial.note_error
+        runner.on_template_reload = self._reloaded.set
         if is_reload:
+            self._reloaded.set()
             await self.adapter.link.reconnect(runner.settings.options)
             if runner.settings.coordination != self._settings.coordination:
                 log.warning("changes to rollout and register need a restart")
@@ -138,11 +142,24 @@ class Coordination:
     async def run(self) -> None:
         """Work until cancelled. Raises RunError if the host has nothing to run."""
         failure = self.adapter.failure
-        async with background(self.adapter.run()) as (task,):
-            await asyncio.wait((task, failure), return_when=asyncio.FIRST_COMPLETED)
+        async with background(self.adapter.run(), self._follow_edits()) as tasks:
+            await asyncio.wait((*tasks, failure), return_when=asyncio.FIRST_COMPLETED)
             if failure.done():
                 raise RunError(failure.result())
-            task.result()
+            next(task for task in tasks if task.done()).result()
+
+    async def _follow_edits(self) -> None:
+        """End the failure of a key that the templates have ceased to read."""
+        while await self._reloaded.wait():
+            await asyncio.sleep(QUIET_S)
+            held, engine = self.held, self._runner.engine
+            if (
+                held.shown is held.accepted
+                and engine.all_fetched()
+                and not engine.missing()
+            ):
+                self._reloaded.clear()
+                held.drop_changes({each.query for each in engine.wanted()})
 
     def _load(self) -> None:
         path = self._settings.rollout and self._settings.cache

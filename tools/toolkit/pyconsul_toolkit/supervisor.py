@@ -54,6 +54,8 @@ class Supervisor:
         """Why the child has not been notified of the last change, if that failed."""
         self.on_running: Callable[[bool], None] = lambda _: None
         """Called with ``True`` when a child starts, and ``False`` when it exits."""
+        self.on_reload: Callable[[int, int], None] = lambda _pid, _number: None
+        """Called before the child is sent its reload signal."""
         self.on_drain: Callable[[], None] = self.drained
         """Called to start a drain, if the rules ask for one."""
         self.on_kill: Callable[[], None] = lambda: None
@@ -211,6 +213,7 @@ class Supervisor:
             await asyncio.sleep(RELOAD_POLL_S)
         if not self.core.is_ending:
             self._say(f"sending the child {signals.name_of(number)}")
+            self.on_reload(process.pid, number)
             process.send(number)
             self._pacing = ReloadPacing(now(), handling)
 

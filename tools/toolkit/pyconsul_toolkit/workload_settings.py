@@ -149,7 +149,7 @@ class RolloutBlock(Block):
         one_of("wait", "start", "auto"),
         "auto",
         "Whether a host that has no released version should wait or start anyway. "
-        "With auto, it waits only if the newest version has failed.",
+        "With auto, it waits only if the newest version was aborted.",
     )
     probe = nested(FleetProbeBlock)
     promote = field(

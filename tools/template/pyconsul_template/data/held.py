@@ -35,6 +35,7 @@ from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
 Results = dict[Query, Any]
+Supply = Callable[[list[KVPair] | None], None]
 Snapshot = Candidate[Results]
 """The held results at one time. A query's first result is added to all snapshots."""
 
@@ -82,6 +83,8 @@ class HeldViews:
         """Called when a held result has a newer value."""
         self.on_credential: Callable[[], None] = lambda: None
         """Called when a credential waits for ``show``."""
+        self.on_missing: Callable[[str, Supply], None] = lambda _, supply: supply(None)
+        """Asks for the released keys of a source that only an earlier version reads."""
         self.uses_cached_texts = False
         """Whether the newest texts are invalid, until the first ``show``."""
         self.memory = Memory()
@@ -99,6 +102,9 @@ class HeldViews:
         """The name of each static secret's source."""
         self._cached: dict[str, msgspec.Raw] | None = None
         self._fallback: Snapshot | None = None
+        self._recalled: list[Snapshot] = []
+        self._asked: dict[Query, bool] = {}
+        """Whether each call of ``on_missing`` has had its result."""
         self._versions = Versions()
 
     @property
@@ -148,12 +154,24 @@ class HeldViews:
         is_settled = self._is_proposed and self.accepted is self.shown is self._proposed
         if not (is_settled or self.shown is None):
             queries = queries | self._newest.keys() - {TEXTS}
-        for query in self._results.keys() - queries:
+        self._drop(self._results.keys() - queries)
+        self._views.keep(queries)
+
+    def drop_changes(self, read: set[Query]) -> None:
+        """Forget the pending changes that edited templates no longer ``read``."""
+        old = self.accepted.data if self.accepted else {}
+        unread = self._newest.keys() - read - {TEXTS}
+        if gone := {q for q in unread if not _same(old.get(q), self._newest[q])}:
+            self._drop(gone)
+            self._is_proposed = False
+            self.on_change()
+
+    def _drop(self, queries: set[Query]) -> None:
+        for query in queries:
             del self._results[query]
             self._credentials.pop(query, None)
             self._forget(query)
         self._versions.keep(self._newest)
-        self._views.keep(queries)
 
     def changed(self, query: Query) -> None:
         """Handle a new result of a live query."""
@@ -205,6 +223,10 @@ class HeldViews:
     def request_of(self, source: str) -> Request | None:
         """Return the request for a static secret."""
         return next((r for r, name in self._secrets.items() if name == source), None)
+
+    def with_secrets(self, data: Results, newest: Results) -> Results:
+        """Return ``data``, but with the static secrets of ``newest``."""
+        return data | {q: d for q, d in newest.items() if isinstance(q, VaultQuery)}
 
     def digest(self, secret: Secret | None) -> str:
         """Return the digest of a static secret."""
@@ -259,17 +281,35 @@ class HeldViews:
         known: Snapshot = Candidate({}, {}, self.memory.version if uses_cache else 0)
         if uses_cache:
             self._fallback = known
+        else:
+            self._recalled = [*self._recalled[-1:], known]
         for query, data in self._newest.items():
             if uses_cache and self._restore(query, known):
                 continue
             if (pairs := found.keys.get(name := self._name(query))) is not None:
-                is_key = query.kind is Kind.KV_PAIR
-                data = (pairs[0] if is_key else pairs) if pairs else None
+                data = _result(query, pairs)
             self._add(known, query, found.secrets.get(name, data))
             if query.kind in _TYPES:
                 indexes = (pair.modify_index for pair in _pairs(data))
                 known.version = max(known.version or 0, *indexes, 0)
         return known
+
+    def _awaits_history(self, query: Query) -> bool:
+        """Complete a version from KV history, whose keys can name further keys."""
+        shown = self.shown
+        if not (shown and shown in self._recalled and query.kind in _TYPES):
+            return False
+
+        def supply(pairs: list[KVPair] | None) -> None:
+            self._asked[query] = True
+            if pairs is not None and query not in shown.data:
+                self._add(shown, query, _result(query, pairs))
+            self.changed(query)
+
+        if query not in shown.data and query not in self._asked:
+            self._asked[query] = False
+            self.on_missing(self._name(query), supply)
+        return not self._asked.get(query, True)
 
     def _restore(self, query: Query, snapshot: Snapshot) -> bool:
         """Add a query's cached result to a snapshot; return whether there is one."""
@@ -287,7 +327,7 @@ class HeldViews:
 
     def _update(self, query: Query, result: _HeldResult) -> bool:
         """Record a query's live result; return whether templates see a change."""
-        if not result.live.ready:
+        if not result.live.ready or self._awaits_history(query):
             return False
         data = result.live.data
         if isinstance(query, VaultQuery) and _expires(query, data, result.data):
@@ -399,6 +439,10 @@ class HeldViews:
         if not source.datacenter:
             self._versions.update(query, len(pairs), newest, max(index, newest))
         return data, index
+
+
+def _result(query: Query, pairs: list[KVPair]) -> Any:
+    return (pairs[0] if query.kind is Kind.KV_PAIR else pairs) if pairs else None
 
 
 def _pairs(data: Any) -> list[KVPair]:

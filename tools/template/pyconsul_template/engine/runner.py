@@ -122,6 +122,7 @@ class Runner:
         """If set, it is called for a failed pass, which then does not end the run."""
         self.source_of: Callable[[TemplatePlan], TemplateSource] = attrgetter("source")
         """Returns what to compile for a template, which a rollout can hold back."""
+        self.on_template_reload: Callable[[], None] = lambda: None
         self.on_edit: Callable[[], None] | None = None
         """If set, it is called for an edited template, which is then not compiled."""
         self._edited: set[Path] = set()
@@ -546,6 +547,7 @@ class Runner:
             return
         self.states[index].source_error = ""
         log.warning("%s: the template was reloaded", plan.name)
+        self.on_template_reload()
         self.engine.touch(index, now)
 
     def _report_outage(self) -> None:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
+from pyconsul_client.records import KVPair
 from pyconsul_client.rollout.stamps import Candidate, key_source
 from pyconsul_client.watches.debounce import Burst
 
@@ -22,8 +24,7 @@ from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .children import Children
-from .driver import RETRY_MAX_S, RETRY_S, ApplyError, Rollout, make_host
-from .messages import Recalled
+from .driver import PROBE_S, RETRY_MAX_S, RETRY_S, ApplyError, Rollout, make_host
 from .restart_cache import RestartCache
 from .status import RolloutStatus
 from .tool import Tool
@@ -60,7 +61,7 @@ class Adapter(Generic[T]):
     def __init__(
         self, plan: Plan, tool: Tool[T], link: AgentLink, random: Random | None = None
     ) -> None:
-        self._plan, self._tool, self.link = plan, tool, link
+        self._plan, self.tool, self.link = plan, tool, link
         self._random = random or Random()
         loop = asyncio.get_running_loop()
         self._now = loop.time
@@ -81,7 +82,7 @@ class Adapter(Generic[T]):
         self._burst: Burst | None = None
         self._quiet: Candidate[T] | None = None
         """The last data that has passed the quiet period."""
-        self._is_offline = self._must_reload = self._is_applying = False
+        self._is_offline = self._must_reload = False
         self._must_save, self._saving = asyncio.Event(), asyncio.Lock()
         self._is_saved = True
 
@@ -98,8 +99,9 @@ class Adapter(Generic[T]):
         """Request or withdraw a refresh, according to the tool's ``pending_lease``."""
         if self.rollout is None:
             return
-        if (lease_s := self._tool.pending_lease()) is None:
-            self.rollout.cancel_refresh()
+        if (lease_s := self.tool.pending_lease()) is None:
+            self.rollout.host.cancel_refresh()
+            self.rollout.wake()
         else:
             self.rollout.refresh(lease_s)
 
@@ -107,6 +109,15 @@ class Adapter(Generic[T]):
         """Choose the data for reloaded settings, and then call the tool's ``begin``."""
         self._must_reload = True
         self._changed.set()
+
+    def recall(self, name: str, supply: Callable[[list[KVPair] | None], None]) -> None:
+        """Supply a source's released keys, or ``None`` if KV history lacks them."""
+
+        async def read(rollout: Rollout[T]) -> None:
+            supply(await rollout.store.released(rollout.host.shared.ledger, name))
+
+        assert self.rollout is not None
+        self._tasks.create_task(read(self.rollout))
 
     def status(self) -> RolloutStatus | None:
         """Return the status of the rollout, once the host takes part in one."""
@@ -135,7 +146,7 @@ class Adapter(Generic[T]):
     # The start
 
     async def _roll_out(self, block: RolloutBlock) -> None:
-        plan, tool, held = self._plan, self._tool, self._tool.held
+        plan, tool, held = self._plan, self.tool, self.tool.held
         self._tasks.create_task(
             self.children.follow_fallback(self._has_next, self._warn, self._crashed)
         )
@@ -149,11 +160,11 @@ class Adapter(Generic[T]):
             is_brief=plan.is_brief,
             random=self._random,
         )
-        host.problem_of = tool.problem_of
+        host.connect(tool.problem_of, held.with_secrets)
         rollout = Rollout(
             block, host, self, self.link, self._registration, self._random
         )
-        self.rollout, rollout.while_waiting = rollout, tool.while_waiting
+        self.rollout = rollout
         if held.accepted is not None:
             host.adopt(held.accepted)
         elif self._is_offline:
@@ -170,7 +181,7 @@ class Adapter(Generic[T]):
 
     async def _first_inputs(self) -> Candidate[T]:
         """Return the newest inputs, or the cached ones if they cannot be read."""
-        tool, is_waiting = self._tool, False
+        tool, is_waiting = self.tool, False
         while True:
             if tool.newest() is not None:
                 await self.load_cache()
@@ -190,12 +201,13 @@ class Adapter(Generic[T]):
     async def _give_up_on_ledger(self, rollout: Rollout[T], problem: str) -> None:
         await asyncio.sleep(OFFLINE_S)
         if not self.is_admitted:
-            rollout.unreachable(problem)
+            rollout.host.unreachable(problem)
+            rollout.wake()
 
     async def _await_admission(self, rollout: Rollout[T]) -> None:
-        tool, host, is_waiting = self._tool, rollout.host, False
+        tool, host, is_waiting = self.tool, rollout.host, False
         proposed: object = None
-        early_at = math.inf
+        early_at, has_output = math.inf, False
         while not self.is_admitted:
             if (newest := tool.newest()) is not None and host.accepted is None:
                 state = newest, tool.problem_of(newest)
@@ -206,22 +218,23 @@ class Adapter(Generic[T]):
             if host.is_waiting and not is_waiting:
                 is_waiting = True
                 has_output = self._wait_to_start(was_on_trial=host.was_on_trial)
-                if tool.has_live_data or not has_output:
-                    early_at = self._now() + EARLY_S
+                early_at = self._now() + EARLY_S
             if self._now() >= early_at:
-                rollout.start_early()
+                early_at, is_due = math.inf, tool.has_live_data or not has_output
+                host.waiting(has_output=has_output, is_due=is_due)
+                rollout.wake()
             await wait_for(self._changed, WAIT_POLL_S if is_waiting else POLL_S)
 
     def _wait_to_start(self, *, was_on_trial: bool) -> bool:
         """Return whether the tool can use its earlier output for now."""
-        is_proven = not (was_on_trial or self._tool.held.memory.is_on_trial)
-        if has_output := self._tool.wait_to_start(may_use_output=is_proven):
+        is_proven = not (was_on_trial or self.tool.held.memory.is_on_trial)
+        if has_output := self.tool.wait_to_start(may_use_output=is_proven):
             self.children.begin_fallback()
         return has_output
 
     async def _await_output(self) -> None:
         """Use the existing output if the cache lacks something, such as membership."""
-        tool, is_waiting = self._tool, False
+        tool, is_waiting = self.tool, False
         while not tool.is_complete:
             if self._is_offline and tool.outage and not is_waiting:
                 is_waiting = True
@@ -233,7 +246,7 @@ class Adapter(Generic[T]):
 
     async def _complete(self, rollout: Rollout[T]) -> None:
         """Treat changes like a reload while the tool waits for data to be created."""
-        tool, held = self._tool, self._tool.held
+        tool, held = self.tool, self.tool.held
         while held.accepted and held.accepted.is_incomplete:
             newest = tool.newest() or held.accepted
             if tool.is_complete:
@@ -247,14 +260,13 @@ class Adapter(Generic[T]):
             else:
                 await asyncio.sleep(POLL_S)
 
-    def _has_next(self) -> bool:
-        """Return whether a version that has not failed is on its way to this host."""
-        status = self.rollout.host.record().status if self.rollout else "current"
-        return status not in ("current", "held", "failed")
+    def _has_next(self, is_start: bool) -> bool:
+        return bool(self.rollout and self.rollout.host.has_next(is_start=is_start))
 
     def _crashed(self, crashes: int) -> None:
         if self.rollout is not None:
-            self.rollout.set_crashes(crashes)
+            self.rollout.host.set_crashes(crashes)
+            self.rollout.wake()
 
     def _warn(self, text: str) -> None:
         assert self._plan.rollout is not None
@@ -268,7 +280,7 @@ class Adapter(Generic[T]):
         while True:
             if self._quiet_in() <= 0:
                 self._burst = None
-            if (newest := self._tool.newest()) is not None:
+            if (newest := self.tool.newest()) is not None:
                 self._offer(rollout, newest)
             if self._burst is None:
                 self.refresh()
@@ -280,7 +292,7 @@ class Adapter(Generic[T]):
         return math.inf if self._burst is None else self._burst.left(self._now())
 
     def _offer(self, rollout: Rollout[T], newest: Candidate[T]) -> None:
-        if self._is_offline and (accepted := self._tool.held.accepted):
+        if self._is_offline and (accepted := self.tool.held.accepted):
             # A host that has started without any keys has yet to choose a version.
             self._is_offline = False
             self._must_reload |= not any(map(key_source, accepted.reads))
@@ -311,7 +323,7 @@ class Adapter(Generic[T]):
 
     async def _save(self) -> None:
         async with self._saving:
-            await self._tool.save()
+            await self.tool.save()
         if self._cache is not None:
             await self._cache.save()
         self._is_saved = not self._must_save.is_set()
@@ -331,12 +343,13 @@ class Adapter(Generic[T]):
         if is_first and is_older and not self._plan.is_brief:
             self.children.begin_fallback()
         self.is_admitted = True
-        self._tool.begin()
+        self.tool.begin()
         self._changed.set()
 
     async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> bool:
         """Put a candidate into effect; return whether that changed anything."""
-        tool, children = self._tool, self.children
+        tool, children = self.tool, self.children
+        turn = self.rollout and self.rollout.host.turn
         if on_trial and (problem := tool.problem_of(candidate)):
             raise ApplyError(problem)
         if on_trial and not tool.held.memory.is_on_trial:
@@ -346,10 +359,12 @@ class Adapter(Generic[T]):
                 await tool.save()
         is_rollback = children.is_on_trial and not on_trial
         # This call continues one that was cancelled.
-        has_effect = is_rollback or (self._is_applying and tool.progress().has_effect)
+        has_effect = is_rollback or (
+            children.is_applying and tool.progress().has_effect
+        )
         if on_trial:
             children.begin_trial()
-        self._is_applying = True
+        children.is_applying = True
         tool.apply(candidate, on_trial=children.is_on_trial)
         if not self.is_admitted:
             self.begin(candidate)
@@ -360,21 +375,29 @@ class Adapter(Generic[T]):
             elif progress.is_over:
                 children.revive()
             if progress.is_over and children.are_settled:
-                break
+                if turn and on_trial:
+                    turn.obstacle = await children.rejection()
+                if not (turn and turn.obstacle):
+                    break
+                await asyncio.sleep(PROBE_S)
             await asyncio.sleep(POLL_S)
-        self._is_applying = False
+        children.is_applying = False
         if not on_trial and (is_rollback or tool.held.memory.is_on_trial):
             self._end_trial()
+            if turn is not None and turn.was_unhealthy:
+                children.begin_fallback()
         return has_effect or progress.has_effect
 
     async def verify(self) -> None:
         """Raise ApplyError if the output or a child has failed its trial."""
         if not self.children.is_on_trial:
             return
-        progress = self._tool.progress()
+        progress = self.tool.progress()
         problem = progress.problem or self.children.failure(
             is_notified=progress.is_over
         )
+        if not (problem or self.children.is_applying):
+            problem = await self.children.rejection()  # A new worker can exit again.
         if problem:
             raise ApplyError(problem)
         if progress.is_over:
@@ -382,15 +405,15 @@ class Adapter(Generic[T]):
 
     def accept(self, candidate: Candidate[T]) -> None:
         """Keep data that has passed its trial, or needs none."""
-        self._tool.held.accept(candidate)
+        self.tool.held.accept(candidate)
         if self.children.is_on_trial:
             self._end_trial()
         self.remember()
         self._changed.set()
 
     def _end_trial(self) -> None:
-        self._tool.held.memory.is_on_trial = False
-        self._tool.end_trial()
+        self.tool.held.memory.is_on_trial = False
+        self.tool.end_trial()
         self.children.release()
         self.remember()
 
@@ -398,15 +421,3 @@ class Adapter(Generic[T]):
         """End the tool with an error."""
         if not self.failure.done():
             self.failure.set_result(reason)
-
-    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[T]:
-        """Return the cached or the newest data, but with the sources in ``found``."""
-        return self._tool.held.recalled(found, uses_cache=uses_cache)
-
-    async def read_secret(self, source: str, version: int = 0) -> Any:
-        """Read a static secret from Vault again; raises ClientError or LookupError."""
-        return await self._tool.read_secret(source, version)
-
-    def digest(self, secret: Any) -> str:
-        """Return the digest of a static secret."""
-        return self._tool.held.digest(secret)

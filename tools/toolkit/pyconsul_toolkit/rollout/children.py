@@ -12,6 +12,7 @@ from ..agent_link import wait_for
 from ..registration import Registration
 from ..supervisor import Supervisor
 from ..supervisor_rules import RESTART_MAX_S, RESTART_S, STEADY_S
+from .workers import Workers
 
 
 class Children:
@@ -27,6 +28,8 @@ class Children:
         """When the children last started with older data than the newest."""
         self._inherited: dict[Supervisor, int] = {}
         """The restart counts of the processes whose exit is the fallback's fault."""
+        self.is_applying = False
+        self._workers: dict[int, Workers] = {}
         self._exited = asyncio.Event()
 
     def supervise(self, children: Sequence[Supervisor]) -> None:
@@ -37,7 +40,7 @@ class Children:
                 self._attach(child)
 
     def _attach(self, child: Supervisor) -> None:
-        child.on_running = self._running
+        child.on_running, child.on_reload = self._running, self._reloading
         if self.is_on_trial or self._fallback_at is not None:
             child.core.begin_trial()
         if (registration := self._registration) is not None:
@@ -51,6 +54,17 @@ class Children:
             self._registration.running(is_running)
         if not is_running:
             self._exited.set()
+
+    def _reloading(self, pid: int, signal: int) -> None:
+        if self.is_on_trial and self.is_applying:
+            self._workers[pid] = Workers(pid, signal)
+
+    async def rejection(self) -> str:
+        """Return an error if a child has only workers from before the change."""
+        for workers in [*self._workers.values()]:
+            if problem := await asyncio.to_thread(workers.problem):
+                return problem
+        return ""
 
     def detach(self) -> None:
         """Let the children continue without a rollout and a registration."""
@@ -79,6 +93,7 @@ class Children:
     def release(self) -> None:
         """Treat an exit as usual again, including one that has already happened."""
         self.is_on_trial, self._fallback_at, self._inherited = False, None, {}
+        self._workers.clear()
         for child in self._children:
             child.end_trial()
 
@@ -115,7 +130,7 @@ class Children:
 
     async def follow_fallback(
         self,
-        has_next: Callable[[], bool],
+        has_next: Callable[[bool], bool],
         warn: Callable[[str], None],
         set_crashes: Callable[[int], None],
     ) -> None:
@@ -128,10 +143,12 @@ class Children:
             await wait_for(self._exited, math.inf)
             if self._fallback_at is None or not self.have_crashed:
                 continue
-            if not (has_next() and any(c.core.trial_exit for c in self._children)):
+            is_young = self._now() - self._fallback_at < STEADY_S
+            has_failed = any(child.core.trial_exit for child in self._children)
+            if not (has_failed and has_next(is_young)):
                 self.release()
                 continue
-            crashes = crashes + 1 if self._now() - self._fallback_at < STEADY_S else 1
+            crashes = crashes + 1 if is_young else 1
             warn("the child fails with the previous version; waiting for the next one")
             set_crashes(crashes)
             await asyncio.sleep(backoff_delay(crashes, RESTART_S, RESTART_MAX_S))

@@ -30,8 +30,9 @@ from .host.admission import Admission
 from .host.numbering import Numbering
 from .host.pacing import Pacing
 from .host.planner import Plan, Planner
+from .host.recovery import Recovery
 from .host.reports import after_stop, with_results
-from .host.steps import Steps
+from .host.steps import BASELINE_S, Steps
 from .host.turn import Turn
 from .host.view import View
 from .host.workload import Workload
@@ -56,12 +57,11 @@ class Host(Generic[T]):
         self.rules = rules
         self.session = ""
         """The host's session, which the caller keeps alive and replaces."""
-        self.problem_of: Callable[[Candidate[T]], str] = lambda _: ""
-        """Returns why the tool cannot start with a candidate, or ``""``."""
         self._pacing = Pacing(random)
         self._view = View(name)
         key = f"{random.getrandbits(48):012x}"
-        self._own = Workload(name, key, rules, wanted, self._pacing, memory)
+        self._own = Workload(name, key, rules, wanted, self._pacing)
+        self._recovery = Recovery(self._own)
         self.actions = self._own.actions
         """The caller removes the actions that it performs."""
         self._steps = Steps(rules)
@@ -71,6 +71,10 @@ class Host(Generic[T]):
         self._holding: set[str] = set()
         """The sessions with which this host might hold a slot."""
         self._awaits_probe = False
+        self.needs_baseline = False
+        """Whether the host could begin a change, and needs a recent ``measured``."""
+        self._attempt: Turn[T] | None = None
+        """The version that an unhealthy host tries as soon as it gets a slot."""
         self._missed: Marks = {}
         """The last missed release that the host has looked for in KV history."""
         # The write that is under way
@@ -105,14 +109,10 @@ class Host(Generic[T]):
         return self._own.is_leading(self.shared)
 
     @property
-    def needs_baseline(self) -> bool:
+    def needs_health(self) -> bool:
         """Whether the caller must keep reporting the host's health to ``measured``."""
-        return self._own.needs_baseline(self.shared)
-
-    @property
-    def needs_readiness(self) -> bool:
-        """Whether the caller must keep reporting the host's health to ``checked``."""
-        return not (self.accepted is None or self.turn or self.rules.is_brief)
+        runs = self.accepted or (self._own.start and self._own.start.has_output)
+        return bool(runs) and not (self.turn or self.rules.is_brief)
 
     @property
     def needs_fleet_probe(self) -> bool:
@@ -139,7 +139,20 @@ class Host(Generic[T]):
         """Return what the host publishes about itself."""
         return self._own.record(self.shared, is_outdated=self._view.is_outdated)
 
+    def has_next(self, *, is_start: bool) -> bool:
+        """Return whether a crashed child is worth a wait for another version."""
+        is_pending = self.record().status not in ("current", "held", "failed")
+        return is_pending or (is_start and self._recovery.has_untried(self.shared))
+
     # The host's data and health
+
+    def connect(
+        self,
+        problem_of: Callable[[Candidate[T]], str],
+        with_secrets: Callable[[T, T], T],
+    ) -> None:
+        """Supply the functions of ``tool.py`` that look at the data."""
+        self._own.problem_of, self._own.with_secrets = problem_of, with_secrets
 
     def start(self, fallback: Candidate[T] | None, accepted: Inputs | None) -> None:
         """Ask for a ``Start``, or for a trial with which the host starts.
@@ -154,18 +167,17 @@ class Host(Generic[T]):
             accepted,
             fallback,
             is_reload=is_reload,
-            has_rolled_back=self._own.memory.has_rolled_back,
-            problem_of=self.problem_of,
+            problem_of=self._own.problem_of,
         )
         self._own.choose(self.shared)
         self._pacing.is_fresh = False
         self._pacing.wake()
 
-    def start_early(self) -> None:
-        """End the wait for a first version, unless the newest one has failed."""
-        own = self._own
-        if own.start is not None and own.accepted is None and self._claim is None:
-            own.conclude(own.start.early(self.shared, self.wanted))
+    def waiting(self, *, has_output: bool, is_due: bool) -> None:
+        """Report the state of a tool that waits to start; see ``Admission``."""
+        if (start := self._own.start) is not None:
+            start.has_output, start.is_due = has_output, is_due
+            self._own.condition.reset("unknown", is_start=True)
 
     def reload(self) -> None:
         """Ask for the ``Start`` of a reload, after the proposal of its data."""
@@ -189,7 +201,7 @@ class Host(Generic[T]):
         own = self._own
         if candidate is not self.wanted or is_quiet != own.is_quiet:
             trial, own.is_quiet = self.shared.ledger.trial, is_quiet
-            own.baseline.forget_fleet()
+            self._steps.baseline_until = -math.inf  # It can be a response to errors.
             own.backlog.add(candidate, is_during_trial=bool(trial and trial.members))
             self._view.is_outdated = False
             self._pacing.reread()
@@ -222,27 +234,20 @@ class Host(Generic[T]):
             self._own.finish(turn)
 
     def measured(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health before a change; ``None`` if it is unknown."""
-        if self.needs_baseline:
-            self._own.baseline.measured(now, is_healthy)
-
-    def checked(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health with its accepted data; ``None`` if unknown."""
-        if self.needs_readiness:
-            self._own.readiness.measured(now, is_healthy and not self._own.crashes)
+        """Report the host's health between its turns; ``None`` if it is unknown."""
+        if self.needs_health:
+            self._own.condition.measured(now, is_healthy)
 
     def set_crashes(self, crashes: int) -> None:
         """Report how often in a row the fallback has crashed, or 0 at its restart."""
-        self._own.crashes = crashes
-        if crashes:
-            self._own.readiness.reset("failing", is_start=True)
+        self._own.set_crashes(crashes)
 
     def probed(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health since ``applied``; ``None`` if it is unknown."""
         if (turn := self.turn) is None or not turn.is_applied:
             return
         if turn.probed(now, is_healthy, self.rules):
-            self.failed(now, "it became unhealthy during the canary period")
+            self._own.fail(now, "it became unhealthy during the canary period")
         elif turn.has_passed and not (turn.trial or turn.is_over):
             self._own.finish(turn)
 
@@ -251,7 +256,8 @@ class Host(Generic[T]):
         trial = self.shared.ledger.trial
         if trial is None or not self.is_leading:
             if self._awaits_probe:
-                self._own.baseline.fleet_measured(now, is_failing=bool(problem))
+                self._steps.baseline_until = now + BASELINE_S
+                self._steps.was_failing = bool(problem)
                 self._awaits_probe = False
             return
         if problem and not (trial.probe_was_failing or trial.skips_probe):
@@ -261,18 +267,31 @@ class Host(Generic[T]):
 
     def failed(self, now: float, reason: str) -> None:
         """Report a failure of the turn. ``reason`` is published, so it has no data."""
+        if self.turn is not None:
+            self.turn.is_applied = False
         self._own.fail(now, reason)
 
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
-        self._own.tick(now)
-        self._own.follow(now, self.shared)
-        if self._own.is_down and self._pacing.is_fresh:
-            is_usable = not self.problem_of(self._own.wanted)
-            if is_usable and all(i.mark for i in self._own.wanted.inputs.values()):
-                self._own.begin_early(now, self.shared)
-        if not self.needs_baseline:
-            self._own.baseline.clear()
+        own, self._attempt = self._own, None
+        own.tick(now)
+        own.follow(now, self.shared)
+        if self._pacing.is_fresh and self._claim is None and not own.has_stopped:
+            turn, needs_slot = self._recovery.choose(now, self.shared) or (None, True)
+            if turn and not needs_slot:
+                self._begin(now, turn)
+            else:
+                self._attempt = turn
+        if self.needs_baseline != own.needs_baseline(self.shared):
+            self.needs_baseline, own.condition.is_failing = (
+                not self.needs_baseline,
+                None,
+            )
+
+    def _begin(self, now: float, turn: Turn[T]) -> None:
+        if turn.was_unhealthy and turn.kind == "change":
+            self._recovery.begun(now, self.shared, turn)
+        self._own.begin(now, turn)
 
     def deadline(self, now: float) -> float:
         """Return when ``tick`` and ``request`` are due, after a call at ``now``."""
@@ -329,7 +348,7 @@ class Host(Generic[T]):
         if turn.has_passed and turn is not own.turn:
             return
         turn.session = session
-        own.begin(now, turn)
+        self._begin(now, turn)
         if own.start is not None and own.accepted is not None:
             self.reload()
         own.start = None
@@ -340,10 +359,10 @@ class Host(Generic[T]):
         if not is_same:
             self._pacing.after_mismatch(now)
 
-    def recalled(self, candidate: Candidate[T] | None) -> None:
+    def recalled(self, request: Recall, candidate: Candidate[T] | None) -> None:
         """Report the data that a ``Recall`` has found, if any."""
         if self._own.start is not None:
-            self._own.start.recalled = candidate
+            self._own.start.recalled(request, candidate)
             return
         self._missed = self._own.missed_release(self.shared)
         if candidate is not None and self._missed:
@@ -355,8 +374,7 @@ class Host(Generic[T]):
         own = self._own
         if own.start is None:
             return
-        is_avoided = own.start.avoids(self.shared, own.wanted)
-        is_usable = not (is_avoided or self.problem_of(own.wanted))
+        is_usable = not own.problem_of(own.wanted)
         if is_write and is_usable and own.decide(self.shared).may_run:
             own.conclude(Start(own.wanted))
         else:
@@ -393,7 +411,7 @@ class Host(Generic[T]):
             return Recall(missed, self.wanted.members(missed))
         if not self.session:
             return Watch() if own.start else None
-        return self._pursue(now, self._planner.plan(now, self.session))
+        return self._pursue(now, self._planner.plan(now, self.session, self._attempt))
 
     @property
     def _is_involved(self) -> bool:
@@ -428,7 +446,7 @@ class Host(Generic[T]):
     def _admit(self) -> Request | None:
         """Decide a start or a reload, unless the host must wait or needs a trial."""
         start, view = self._own.start, self._view
-        result = start and start.next(self.shared, self.wanted, view.live, view.records)
+        result = start and start.next(self.shared, self.wanted, view.live)
         if isinstance(result, Write | Fetch | Recall):
             return result
         self._own.conclude(result)
@@ -437,7 +455,7 @@ class Host(Generic[T]):
     def _pursue(self, now: float, plan: Plan[T]) -> Request | None:
         """Return the next request on the way to the plan's write."""
         view, is_write = self._view, plan.goal != self.shared
-        needs_probe = plan.needs_probe and not self._own.baseline.knows_fleet(now)
+        needs_probe = plan.needs_probe and now > self._steps.baseline_until
         self._awaits_probe &= needs_probe
         if is_write and not (self._pacing.has_waited or self.is_leading):
             if not view.hosts:

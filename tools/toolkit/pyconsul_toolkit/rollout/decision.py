@@ -104,15 +104,6 @@ def decide_about(
     return decision
 
 
-def has_failed_writes(shared: Shared, candidate: Candidate[T], names: Marks) -> bool:
-    """Return whether any of the named sources still has a write that has failed."""
-    return any(
-        _has_writes_of(shared, failure, name, candidate.inputs[name], None)
-        for failure in shared.ledger.failures
-        for name in failure.changed.keys() & names.keys()
-    )
-
-
 def _has_writes_of(
     shared: Shared, failure: Failure, name: str, read: Input, accepted: Input | None
 ) -> bool:
@@ -171,7 +162,10 @@ def vouched(shared: Shared, accepted: Candidate[T], wanted: Candidate[T]) -> Sha
         for name, mark in ledger.unreleased(changes(wanted.marks, marks)).items()
         if name in marks and name not in unreleased and name not in different
     }
-    return shared.released(restored, is_change=False) if restored else shared
+    if not restored:
+        return shared
+    shared = shared.released(restored, is_change=False)
+    return shared if shared.state.halt else shared.pruned()
 
 
 def changes(marks: Marks, before: Marks) -> dict[str, Mark]:

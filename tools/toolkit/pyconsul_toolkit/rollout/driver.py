@@ -42,6 +42,7 @@ from .messages import (
 from .rules import Rules, Step
 from .status import RolloutStatus
 from .store import Store
+from .tool import Tool
 
 T = TypeVar("T")
 
@@ -65,6 +66,8 @@ class ApplyError(Exception):
 
 class Target(Protocol[T]):
     """The files or the child to which a tool applies its data."""
+
+    tool: Tool[T]
 
     def begin(self, candidate: Candidate[T]) -> None:
         """Let a start or a reload proceed with ``candidate``."""
@@ -91,18 +94,6 @@ class Target(Protocol[T]):
 
     def give_up(self, reason: str) -> None:
         """Stop the child, and end the tool with an error."""
-        ...
-
-    def recalled(self, found: Recalled, *, uses_cache: bool) -> Candidate[T]:
-        """Return the cached or the newest data, but with the sources in ``found``."""
-        ...
-
-    async def read_secret(self, source: str, version: int = 0) -> Any:
-        """Read a static secret from Vault again; raises ClientError or LookupError."""
-        ...
-
-    def digest(self, secret: Any) -> str:
-        """Return the digest of a static secret."""
         ...
 
 
@@ -167,13 +158,11 @@ class Rollout(Generic[T]):
     ) -> None:
         self._random = random or Random()
         self.host = host
-        self.while_waiting = "the child starts when the rollout continues"
-        """What the log says about a tool that has nothing to start with."""
         self._block = block
         self._prefix = block.lock
-        self._target = target
+        self._target, self._tool = target, target.tool
         self._link = link
-        self._store = Store(link, block.lock)
+        self.store = Store(link, block.lock)
         self._registration = registration
         self._now = asyncio.get_running_loop().time
         self._wake = asyncio.Event()
@@ -186,7 +175,7 @@ class Rollout(Generic[T]):
         self._request: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
         self._measuring: asyncio.Task[None] | None = None
-        self._checking: asyncio.Task[None] | None = None
+        self._is_baseline = False
         self._is_watching = False
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, self._random.random)
         self._health: Health | None = None
@@ -218,25 +207,8 @@ class Rollout(Generic[T]):
         self.host.refresh(self._now() + min(delay, lease_s * LEASE_SHARE or delay))
         self._wake.set()
 
-    def cancel_refresh(self) -> None:
-        """Report that the data of the pending refresh has changed back."""
-        self.host.cancel_refresh()
-        self._wake.set()
-
-    def set_crashes(self, crashes: int) -> None:
-        """Report the state of the fallback, as for ``Host.set_crashes``."""
-        self.host.set_crashes(crashes)
-        self._wake.set()
-
-    def start_early(self) -> None:
-        """End the wait for a first version, as for ``Host.start_early``."""
-        self.host.start_early()
-        if self.host.actions:
-            self._wake.set()
-
-    def unreachable(self, problem: str) -> None:
-        """Let a start proceed without the response to its request."""
-        self.host.unreachable(problem)
+    def wake(self) -> None:
+        """Act on an event that the caller has reported to ``host``."""
         self._wake.set()
 
     def status(self) -> RolloutStatus:
@@ -300,10 +272,10 @@ class Rollout(Generic[T]):
         self._probing = self._kept(
             self._probing, host.needs_fleet_probe, self._probe_fleet
         )
-        self._measuring = self._kept(
-            self._measuring, host.needs_baseline, self._measure
-        )
-        self._checking = self._kept(self._checking, host.needs_readiness, self._check)
+        if self._is_baseline != host.needs_baseline:  # The next result is due now.
+            self._is_baseline = host.needs_baseline
+            self._measuring = self._kept(self._measuring, False, self._measure)
+        self._measuring = self._kept(self._measuring, host.needs_health, self._measure)
         if (record := host.record()) != self._record:
             if self._record.status == "current":
                 self._pending_since = now
@@ -336,7 +308,8 @@ class Rollout(Generic[T]):
             )
             level = "warn"
             text = (
-                f"{version} {verdict}; {self.while_waiting}: the host {record.waiting}"
+                f"{version} {verdict}; {self._tool.while_waiting}: "
+                f"the host {record.waiting}"
             )
         elif record.status == "failed" and not record.is_rolling_back:
             level, text = "warn", f"rolled back {version}"
@@ -424,29 +397,18 @@ class Rollout(Generic[T]):
         self._wake.set()
 
     async def _measure(self) -> None:
-        """Find out whether the host is already unhealthy before its next change."""
-        block, registration = self._block.healthy, self._registration
-        health = Health(block, self._link, registration, self._now, is_baseline=True)
-        delay = PROBE_S
-        while True:
-            is_healthy = await health.measure()
-            self.host.measured(self._now(), is_healthy)
-            self._wake.set()
-            await asyncio.sleep(BASELINE_PROBE_S if is_healthy else delay)
-            delay = min(2 * delay, BASELINE_PROBE_S)
-
-    async def _check(self) -> None:
         """Keep the health in the host's record up to date between its changes."""
         block, registration = self._block.healthy, self._registration
         health = Health(block, self._link, registration, self._now, is_baseline=True)
         while True:
             is_healthy = await health.measure()
-            self.host.checked(self._now(), is_healthy)
-            if is_healthy and not self._record.health:
+            self.host.measured(self._now(), is_healthy)
+            if is_healthy and not (self._record.health or self._is_baseline):
                 await asyncio.sleep(IDLE_PROBE_S)
                 continue
             self._wake.set()
-            is_starting = is_healthy or self._record.health == "unknown"
+            state = self._record.health
+            is_starting = state == "unknown" or (is_healthy and state)
             await asyncio.sleep(PROBE_S if is_starting else BASELINE_PROBE_S)
 
     async def _probe_fleet(self) -> None:
@@ -490,21 +452,21 @@ class Rollout(Generic[T]):
     async def _write(self, request: Write) -> None:
         is_stored = False
         try:
-            is_stored = await self._store.write(request.shared)
+            is_stored = await self.store.write(request.shared)
         finally:
             self.host.written(self._now(), request, is_stored=is_stored)
 
     async def _read(self, request: Fetch | Watch) -> None:
         index = self._watch_index if isinstance(request, Watch) else 0
         if request == Fetch() and self.host.is_deciding:
-            shared, index = await self._store.read_for_start()
+            shared, index = await self.store.read_for_start()
         else:
-            shared, index = await self._store.read(index)
+            shared, index = await self.store.read(index)
         live = records = None
         if isinstance(request, Fetch) and request.with_records:
-            live, records = await self._store.records()
+            live, records = await self.store.records()
         elif isinstance(request, Fetch) and request.with_sessions:
-            live = await self._store.sessions()
+            live = await self.store.sessions()
         self._watch_index = index
         self.host.observed(self._now(), shared, live, records)
 
@@ -512,15 +474,15 @@ class Rollout(Generic[T]):
         is_same = False
         try:
             has_secrets = await self._has_secrets(request)
-            is_same = has_secrets and await self._store.has_stamps(request)
+            is_same = has_secrets and await self.store.has_stamps(request)
         finally:
             self.host.verified(self._now(), request, is_same=is_same)
 
     async def _has_secrets(self, request: Verify) -> bool:
-        target = self._target
         try:
             are_same = [
-                target.digest(await target.read_secret(name)) == each.digest
+                self._tool.held.digest(await self._tool.read_secret(name))
+                == each.digest
                 for inputs in (request.inputs, *request.members.values())
                 for name, each in inputs.items()
                 if name.startswith(SECRET)
@@ -530,17 +492,17 @@ class Rollout(Generic[T]):
         return all(are_same)
 
     async def _recall(self, request: Recall) -> None:
-        target, candidate = self._target, None
-        if (keys := await self._store.recall(request)) is not None:
+        tool, candidate = self._tool, None
+        if (keys := await self.store.recall(request)) is not None:
             with suppress(ClientError, LookupError):
                 secrets = {
-                    name: await target.read_secret(name, mark.index)
+                    name: await tool.read_secret(name, mark.index)
                     for name, mark in request.marks.items()
                     if name.startswith(SECRET)
                 }
                 found = Recalled(keys, secrets)
-                candidate = target.recalled(found, uses_cache=request.uses_cache)
-        self.host.recalled(candidate)
+                candidate = tool.held.recalled(found, uses_cache=request.uses_cache)
+        self.host.recalled(request, candidate)
 
     # The session
 
@@ -599,9 +561,9 @@ class Rollout(Generic[T]):
 
     async def _leave(self) -> None:
         while self.host.session:
-            shared, _ = await self._store.read()
+            shared, _ = await self.store.read()
             parting = self.host.parting(shared)
-            if parting == shared or await self._store.write(parting):
+            if parting == shared or await self.store.write(parting):
                 break
         if self._session:
             await self._link.client.session.destroy(self._session)

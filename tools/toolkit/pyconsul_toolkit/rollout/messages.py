@@ -19,6 +19,8 @@ class Start(Struct, Generic[T], frozen=True):
 
     candidate: Candidate[T]
     warning: str = ""
+    earlier: Candidate[T] | None = None
+    """What the host rolls back to if ``candidate``, which had no trial, cannot run."""
 
 
 class Apply(Struct, Generic[T], frozen=True):

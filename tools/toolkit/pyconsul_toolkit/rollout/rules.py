@@ -41,7 +41,7 @@ class Rules(Struct, frozen=True, kw_only=True):
     starts_unproven: bool = False
     """Whether a starting host accepts its newest data if it has nothing else."""
     starts_early: bool = True
-    """Whether such a host runs a change that has not failed, without accepting it."""
+    """Whether such a host runs a change that was not aborted, without accepting it."""
     is_brief: bool = False
     """Whether the tool only starts, as with ``-once``, and so cannot prove anything."""
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from pyconsul_client.advice import is_denied
 from pyconsul_client.caller import Read
-from pyconsul_client.errors import ApiError
+from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
+from pyconsul_client.rollout.groups import overlaps
 from pyconsul_client.rollout.keys import ClientKeys, earlier_keys
-from pyconsul_client.rollout.ledger import Shared, shared_keys
+from pyconsul_client.rollout.ledger import Ledger, Shared, shared_keys
 from pyconsul_client.rollout.records import HostRecord, decode_host, state_key
 from pyconsul_client.rollout.stamps import Inputs, KeySource, key_source, stamp_of_pairs
 
@@ -134,6 +136,14 @@ class Store:
                 return None
             found |= _by_member(pairs, request.members.get(name, [name]))
         return found
+
+    async def released(self, ledger: Ledger, name: str) -> list[KVPair] | None:
+        """Return the released keys of one source, if KV history has them."""
+        groups = (ledger.newest(g) for g in ledger.released if overlaps(g, name))
+        with suppress(ClientError):
+            if mark := ledger.newest(name) or next(groups, None):
+                return (await self.recall(Recall({name: mark})) or {}).get(name)
+        return None
 
 
 def _by_member(pairs: list[KVPair], names: Iterable[str]) -> dict[str, list[KVPair]]:

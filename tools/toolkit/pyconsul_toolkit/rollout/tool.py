@@ -43,6 +43,10 @@ class HeldData(Protocol[T]):
         """Return the cached or the newest data, but with the sources in ``found``."""
         ...
 
+    def with_secrets(self, data: T, newest: T, /) -> T:
+        """Return ``data``, but with the static secrets of ``newest``."""
+        ...
+
     def digest(self, secret: Any) -> str:
         """Return the digest of a static secret."""
         ...

@@ -39,6 +39,7 @@ from pyconsul_client.rollout.control import (
     ClientBackend,
     Control,
     ControlError,
+    PauseDeniedError,
     check_version,
 )
 from pyconsul_client.rollout.keys import ClientKeys
@@ -194,7 +195,8 @@ def _rollout_release(flags: Flags) -> int:
     "  the values back within a few seconds, or if such a sync is stalled and could\n"
     "  do so later. Keys get their earlier flags and a new TTL period.",
     Flag("dry-run", "Print the keys without changing them.", BOOL),
-    Flag("previous", "Also undo the last released change.", BOOL),
+    Flag("previous", "Also undo the last released change of keys.", BOOL),
+    Flag("to", "Restore this earlier release, which 'rollout status' lists."),
     Flag("undo-file", "The -undo-file of 'kv sync', if it was not the default.", FILE),
     _VERSION,
     operand=KEY,
@@ -202,21 +204,21 @@ def _rollout_release(flags: Flags) -> int:
 )
 def _rollout_revert(flags: Flags) -> int:
     overview, previous = _read(flags), flags.switch("previous")
-    prefix = overview.prefix
-    if overview.last_command == revert_command(previous=previous):
+    prefix, to = overview.prefix, _release_of(flags, overview)
+    if overview.last_command == revert_command(previous=previous, to=to):
         line(f"Nothing to revert: {prefix} has already been reverted")
         return 0
     _check(flags, overview.label)
     if previous and not overview.has_previous:
         raise CommandError(f"The rollout {prefix} has no previous version")
-    if not (previous or overview.unreleased):
+    if not (previous or to or overview.unreleased):
         _warn_of_pause(overview)
         # Someone who reverts after a release must not believe that it was undone.
         raise CommandError(
             f"Nothing to revert: {prefix} has no unreleased change. "
             "To undo the last released change, add -previous."
         )
-    revert = _plan_revert(flags, overview)
+    revert = _plan_revert(flags, overview, to)
     if revert.others:
         problem = f"Only keys can be reverted, not {', '.join(revert.others)}"
         if not revert.restores:
@@ -232,13 +234,24 @@ def _rollout_revert(flags: Flags) -> int:
     return 0
 
 
-def _plan_revert(flags: Flags, overview: Overview) -> Revert:
+def _release_of(flags: Flags, overview: Overview) -> int:
+    known = [*map(str, overview.releases)]
+    if "to" in flags.given and flags.switch("previous"):
+        raise WrongUsageError("-to and -previous cannot be combined")
+    if "to" in flags.given and flags.text("to") not in known:
+        raise CommandError(
+            f"-to must be an earlier release: {', '.join(known) or 'none'}"
+        )
+    return int(flags.text("to") or 0)
+
+
+def _plan_revert(flags: Flags, overview: Overview, to: int) -> Revert:
     previous, undo_file = flags.switch("previous"), flags.text("undo-file")
 
     async def plan(client: Client) -> Revert:
         recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
         return await plan_revert(
-            ClientKeys(client), overview, previous=previous, recorded=recorded
+            ClientKeys(client), overview, previous=previous, to=to, recorded=recorded
         )
 
     try:
@@ -259,9 +272,17 @@ def _write_revert(flags: Flags, overview: Overview, revert: Revert) -> None:
         return isinstance(error, IncompleteRevertError) and error.is_unchanged
 
     async def write(control: Control, client: Client) -> None:
-        await control.revert(
-            revert, by, lambda: apply_revert(client, writes), is_unchanged
-        )
+        try:
+            await control.revert(
+                revert, by, lambda: apply_revert(client, writes), is_unchanged
+            )
+        except PauseDeniedError:
+            if len(writes) != 1:  # Hosts could run a part of the revert.
+                raise
+            await apply_revert(client, writes)
+            warn(
+                f"Without key:write on {overview.prefix}/, the keys get a normal trial."
+            )
 
     _control(flags, overview, write)
     if revert.restores:

@@ -104,6 +104,8 @@ def _rollout_status(flags: Flags) -> int:
         line("")
         if overview.shared.release.command:
             line(printable(overview.shared.release.summary))
+        if releases := ", ".join(map(str, overview.releases[:10])):
+            line(f"Earlier releases, for 'revert -to': {releases}")
         purpose, words = next_step(overview)
         line(f"{purpose}:")
         line(printable(f"  {words}"))
@@ -261,6 +263,9 @@ def _show(overview: Overview, screen: tuple[int, int] | None = None) -> int:
     if sys.stdout.isatty():
         filled = BAR_WIDTH * overview.current // max(len(hosts), 1)
         heading[0] = f"[{'#' * filled:.<{BAR_WIDTH}}] {heading[0]}"
+        heading.insert(0, overview.alarm)
+    elif overview.alarm:
+        warn(overview.alarm)  # Scripts read the first line of the output.
     colour = _COLOURS[overview.word] if use_colour() else ""
     heading = [printable(text)[: width - 1] for text in heading if text]
     for text in heading:
@@ -332,6 +337,7 @@ def _as_json(overview: Overview) -> dict[str, object]:
         "Summary": overview.word,
         "VersionLabel": overview.label,
         "NextCommand": next_step(overview).command,
+        "Releases": overview.releases,
         "LastRelease": {name: release[name] for name in _RELEASE_FIELDS}
         if release["Command"]
         else None,

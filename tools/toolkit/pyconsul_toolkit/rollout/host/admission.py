@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Set
 from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
 from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.records import HostRecord
 from pyconsul_client.rollout.stamps import (
     Candidate,
     Inputs,
@@ -18,13 +17,7 @@ from pyconsul_client.rollout.stamps import (
     key_source,
 )
 
-from ..decision import (
-    Decision,
-    changes,
-    decide_about,
-    first_readings,
-    has_failed_writes,
-)
+from ..decision import Decision, decide_about, first_readings
 from ..messages import Fetch, Recall, Start, Stop, Write
 from ..rules import Rules
 from .numbering import Numbering
@@ -46,23 +39,23 @@ class Admission(Generic[T]):
         fallback: Candidate[T] | None,
         *,
         is_reload: bool,
-        has_rolled_back: Callable[[Candidate[T]], bool] = lambda _: False,
-        problem_of: Callable[[Candidate[T]], str] = lambda _: "",
+        problem_of: Callable[[Candidate[T]], str],
     ) -> None:
         self.accepted = accepted
         """The inputs that the host last accepted, if it knows them."""
         self.fallback = fallback
-        self.recalled: Candidate[T] | None = None
-        """What the tool has built for the last ``Recall``."""
         self.has_read = False
         self.is_waiting = False
         """Whether the host has found nothing to run, except for a trial."""
+        self.has_output = False
+        """Whether a child runs on the files of an earlier process."""
+        self.is_due = False
+        """Whether the host needs a version now, even an unreleased one."""
+        self._recalls: list[tuple[Recall, Candidate[T] | None]] = []
         self._rules = rules
         self._is_reload = is_reload
         self._problem_of = problem_of
-        self._has_rolled_back = has_rolled_back
         self._numbering = numbering
-        self._recall = Recall({})
         self._with_fallback = (
             "keeping the previous keys"
             if is_reload
@@ -70,11 +63,7 @@ class Admission(Generic[T]):
         )
 
     def next(
-        self,
-        shared: Shared,
-        wanted: Candidate[T],
-        live: Set[str] | None,
-        records: Mapping[str, HostRecord] | None = None,
+        self, shared: Shared, wanted: Candidate[T], live: Set[str] | None
     ) -> Start[T] | Stop | Write | Fetch | Recall | None:
         """Return the result, a request that it depends on, or ``None`` to wait."""
         self.has_read = True
@@ -82,22 +71,11 @@ class Admission(Generic[T]):
         fallback = self._usable(shared, self.fallback)
         is_frozen = shared.state.paused and decision.action != "keep"
         defect = self._problem_of(wanted)
-        if decision.may_run and self.avoids(shared, wanted):
-            problem = f"version {wanted.version} was rolled back on this host"
-            return self.otherwise(shared, wanted, problem)
-        if decision.action == "apply" and not (is_brief or decision.unproven):
-            earlier = self._before_failed_release(shared, wanted, records)
-            if earlier is not None:
-                return earlier
         if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
-            if decision.action == "apply" and not (is_brief or self._is_reload):
-                wanted.is_unconfirmed = bool(_untried(shared, wanted))
-            return (
-                Start(wanted)
-                if is_brief or not first
-                else Write(shared.used(wanted.inputs).released(first))
-            )
+            if first and not is_brief:
+                return Write(shared.used(wanted.inputs).released(first))
+            return self._guarded(shared, Start(wanted))
         verdict = "has failed" if decision.failure else "is not released yet"
         if defect and not decision.failure:
             verdict = f"cannot be used ({defect})"
@@ -108,12 +86,11 @@ class Admission(Generic[T]):
             return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
         if fallback is None or self._is_outdated(shared, fallback, wanted):
             recall = self._needed(shared, wanted, decision)
-            if recall is not None and recall != self._recall:
-                self._recall, self.recalled = recall, None
-                return recall
-            recalled = self._usable(shared, self.recalled)
-            if recalled and not self.avoids(shared, recalled):
-                return Start(recalled, f"{problem}; starting with {self._origins}")
+            if isinstance(found := recall and self._found(recall), Recall):
+                return found
+            if recall and (recalled := self._usable(shared, found)):
+                warning = f"{problem}; starting with {_origins(recall)}"
+                return self._guarded(shared, Start(recalled, warning))
         self.is_waiting = True
         return self.otherwise(shared, wanted, problem)
 
@@ -129,61 +106,33 @@ class Admission(Generic[T]):
             return Start(wanted, f"{problem}; starting with it anyway")
         return Stop(problem) if self._rules.is_brief else None
 
-    def early(self, shared: Shared, wanted: Candidate[T]) -> Start[T] | None:
-        """Return the start of a host that would otherwise run nothing for a while."""
-        decision = self._decide(shared, wanted)
-        unproven = [*filter(shared.ledger.knows, decision.unproven)]
-        if not (self._rules.starts_early and self.is_waiting and unproven):
-            return None
-        if decision.failure or has_failed_writes(shared, wanted, decision.unproven):
-            return None
-        if wanted.is_incomplete or self._problem_of(wanted):
-            return None
-        return Start(
-            wanted.as_early(unproven),
-            f"version {wanted.version} is not released yet; starting with it early, "
-            "because neither a cache nor KV history has the released version",
-        )
+    def recalled(self, request: Recall, candidate: Candidate[T] | None) -> None:
+        """Report what the tool has built for a request."""
+        self._recalls = [*self._recalls[-1:], (request, candidate)]
 
-    def avoids(self, shared: Shared, released: Candidate[T]) -> bool:
-        """Return whether to retry a version after the start, which cannot roll back."""
-        return (
-            not self._rules.is_brief
-            and self._has_rolled_back(released)
-            and self._usable(shared, self.fallback) is not None
-        )
+    def _found(self, request: Recall) -> Candidate[T] | Recall | None:
+        """Return the result of a request, or the request until it has been made."""
+        return next((found for r, found in self._recalls if r == request), request)
 
-    def _before_failed_release(
-        self,
-        shared: Shared,
-        wanted: Candidate[T],
-        records: Mapping[str, HostRecord] | None,
-    ) -> Start[T] | Fetch | Recall | None:
-        """Choose earlier data if hosts have rolled back a release that none runs."""
-        ledger = shared.ledger
-        if not (forced := _untried(shared, wanted)):
-            return None
-        if records is None:
-            return Fetch(with_records=True)
-        hosts = records.values()
-        is_running = any(
-            not (host.is_unconfirmed or changes(forced, host.sources)) for host in hosts
-        )
-        if is_running or not any(host.has_failed_alone for host in hosts):
-            return None
-        problem = f"version {wanted.version} was rolled back on other hosts"
-        if fallback := self._usable(shared, self.fallback):
-            return Start(fallback, f"{problem}; {self._with_fallback}")
-        marks = {name: m for name, m in ledger.previous.items() if name in forced}
-        if not (marks and all(is_recallable(*each) for each in marks.items())):
-            return None
-        if (recall := Recall(marks, wanted.members(marks))) != self._recall:
-            self._recall, self.recalled = recall, None
-            return recall
-        if self.recalled is None or self._problem_of(self.recalled):
-            return None
-        self._numbering.label(self.recalled.inputs)
-        return Start(self.recalled, f"{problem}; starting with the previous release")
+    def _guarded(self, shared: Shared, start: Start[T]) -> Start[T] | Recall:
+        """Let a start roll back if an operator has spared its version a trial."""
+        ledger, chosen = shared.ledger, start.candidate
+        names = ledger.rotated or ledger.latest
+        marks = {name: mark for name, mark in chosen.marks.items() if name in names}
+        is_untried = shared.release.command == "release" and shared.is_forced(marks)
+        if not is_untried or self._rules.is_brief or chosen.is_incomplete:
+            return start
+        earlier = self._usable(shared, self.fallback)
+        before = {name: m for name, m in ledger.previous.items() if name in marks}
+        is_kept = before and all(is_recallable(*each) for each in before.items())
+        if earlier is None and is_kept and not shared.state.done:
+            earlier = self._found(Recall(before, chosen.members(before)))
+        if isinstance(earlier, Recall):
+            return earlier
+        if earlier is None or chosen.differences(earlier.inputs).isdisjoint(marks):
+            return start
+        self._numbering.label(earlier.inputs)
+        return Start(earlier) if self._is_reload else replace(start, earlier=earlier)
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide_about(shared, candidate, self.accepted, is_start=True)
@@ -209,17 +158,6 @@ class Admission(Generic[T]):
         marks = released_states(shared, decision)
         return Recall(marks, wanted.members(marks)) if marks else None
 
-    @property
-    def _origins(self) -> str:
-        recall = self._recall
-        are_keys = [key_source(name) is not None for name in recall.marks]
-        origins = (
-            "the cached keys" * recall.uses_cache,
-            "the released keys from KV history" * any(are_keys),
-            "the released versions of the secrets" * (not all(are_keys)),
-        )
-        return " and ".join(filter(None, origins))
-
     def _usable(
         self, shared: Shared, earlier: Candidate[T] | None
     ) -> Candidate[T] | None:
@@ -231,11 +169,14 @@ class Admission(Generic[T]):
         return earlier if decision.may_run else None
 
 
-def _untried(shared: Shared, wanted: Candidate[T]) -> Marks:
-    """Return the change that an operator's ``release`` has spared a trial, if any."""
-    marks = {n: mark for n, mark in wanted.marks.items() if n in shared.ledger.latest}
-    is_forced = shared.release.command == "release" and shared.is_forced(marks)
-    return marks if is_forced else {}
+def _origins(recall: Recall) -> str:
+    are_keys = [key_source(name) is not None for name in recall.marks]
+    origins = (
+        "the cached keys" * recall.uses_cache,
+        "the released keys from KV history" * any(are_keys),
+        "the released versions of the secrets" * (not all(are_keys)),
+    )
+    return " and ".join(filter(None, origins))
 
 
 def released_states(shared: Shared, decision: Decision) -> Marks:

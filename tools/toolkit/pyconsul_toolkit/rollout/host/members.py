@@ -13,17 +13,23 @@ from .turn import Turn
 
 T = TypeVar("T")
 
+REPLACEMENTS = 5
+"""How often a trial replaces a healthy member. The change might be what ends them."""
 _STOPPED_TWICE = "the host stopped twice during its trial"
 _NOT_RETURNED = "the host stopped during its trial, and did not return"
 
 
-def blamed(shared: Shared, key: str, reason: str) -> Shared:
-    """Return the record in which a member has failed the trial, if it can."""
-    assert shared.ledger.trial is not None
-    member = shared.ledger.trial.members[key]
-    if member.was_unhealthy:
-        return shared.excused(key)
-    return shared.trial_failed(member.host, reason)
+def departed(shared: Shared, key: str, reason: str) -> Shared:
+    """Return the record without a member; ``reason`` is for an unproven one."""
+    trial = shared.ledger.trial
+    assert trial is not None
+    if (member := trial.members[key]).has_passed:
+        shared = shared.with_trial(lost=trial.lost + 1)
+        reason = f"{trial.lost + 1} healthy hosts have stopped during its trial"
+    is_replaced = member.has_passed and trial.lost < REPLACEMENTS + trial.limit - 1
+    if not (is_replaced or member.was_unhealthy):
+        shared = shared.trial_failed(member.host, reason)
+    return shared.abandoned(key)
 
 
 def with_progress(
@@ -43,15 +49,11 @@ def with_progress(
             shared = shared.with_trial(unaffected=count).with_member(key, None)
             is_harmless = count >= trial.hosts and len(trial.members) == 1
             return shared.passed() if is_harmless else shared
-        if member.is_retry or member.was_unhealthy:
-            # Its claim was confirmed too late, or it has rolled back without a verdict.
-            shared = blamed(shared, key, _STOPPED_TWICE)
+        if member.is_retry:  # Its claim was confirmed too late.
+            return departed(shared, key, _STOPPED_TWICE)
         return shared.abandoned(key)  # ``with_results`` notes a finished rollback.
-    if trial.is_over:
+    if trial.is_over or turn.kind == "rollback":
         return shared
-    if turn.kind == "rollback":
-        member = replace(member, has_passed=False)
-        return shared.with_member(key, member).excused(key)
     if turn.has_passed and not trial.steps:
         return shared.passed()
     if session not in ("", member.session):
@@ -60,14 +62,16 @@ def with_progress(
     return shared if member == trial.members[key] else shared.with_member(key, member)
 
 
-def with_stopped(shared: Shared, key: str) -> Shared:
+def with_stopped(shared: Shared, key: str, *, is_healthy: bool) -> Shared:
     """Return the record after the tool of the member ``key`` has stopped."""
     trial = shared.ledger.trial
     assert trial is not None
-    if (member := trial.members[key]).is_retry:
-        shared = blamed(shared, key, _STOPPED_TWICE)
-    if trial.is_over or member.is_retry:
-        return shared.abandoned(key)
+    member = trial.members[key]
+    member = replace(member, has_passed=member.has_passed or is_healthy)
+    if member.has_passed and len(trial.members) > 1:
+        return shared.abandoned(key)  # A deploy can stop any number of them.
+    if trial.is_over or member.is_retry or member.has_passed:
+        return departed(shared.with_member(key, member), key, _STOPPED_TWICE)
     return shared.with_member(key, replace(member, is_interrupted=True))
 
 
@@ -86,7 +90,7 @@ def without_dead(
             if live is not None and member.session not in live:
                 shared = shared.with_member(key, replace(member, is_interrupted=True))
         elif key in restarted and (member.is_retry or trial.is_over):
-            shared = blamed(shared, key, _STOPPED_TWICE).abandoned(key)
+            shared = departed(shared, key, _STOPPED_TWICE)
         elif key in overdue:
-            shared = blamed(shared, key, _NOT_RETURNED).abandoned(key)
+            shared = departed(shared, key, _NOT_RETURNED)
     return shared

@@ -14,7 +14,7 @@ from pyconsul_client.rollout.records import Slot
 from pyconsul_client.rollout.stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 
 from ..decision import UNNUMBERED, is_same_change, vouched
-from .members import blamed
+from .members import departed
 from .pacing import RECOUNT_MAX_S, RECOUNT_S
 from .steps import Steps
 from .turn import Turn
@@ -52,7 +52,7 @@ class Planner(Generic[T]):
         self.deferred_until = -math.inf
         """When to check again whether the last release has reached the hosts."""
 
-    def plan(self, now: float, session: str) -> Plan[T]:
+    def plan(self, now: float, session: str, attempt: Turn[T] | None) -> Plan[T]:
         """Return the next write; its goal is the present record if there is none."""
         own, view, self._session = self._own, self._view, session
         shared, turn = view.without_dead(now, session, own.rules.return_s), own.turn
@@ -78,8 +78,8 @@ class Planner(Generic[T]):
         is_ready = is_settled and all(i.mark for i in own.wanted.inputs.values())
         if is_ready and (plan := self._changed(now)) is not None:
             return plan
-        if turn is not None and turn.is_early and own.awaits_change(shared):
-            return Plan(shared)
+        if attempt is not None and (plan := self._claimed(shared, attempt)):
+            return plan
         if turn is not None and own.accepted is None:
             own.roll_back(now, turn, "its trial has ended")
         elif turn is not None and own.accepted is not None:
@@ -133,10 +133,11 @@ class Planner(Generic[T]):
         if decision.action == "wait" or (turn and decision.action == "keep"):
             return None
         if decision.action == "try":
-            if own.is_excused(shared) or self._is_deferred(now, shared):
-                return None
-            if self._was_unhealthy(is_forced=False) is None:
+            if (was_unhealthy := self._was_unhealthy(is_forced=False)) is None:
                 return Plan(view.shared)
+            # Only a healthy host can tell whether a change breaks it.
+            if was_unhealthy or self._is_deferred(now, shared):
+                return None
             return self._tried(shared, decision.unproven)
         # Only the newest data can be verified.
         is_idle = turn is None and wanted is own.backlog.newest
@@ -152,10 +153,8 @@ class Planner(Generic[T]):
         is_forced = own.is_forced(shared)
         if (was_unhealthy := self._was_unhealthy(is_forced=is_forced)) is None:
             return Plan(view.shared)
-        names = wanted.differences(own.accepted.inputs)
-        changed = {name: mark for name, mark in wanted.marks.items() if name in names}
-        claim = Turn("change", wanted, changed=changed, has_effect=bool(turn))
-        claim.was_unhealthy, claim.is_forced = was_unhealthy, is_forced
+        claim = own.change_to(shared, wanted, was_unhealthy=was_unhealthy)
+        claim.has_effect = bool(turn)
         return self._claimed(shared, claim)
 
     def _was_unhealthy(self, *, is_forced: bool) -> bool | None:
@@ -165,7 +164,7 @@ class Planner(Generic[T]):
             return own.turn.was_unhealthy
         if own.accepted is None:
             return False
-        return own.baseline.is_failing if is_forced else own.baseline.is_unhealthy
+        return own.condition.is_failing if is_forced else own.condition.is_unhealthy
 
     def _is_deferred(self, now: float, shared: Shared) -> bool:
         """Return whether hosts must first apply the last release.
@@ -224,7 +223,8 @@ class Planner(Generic[T]):
                 text=own.text,
                 probe_was_failing=replaced.probe_was_failing
                 if replaced
-                else own.baseline.is_fleet_failing,
+                else self._steps.was_failing,
+                lost=trial.lost if trial and is_same_change(trial, unproven) else 0,
                 replaces_unused=shared.is_release_unused(running),
                 hosts=hosts,
                 steps=len(rules.steps),
@@ -234,10 +234,8 @@ class Planner(Generic[T]):
             shared = shared.with_state(replace(shared.state, hosts=hosts))
             needs_records = True
         if not trial.members:
-            verify = _checked(wanted.inputs, unproven)
-        was_unhealthy = bool(self._was_unhealthy(is_forced=False))
-        member = Member(own.name, self._session, was_unhealthy=was_unhealthy)
-        plan = self._joined(shared, trial, member)
+            verify = self._checked(unproven)
+        plan = self._joined(shared, trial, Member(own.name, self._session))
         return plan and replace(
             plan, verify=verify, needs_records=needs_records, needs_probe=needs_probe
         )
@@ -253,16 +251,11 @@ class Planner(Generic[T]):
                 continue
             shared = shared.with_state(shared.state.without([member.session]))
             if is_same_change(trial, own.decide(view.shared).unproven):
-                retry = Member(
-                    own.name,
-                    self._session,
-                    is_retry=True,
-                    was_unhealthy=member.was_unhealthy,
-                )
+                retry = Member(own.name, self._session, is_retry=True)
                 return self._joined(shared.with_member(key, None), trial, retry)
             # The host cannot retry, so a fix need not wait for its return.
-            shared = blamed(shared, key, _REPLACED).abandoned(key)
-            return Plan(shared, verify=_checked(own.wanted.inputs, trial.changed))
+            shared = departed(shared, key, _REPLACED)
+            return Plan(shared, verify=self._checked(trial.changed))
         return None
 
     def _joined(self, shared: Shared, trial: Trial, member: Member) -> Plan[T] | None:
@@ -276,7 +269,6 @@ class Planner(Generic[T]):
             trial=trial.id,
             is_canary=trial.steps > 0,
             has_effect=has_effect,
-            was_unhealthy=member.was_unhealthy,
         )
         return self._claimed(shared.with_member(own.key, member), claim)
 
@@ -288,7 +280,8 @@ class Planner(Generic[T]):
             state = replace(state, hosts=len(live))
         hosts = state.hosts or view.hosts
         busy = set(state.holders)
-        if claim.is_forced and (trial := shared.ledger.trial) and trial.is_active:
+        trial = shared.ledger.trial
+        if (claim.is_forced or claim.was_unhealthy) and trial and trial.is_active:
             # The healthy canary of a later change can keep its slot indefinitely.
             busy -= {each.session for each in trial.members.values() if each.has_passed}
         if len(busy) >= (limit := own.rules.slots(hosts)):
@@ -298,11 +291,11 @@ class Planner(Generic[T]):
         state = replace(state.with_slot(self._session, slot), limit=limit, hosts=hosts)
         return Plan(shared.with_state(state), claim)
 
-
-def _checked(inputs: Inputs, changed: Marks) -> Inputs:
-    """Return the inputs to verify. Unchanged secrets would only add load on Vault."""
-    return {
-        name: each
-        for name, each in inputs.items()
-        if name in changed or not name.startswith(SECRETS)
-    }
+    def _checked(self, changed: Marks) -> Inputs:
+        """Return the inputs to verify. Unchanged secrets would only load Vault."""
+        is_rotation = self._own.wanted is self._own.rotated()
+        return {
+            name: each
+            for name, each in self._own.wanted.inputs.items()
+            if name in changed or not (is_rotation or name.startswith(SECRETS))
+        }

@@ -48,6 +48,8 @@ def with_results(
         shared = with_progress(
             shared, own.key, session, turn, has_finished=has_finished
         )
+    elif finished and finished.is_early and finished.session in shared.state.slots:
+        shared = shared.with_ledger(repair=(finished.tag, shared.index))
     elif finished is not None and finished.session in shared.state.slots:
         shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
     if own.accepted is not None and turn is None:
@@ -67,7 +69,9 @@ def after_stop(
     shared, turn = with_results(shared, own, session, holding), own.turn
     trial = shared.ledger.trial
     if trial is not None and own.key in trial.members:
-        shared = with_stopped(shared, own.key)
+        shared = with_stopped(
+            shared, own.key, is_healthy=bool(turn and turn.was_healthy)
+        )
     elif turn and turn.kind == "change" and turn.failed_probes and turn.can_fail:
         # A supervisor that restarts unhealthy hosts would hide every failure.
         shared = shared.with_ledger(stops=shared.ledger.stops + 1)

@@ -10,6 +10,8 @@ from pyconsul_client.rollout.records import HostRecord
 
 from ..rules import Rules
 
+BASELINE_S = 5.0
+"""How long a result of the fleet-wide probe can be the baseline of a new trial."""
 CENSUS_S = 1.0
 """Seconds between two reads of the hosts' records while a step cannot end."""
 
@@ -23,6 +25,8 @@ class Steps:
         self._baked_at = math.inf
         self._probed_at = -math.inf
         self._is_probe_passing: bool | None = True
+        self.baseline_until, self.was_failing = -math.inf, False
+        """The probe's last result outside a trial, which can excuse a later failure."""
         self.due_at = math.inf
         """When ``advanced`` must be called next."""
         self.needs_records = False

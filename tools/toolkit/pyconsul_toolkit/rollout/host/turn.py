@@ -7,6 +7,7 @@ from typing import Generic, Literal, TypeVar
 
 from msgspec import Struct
 
+from pyconsul_client.rollout.releases import tag_of
 from pyconsul_client.rollout.stamps import Candidate, Mark
 
 from ..rules import Rules
@@ -43,8 +44,17 @@ class Turn(Struct, Generic[T], eq=False):
     is_forced: bool = False
     """Whether an operator has released the change, so that probes only pace it."""
     is_early: bool = False
-    """Whether the host runs the change before its step, because its fallback crashes.
-    Such a turn is also ``is_over``: it proves nothing, and awaits a regular one."""
+    """Whether the host tries the change before its turn; see ``recovery.py``."""
+    was_healthy: bool = False
+    """Whether the last probe with a result has passed."""
+    obstacle: str = ""
+    """Why the tool has not applied the candidate, if it knows."""
+
+    @property
+    def tag(self) -> str:
+        """Identifies the change briefly."""
+        tags = sorted(tag_of(*each) for each in self.changed.items())
+        return tag_of("", Mark("".join(tags)))
 
     @property
     def can_fail(self) -> bool:
@@ -81,12 +91,12 @@ class Turn(Struct, Generic[T], eq=False):
             if not self.is_forced:
                 self.deadline = max(self.deadline, now + rules.timeout_s)
         elif not is_healthy:
-            self.healthy_since = None
+            self.healthy_since, self.was_healthy = None, False
             self.failed_probes += 1
             is_late = self.has_passed and self.deadline < now
             return is_late and self.failed_probes >= BAKE_FAILURES
         else:
-            self.failed_probes = 0
+            self.failed_probes, self.was_healthy = 0, True
             if self.healthy_since is None:
                 self.healthy_since = now
             if now - self.healthy_since >= rules.stable_s:

@@ -2,30 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from pyconsul_client.rollout.ledger import Failure, Shared, text_of
 from pyconsul_client.rollout.records import PROTOCOL, HostRecord, HostStatus, WaitsFor
-from pyconsul_client.rollout.stamps import Candidate, Marks, Memory
+from pyconsul_client.rollout.stamps import Candidate, Marks, secrets_among
 
-from ..decision import Decision, changes, decide_about, is_same_change
-from ..messages import Accept, Action, Apply, Remember, Start, Stop
+from ..decision import Decision, changes, decide_about
+from ..messages import Accept, Action, Apply, Start, Stop
 from ..rules import Rules
 from .admission import Admission, released_states
 from .backlog import Backlog
-from .baseline import Baseline
+from .condition import Condition
 from .pacing import Pacing
-from .readiness import Readiness
 from .turn import Turn
 
 T = TypeVar("T")
-
-DOWN_CRASHES = 2
-"""Crashes in a row after which a host counts as unable to run its fallback."""
-INCONCLUSIVE = 2
-"""How many unhealthy hosts try a change in vain before only a healthy one can."""
 
 
 class _Rollback(Struct, Generic[T], frozen=True):
@@ -42,29 +37,23 @@ class Workload(Generic[T]):
     """One host's data. Its methods append the ``actions`` for the tool."""
 
     def __init__(
-        self,
-        name: str,
-        key: str,
-        rules: Rules,
-        wanted: Candidate[T],
-        pacing: Pacing,
-        memory: Memory,
+        self, name: str, key: str, rules: Rules, wanted: Candidate[T], pacing: Pacing
     ) -> None:
         self.name = name
         self.key = key
         """The process's key among the members of a trial."""
         self.rules = rules
-        self.memory = memory
+        self.problem_of: Callable[[Candidate[T]], str] = lambda _: ""
+        self.with_secrets: Callable[[T, T], T] = lambda _, newest: newest
         self.actions: list[Action[T]] = []
         self.backlog = Backlog(wanted)
-        self.baseline = Baseline(rules)
-        self.readiness = Readiness(rules)
-        self.crashes = 0
-        """How often in a row the fallback has crashed, or 0 while it is running."""
+        self.condition = Condition(rules)
         self.wanted = wanted
         """The data to apply next, which is usually the newest."""
         self.is_quiet: bool = True
         self.accepted: Candidate[T] | None = None
+        self.regular: Candidate[T] | None = None
+        """What the host had accepted before the change that it runs early."""
         self.turn: Turn[T] | None = None
         self.start: Admission[T] | None = None
         self.refresh_by: float | None = None
@@ -75,8 +64,9 @@ class Workload(Generic[T]):
         """A successful change that the host has yet to report."""
         self._pacing = pacing
         self._rollback: _Rollback[T] | None = None
-        self._number = 0
-        self._is_released = False
+        self._shared = Shared()
+        self._now = 0.0
+        self._rotated: tuple[object, Candidate[T]] | None = None
         self._chosen: object = None
         self._decided: tuple[object, Decision] | None = None
 
@@ -90,13 +80,8 @@ class Workload(Generic[T]):
         return has_data or is_busy or self.failure is not None
 
     @property
-    def is_down(self) -> bool:
-        """Whether the fallback has crashed repeatedly, and is not running now."""
-        return self.crashes >= DOWN_CRASHES
-
-    @property
-    def has_started_early(self) -> bool:
-        """Whether the host has no other data than a change that it has not proven."""
+    def is_early(self) -> bool:
+        """Whether the host runs a change that still needs its regular turn."""
         return self.accepted is not None and self.accepted.is_early
 
     @property
@@ -123,12 +108,41 @@ class Workload(Generic[T]):
     def choose(self, shared: Shared) -> None:
         """Update ``wanted``."""
         backlog, accepted = self.backlog, self.accepted
-        given = shared.ledger, shared.release, backlog.newest, accepted, self.start
+        rotated = self.rotated() if shared.ledger.failures else None
+        versions = backlog.newest, accepted, rotated
+        given = shared.ledger, shared.release, versions, self.start
         if accepted is None or self.start is not None:
             self.wanted = backlog.newest
         elif given != self._chosen:
             self.wanted = backlog.choose(shared, accepted, self.wanted)
+            if rotated and self.decide(shared).failure:
+                alone = decide_about(shared, rotated, accepted.inputs)
+                self.wanted = self.wanted if alone.failure else rotated
         self._chosen = given
+
+    def rotated(self) -> Candidate[T] | None:
+        """Return the accepted keys with the newest secrets, if both have changed."""
+        accepted, newest = self.accepted, self.backlog.newest
+        secrets = secrets_among(newest.inputs)
+        if not (accepted and secrets and all(i.mark for i in secrets.values())):
+            return None
+        changed = newest.differences(accepted.inputs)
+        if changed.isdisjoint(secrets) or changed <= secrets.keys():
+            return None
+        if self._rotated is None or self._rotated[0] != (accepted, secrets):
+            data = self.with_secrets(accepted.data, newest.data)
+            self._rotated = (accepted, secrets), accepted.with_secrets(newest, data)
+        return self._rotated[1]
+
+    def change_to(
+        self, shared: Shared, candidate: Candidate[T], *, was_unhealthy: bool
+    ) -> Turn[T]:
+        """Return the turn that applies a candidate outside a trial."""
+        names = candidate.differences(self.accepted.inputs if self.accepted else {})
+        turn = Turn("change", candidate, was_unhealthy=was_unhealthy)
+        turn.changed = {n: mark for n, mark in candidate.marks.items() if n in names}
+        turn.is_forced = shared.is_forced(turn.changed)
+        return turn
 
     def is_forced(self, shared: Shared) -> bool:
         """Return whether an operator has released the wanted data."""
@@ -141,7 +155,7 @@ class Workload(Generic[T]):
         """Return what an operator released and a write replaced before it was read."""
         if not shared.has_release or self.accepted is None or self.turn or self.start:
             return {}
-        if not (marks := released_states(shared, self.decide(shared))):
+        if self.is_early or not (marks := released_states(shared, self.decide(shared))):
             return {}
         return marks if shared.is_forced(changes(marks, self.accepted.marks)) else {}
 
@@ -155,15 +169,6 @@ class Workload(Generic[T]):
         if self.accepted in (None, self.wanted) or self.turn is not None:
             return False
         return self.decide(shared).action in ("try", "apply")
-
-    def is_excused(self, shared: Shared) -> bool:
-        """Return whether the host is unhealthy, and leaves the trial to others."""
-        trial = shared.ledger.trial
-        if trial is None or not self.baseline.is_failing:
-            return False
-        is_futile = len(trial.inconclusive) >= INCONCLUSIVE and not trial.step
-        is_done = is_futile or self.name in trial.inconclusive
-        return is_done and is_same_change(trial, self.decide(shared).unproven)
 
     def has_failed_alone(self, shared: Shared) -> bool:
         """Return whether the wanted data is released, but does not run on this host."""
@@ -188,6 +193,8 @@ class Workload(Generic[T]):
     def record(self, shared: Shared, *, is_outdated: bool) -> HostRecord:
         """Return what the host publishes about itself."""
         turn, rollback, accepted = self.turn, self._rollback, self.accepted
+        is_trying = turn is not None and turn.is_early
+        turn = None if is_trying else turn
         status: HostStatus = "current"
         waits_for: WaitsFor = ""
         newest, is_alone = self.backlog.newest, self.has_failed_alone(shared)
@@ -196,13 +203,13 @@ class Workload(Generic[T]):
             status, target = "canary" if turn.is_canary else "applying", turn.candidate
         elif turn is not None and rollback is not None and rollback.has_failed:
             status, target, is_rolling_back = "failed", rollback.candidate, True
-        elif turn is not None and turn.is_early:
-            status, waits_for = "waiting", self.decide(shared).waits_for or "slot"
         elif turn is not None:
             status = "applying"
         elif accepted is None or target.differences(accepted.inputs):
             own = "inputs" if is_outdated else "slot" if self.is_settled else "quiet"
-            own = "failure" if is_alone else "trial" if self.is_excused(shared) else own
+            if self.condition.health == "failing" and self.decide(shared).unproven:
+                own = "trial"  # A step does not wait for an unhealthy host.
+            own = "failure" if is_alone else own
             status, waits_for = "waiting", self.decide(shared).waits_for or own
             if waits_for == "failure":
                 is_own = rollback and not target.differences(rollback.candidate.inputs)
@@ -222,10 +229,10 @@ class Workload(Generic[T]):
             {} if newest is accepted else changes(newest.marks, sources),
             waits_for,
             is_starting=accepted is None,
-            health=self.readiness.health if status == "current" else self._health,
+            health=self._health,
             has_failed_alone=is_alone and status == "failed",
             has_backlog=self.wanted is not newest,
-            is_early=turn.is_early if turn else self.has_started_early,
+            is_early=is_trying or (self.is_early and not turn),
         )
 
     @property
@@ -233,10 +240,9 @@ class Workload(Generic[T]):
         turn = self.turn
         if turn is not None and turn.has_passed and turn.healthy_since is None:
             return "failing" if turn.failed_probes else "unknown"
-        is_unhealthy = turn and turn.was_unhealthy and not turn.has_passed
-        if is_unhealthy or self.baseline.is_unhealthy:
-            return "failing"
-        return "" if turn else self.readiness.health
+        if turn is not None:
+            return "failing" * (turn.was_unhealthy and not turn.has_passed)
+        return self.condition.health if self.accepted else ""
 
     @property
     def text(self) -> str:
@@ -264,33 +270,46 @@ class Workload(Generic[T]):
             self.actions.append(result)
         elif result is not None:
             if self.accepted is None and not self.rules.is_brief:
-                self.readiness.reset("unknown", is_start=True)
-            self.accepted, self.start = result.candidate, None
+                self.condition.reset("unknown", is_start=True)
+            self.start = None
+            self._accept(result.earlier or result.candidate)
             self.backlog = Backlog(self.backlog.newest)
             self._pacing.must_read = True
-            self.actions += Accept(result.candidate), result
+            if result.earlier is None:
+                self.actions.append(result)
+            else:
+                turn = Turn("change", result.candidate, has_effect=True, is_forced=True)
+                turn.changed = changes(turn.candidate.marks, result.earlier.marks)
+                self._apply(self._now, turn)
 
     def keep(self) -> None:
         """Accept the newest data, whose content the host already runs."""
         if self.accepted is not None and self.wanted is not self.accepted:
-            self.accepted, self._rollback = self.wanted, None
-            self.backlog.accepted(self.wanted)
-            self.actions.append(Accept(self.wanted))
+            self._rollback = None
+            self._accept(self.wanted)
+
+    def _accept(self, candidate: Candidate[T]) -> None:
+        before = self.regular if self.is_early else self.accepted
+        self.accepted, self.regular = candidate, before if candidate.is_early else None
+        self.backlog.accepted(candidate)
+        self.actions.append(Accept(candidate))
+
+    def set_crashes(self, crashes: int) -> None:
+        """Report how often in a row the child has crashed, or 0 at its restart."""
+        self.condition.crashes = crashes
+        if crashes:
+            self.condition.reset("failing", is_start=True)
+            self._rollback = None  # The other version was not the cause.
 
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
-        if self.accepted is not None:
-            self.baseline.running(now)
-            if self.accepted.is_unconfirmed and self.readiness.health != "unknown":
-                self.accepted.is_unconfirmed = False
-                self.actions.append(Remember())
+        self._now = now
         if (turn := self.turn) is not None and now >= turn.timeout_at:
-            if turn.is_applied and not (turn.can_fail or turn.trial or turn.is_over):
-                self.finish(
-                    turn
-                )  # The host keeps a released change that it cannot judge.
+            if turn.is_applied and not (turn.can_fail or turn.is_early or turn.is_over):
+                self.finish(turn)  # It keeps a released change that it cannot judge.
             else:
-                self.fail(now, f"it was not healthy after {self.rules.timeout_s:g}s")
+                timeout = f"it was not healthy after {self.rules.timeout_s:g}s"
+                self.fail(now, turn.obstacle or timeout)
         if self.refresh_by is None or now < self.refresh_by:
             return
         self.refresh_by = None
@@ -302,36 +321,25 @@ class Workload(Generic[T]):
     # The turn
 
     def begin(self, now: float, turn: Turn[T]) -> None:
-        """Apply a turn for which the host has got a slot."""
-        if self.turn is not None and self.turn.is_early:  # It began during the claim.
-            turn.has_effect = turn.was_unhealthy = True
+        """Apply a turn. A host that has no version simply starts with an early one."""
+        if turn.is_early and self.accepted is None:
+            warning = (
+                f"version {turn.candidate.version} is not released yet; starting with "
+                "it early, because neither a cache nor KV history has the released "
+                "version"
+            )
+            self.conclude(Start(self._as_early(turn), warning))
+            return
         # The host must be measured, even though its child already has the change.
-        turn.has_effect |= turn.kind == "change" and self.has_started_early
+        turn.has_effect |= turn.kind == "change" and self.is_early
         self._apply(now, turn)
-        if turn.kind == "change":
+        if turn.kind == "change" and not turn.is_early:
             self._rollback = None
 
-    def begin_early(self, now: float, shared: Shared) -> None:
-        """Apply the wanted data without a slot if the host has nothing that runs."""
-        if not self.is_down or self.turn or self.start or self.accepted is None:
-            return
-        decision, trial = self.decide(shared), shared.ledger.trial
-        has_tried = self.has_failed_alone(shared) or (
-            trial is not None
-            and self.name in trial.inconclusive
-            and is_same_change(trial, decision.unproven)
-        )
-        is_held = has_tried or shared.state.paused or not self.is_settled
-        is_same = self.has_started_early and self.accepted.data == self.wanted.data
-        if self.awaits_change(shared) and not (is_held or is_same):
-            turn = Turn("change", self.wanted, has_effect=True, was_unhealthy=True)
-            turn.is_early = turn.is_over = True
-            self.begin(now, turn)
-
-    def awaits_change(self, shared: Shared) -> bool:
-        """Return whether the wanted data is a change that has not failed."""
-        decision = self.decide(shared)
-        return decision.action != "keep" and decision.failure is None
+    def _as_early(self, turn: Turn[T]) -> Candidate[T]:
+        if turn.candidate is self.regular:
+            return turn.candidate
+        return turn.candidate.as_early(filter(self._shared.ledger.knows, turn.changed))
 
     def finish(self, turn: Turn[T]) -> None:
         """End the turn, and accept its change."""
@@ -339,13 +347,12 @@ class Workload(Generic[T]):
         if turn.has_effect:
             # Some turns of an unhealthy host pass whatever the probes find.
             is_measured = not turn.ignores_probes and turn.has_passed
-            self.readiness.reset("" if is_measured else "failing")
+            self.condition.reset("" if is_measured else "failing")
         self._pacing.wake()
         if turn.kind == "change":
-            self.finished, self.accepted = turn, turn.candidate
-            self.memory.rolled_back = {}
+            self.finished = turn
             self.backlog.accepted(turn.candidate)
-            self.actions.append(Accept(turn.candidate))
+            self._accept(self._as_early(turn) if turn.is_early else turn.candidate)
 
     def fail(self, now: float, reason: str) -> None:
         """End the turn, and roll back its change."""
@@ -357,20 +364,10 @@ class Workload(Generic[T]):
         if turn.can_fail:
             self.failure = turn.trial, self.failure_of(turn, reason)
         self.roll_back(now, turn, reason)
-        if not (turn.can_fail or turn.is_over):
-            number = None if turn.trial else self._number
-            self._rollback = _Rollback(turn.candidate, reason, not turn.trial, number)
-            if not turn.trial:
-                self.backlog.failed, self._chosen = turn.candidate.marks, None
-        # An operator can also release a failed trial. A failed fix must not displace
-        # the release that it was meant to repair.
-        is_fix = turn.trial and self._is_released and self.memory.rolled_back
-        if self.accepted is not None and not (turn.is_over or is_fix):
-            inputs = turn.candidate.inputs.items()
-            self.memory.rolled_back = {
-                name: each.digest for name, each in inputs if name in turn.changed
-            }
-            self.actions.append(Remember())
+        if not (turn.can_fail or turn.is_over or turn.is_early):
+            number = self._shared.state.number
+            self._rollback = _Rollback(turn.candidate, reason, number=number)
+            self.backlog.failed, self._chosen = turn.candidate.marks, None
 
     def fail_trial(self, now: float, reason: str) -> None:
         """Fail the trial of a healthy host, whose rollback needs a slot."""
@@ -381,8 +378,7 @@ class Workload(Generic[T]):
 
     def follow(self, now: float, shared: Shared) -> None:
         """Act on what other hosts and operators have decided about the turn."""
-        turn, self._number = self.turn, shared.state.number
-        self._is_released = shared.has_release and shared.release.command == "release"
+        turn, self._shared = self.turn, shared
         self.choose(shared)
         if turn is not None and self._is_overtaken(shared, turn):
             if turn.kind == "change":
@@ -399,6 +395,10 @@ class Workload(Generic[T]):
             return
         candidate, unproven = turn.candidate, ledger.unreleased(turn.changed)
         failure = shared.failure_of(unproven, candidate.marks, candidate.version or 0)
+        is_aborted = failure is not None and failure.is_aborted
+        if turn.was_unhealthy and (failure or turn.is_early) and not is_aborted:
+            turn.is_early = True  # The earlier version does not work here either.
+            return
         if failure is None and not turn.trial:
             turn.is_forced = shared.is_forced(turn.changed)
             if turn.has_passed:
@@ -429,10 +429,14 @@ class Workload(Generic[T]):
         )
 
     def roll_back(self, now: float, turn: Turn[T], reason: str) -> None:
-        """Return to the accepted data, or stop the tool if it has none."""
-        self._rollback = _Rollback(turn.candidate, reason)
+        """Return to the accepted data. Without any, keep running or stop the tool."""
+        if not turn.is_early:
+            self._rollback = _Rollback(turn.candidate, reason)
         self._pacing.wake()
-        if self.accepted is None:
+        if self.accepted is None and self.rules.starts_early and turn.is_applied:
+            self.turn = None
+            self.conclude(Start(self._as_early(turn)))
+        elif self.accepted is None:
             self.turn = None
             version = f"version {turn.candidate.version}"
             self.conclude(
@@ -440,12 +444,12 @@ class Workload(Generic[T]):
             )
         else:
             back = Turn("rollback", self.accepted, turn.session)
-            back.was_unhealthy = turn.was_unhealthy
+            back.was_unhealthy, back.is_early = turn.was_unhealthy, turn.is_early
             self._apply(now, back)
 
     def _apply(self, now: float, turn: Turn[T]) -> None:
         """Apply the turn's data, or apply it again together with a refresh."""
         turn.begin(now, self.rules)
-        self.baseline.clear()
-        self.turn, self.refresh_by, self.crashes = turn, None, 0
+        self.condition.is_failing, self.condition.crashes = None, 0
+        self.turn, self.refresh_by = turn, None
         self.actions.append(Apply(turn.candidate, turn.kind == "change"))

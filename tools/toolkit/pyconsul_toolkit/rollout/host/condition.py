@@ -1,31 +1,52 @@
-"""The health of a host between its changes."""
+"""Whether the version that a host runs between its turns works."""
 
 from __future__ import annotations
 
 import math
 
 from ..rules import Rules
-from .baseline import CONFIRM_S
+
+CONFIRM_S = 3.0
+"""How long a host that was healthy must fail to count as unhealthy."""
 
 
-class Readiness:
+class Condition:
     """Follows a host with its accepted data. The result never fails a change."""
 
     def __init__(self, rules: Rules) -> None:
         self._rules = rules
-        self._first_at = self._healthy_since = math.inf
+        self._first_at = self._healthy_since = self.failing_since = math.inf
         self._stable_s = 0.0
         self.health = ""
         """``unknown`` after a start, ``failing``, or ``""`` while it is healthy."""
+        self.is_failing: bool | None = None
+        """The last result, or ``None`` if the host needs a new one."""
+        self.crashes = 0
+        """How often in a row the child has crashed, or 0 while it is running."""
+
+    @property
+    def is_unhealthy(self) -> bool | None:
+        """The verdict, or ``None`` while a failure might be temporary."""
+        if self.is_failing is None:
+            return None
+        if self.health == "failing" and self.failing_since < math.inf:
+            return True
+        return None if self.is_failing else False
 
     def reset(self, health: str, *, is_start: bool = False) -> None:
         """Forget the results so far. After a start, one good result is not enough."""
         self.health = health
         self._stable_s = self._rules.stable_s if is_start else 0.0
         self._first_at = self._healthy_since = math.inf
+        if health != "failing":
+            self.failing_since = math.inf
 
     def measured(self, now: float, is_healthy: bool | None) -> None:
         """Report the host's health; ``None`` if it is unknown."""
+        is_healthy = not self.crashes and is_healthy
+        self.is_failing = is_healthy is False
+        if self.is_failing:
+            self.failing_since = min(self.failing_since, now)
         if is_healthy is None and not self.health:
             return
         self._first_at = min(self._first_at, now)
