@@ -46,7 +46,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential lowest mutate lint format docs docs-site \
-	bench bench-production bench-fleet bench-replicas bench-client bench-memory bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
+	bench bench-production bench-fleet bench-freshness bench-replicas bench-client bench-memory bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -205,6 +205,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/autopilot_sim.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
+	$(BIN)/python tests/bench/freshness.py --against none
 	$(MAKE) test-dist-full
 
 # Measures requests through a client agent with ACLs and TLS, compared with Consul.
@@ -214,6 +215,10 @@ bench-production: $(VENV)/.dev
 # Measures servers under a fleet of emulated client agents.
 bench-fleet: $(VENV)/.dev
 	$(BIN)/python tests/bench/fleet.py $(ARGS)
+
+# Measures how long readers stay stale during and after faults, compared with Consul.
+bench-freshness: $(VENV)/.dev
+	$(BIN)/python tests/bench/freshness.py $(ARGS)
 
 # Measures each server's CPU time while reads are spread over read replicas.
 bench-replicas: $(VENV)/.dev

@@ -1,0 +1,1 @@
+"""The agents, readers and faults of the freshness benchmark."""
