@@ -65,6 +65,8 @@ class LeaderTokenLookup:
             task = asyncio.ensure_future(self._wait(token, pending))
             self._lookups[token] = task
             task.add_done_callback(lambda _: self._lookups.pop(token))
+            # asyncio would log the error if all callers have disconnected.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return asyncio.shield(task)
 
     async def _wait(self, token: str, pending: Future[Reply]) -> Authorizer:
