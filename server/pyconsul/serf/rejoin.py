@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pyconsul.serf.member import MemberEvent
+from pyconsul.serf.member import MemberEvent, Status
 from pyconsul.serf.members import MemberTable
 from pyconsul.serf.outputs import SnapshotLine
 from pyconsul.serf.snapshot import SnapshotState, alive_line
 
 if TYPE_CHECKING:
     from pyconsul.serf.core import Serf
+
+SERVER_RECONNECTS = 16
+"""The most attempts per interval that all client agents together make on average."""
 
 
 class Rejoiner:
@@ -24,6 +27,8 @@ class Rejoiner:
         self._serf = serf
         self._table = table
         self._writes = writes
+        self._servers: set[str] = set()
+        self._seeks_server = False
         self._clock = 0  # as last written
         self._event_clock = 0
         self._query_clock = 0
@@ -60,13 +65,44 @@ class Rejoiner:
         alive = len(self._table) - len(failed) - len(self._table.left)
         if self._serf.rng.random() > len(failed) / max(1, alive):
             return
-        member = self._table.get(self._serf.rng.choice(list(failed)))
+        self._reconnect_to_one(list(failed))
+
+    def _seek_server(self) -> None:
+        """Try a failed server, and repeat that until a server is alive."""
+        table, serf = self._table, self._serf
+        servers = list(filter(None, map(table.get, sorted(self._servers))))
+        failed = [server.name for server in servers if server.status is Status.FAILED]
+        has_server = any(server.status is Status.ALIVE for server in servers)
+        self._seeks_server = bool(failed) and not has_server and table.is_staying
+        if not self._seeks_server:
+            return
+        # One of the agents that still reach each other is enough, as gossip informs
+        # the rest. After an outage of the whole network, every agent is isolated.
+        alive = len(table) - len(table.failed) - len(table.left)
+        if serf.rng.random() * max(alive / 2, len(table) / SERVER_RECONNECTS) < 1:
+            self._reconnect_to_one(failed)
+        serf.at(serf.now + serf.settings.server_reconnect_interval_s, self._seek_server)
+
+    def _note_servers(self, event: MemberEvent) -> None:
+        interval_s = self._serf.settings.server_reconnect_interval_s
+        for member in event.members if interval_s else ():
+            if event.kind == "reap" or member.tags.get("role") != "consul":
+                self._servers.discard(member.name)
+                continue
+            self._servers.add(member.name)
+            if member.status is not Status.ALIVE and not self._seeks_server:
+                self._seeks_server = True
+                self._serf.at(self._serf.now + interval_s, self._seek_server)
+
+    def _reconnect_to_one(self, names: list[str]) -> None:
+        member = self._table.get(self._serf.rng.choice(names))
         if member is not None:
             address = (member.host, member.port)
             self._serf.join_without_intent(member.name, address, lambda _: None)
 
     def note_members(self, event: MemberEvent) -> None:
         """Record a join, leave or failure in the snapshot."""
+        self._note_servers(event)
         if not self._writes or event.kind not in ("join", "leave", "failed"):
             return
         for member in event.members:

@@ -21,6 +21,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     reap_interval_s: float = 15.0
     reconnect_interval_s: float = 30.0
+    server_reconnect_interval_s: float = 0.0
+    """How often a client agent tries a failed server while no server is alive."""
     reconnect_timeout_s: float = 24 * HOUR_S
     """How long a failed member is kept, unless its ``rc_tm`` tag overrides this."""
     tombstone_timeout_s: float = 24 * HOUR_S

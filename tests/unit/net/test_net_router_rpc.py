@@ -313,3 +313,20 @@ async def test_cancelled_waiters_leave_nothing_at_the_leader(cluster: Cluster) -
         await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert len(cluster.client.shared) == 0
+
+
+@on_cluster
+async def test_only_reads_leave_a_stalled_connection(cluster: Cluster) -> None:
+    await cluster.ask("KVS.Apply", put("k"))
+    address = cluster.client.servers.first
+    link = cluster.pool._by_address[address]
+    link.transport.pause_reading()
+    write = cluster.client.call("KVS.Apply", put("other"))
+    read = cluster.client.call("KVS.Get", KeyRequest(key="k"))
+    while not read.done():
+        cluster.pool.check_connection(address)
+        await asyncio.wait([read], timeout=0.1)
+    assert read.result().value
+    assert not write.done()
+    link.transport.resume_reading()
+    await write

@@ -169,13 +169,13 @@ async def test_a_dead_datacenter_fails_at_once_until_it_is_back(there: Wan) -> N
 
 
 @wan
-async def test_a_dead_server_is_asked_ever_more_seldom(there: Wan) -> None:
+async def test_a_dead_server_is_pinged_once_a_second(there: Wan) -> None:
     there.pool.down.add(FAR)
     with pytest.raises(RpcConnectionError):
         await there.call(args=KeyRequest(datacenter="dc3"))
     await asyncio.sleep(60)
     pings = [call for call in there.pool.calls if call[1] == "Status.Ping"]
-    assert 8 <= len(pings) <= 14
+    assert 55 <= len(pings) <= 65
 
 
 @wan

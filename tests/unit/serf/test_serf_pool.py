@@ -302,3 +302,16 @@ def test_coordinates_come_with_pings() -> None:
     assert there is not None
     assert there.error < 1.5
     assert pool.nodes["a"].coordinate_of("nobody") is None
+
+
+@pytest.mark.parametrize("outage_s", [100, 110, 120])
+def test_a_client_without_servers_soon_rejoins_one(outage_s) -> None:
+    pool = VirtualPool()
+    pool.add("s", tags={"role": "consul"})
+    pool.add("c", settings=Settings(server_reconnect_interval_s=1.0))
+    pool.join("c", "s")
+    pool.cut.add("s")
+    pool.run(outage_s)
+    assert pool.status("c", "s") is Status.FAILED
+    pool.add("s", tags={"role": "consul"})
+    assert pool.run(2.0, until=lambda: pool.status("c", "s") is Status.ALIVE)

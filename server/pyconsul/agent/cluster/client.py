@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import random
 from asyncio import Future
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import AllowAllResolver
+from pyconsul.agent.cluster.partitions import watch_partitions
 from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.registry import Metrics
@@ -19,6 +21,7 @@ from pyconsul.calls.views.reads import ViewReads
 from pyconsul.calls.views.registry import ViewRegistry
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.leader.gossip_pools import server_of
+from pyconsul.lib.tasks import Tasks
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc.client_caller import RATE, ClientCaller
 from pyconsul.net.rpc.client_snapshots import ClientSnapshots
@@ -100,6 +103,8 @@ class ClientDelegate:
         )
         own.on_change.append(self._subscriber.reconnect)
         self.caller.on_move.append(self._subscriber.reconnect)
+        self._lan = pools.lan
+        self._servers: dict[str, Member] = {}
         self._registry = ViewRegistry(self._subscriber, self.resolver)
         self.views: ViewReads | None = None
         if config.use_streaming_backend:
@@ -114,6 +119,17 @@ class ClientDelegate:
         self.on_failure: list[Callable[[], None]] = []
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.signs_agents = False
+
+    def _on_partition_end(self) -> None:
+        for address in self.caller.servers.addresses:
+            self.rpc_pool.check_connection(address)
+        self.caller.retry_servers()
+        self._subscriber.reconnect()
+        for callback in self.on_server:
+            callback()
+
+    def _any_server(self) -> Member | None:
+        return random.choice([*self._servers.values()]) if self._servers else None
 
     def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
@@ -211,6 +227,11 @@ class ClientDelegate:
         closing.callback(self.caller.stop)
         closing.callback(self._registry.close_all)
         closing.push_async_callback(self._subscriber.stop)
+        tasks = Tasks()
+        tasks.start(
+            watch_partitions(self._lan, self._any_server, self._on_partition_end)
+        )
+        closing.push_async_callback(tasks.stop)
 
     def on_datacenters(self, event: MemberEvent) -> None:
         """Do nothing, because a client agent is not in the WAN pool."""
@@ -227,6 +248,7 @@ class ClientDelegate:
             if server is None:
                 continue
             if member.status is Status.ALIVE and event.kind in ("join", "update"):
+                self._servers[server.name] = member
                 self.caller.add_server(
                     server.name, server.address, is_replica=server.read_replica
                 )
@@ -236,4 +258,6 @@ class ClientDelegate:
                     self._subscriber.remove_server(server.address)
             elif event.kind in ("leave", "failed", "reap"):
                 self._subscriber.remove_server(server.address)
+                self._servers.pop(server.name, None)
+                self.rpc_pool.retire_connection(server.address)
                 self.caller.remove_server(server.name)

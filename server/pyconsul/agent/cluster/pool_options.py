@@ -116,7 +116,11 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
         advertise_host=config.advertise_addr,
         tags=tags,
         memberlist=lan_settings(config),
-        serf=replace(CONSUL, reconnect_timeout_s=config.reconnect_timeout / SECOND),
+        serf=replace(
+            CONSUL,
+            reconnect_timeout_s=config.reconnect_timeout / SECOND,
+            server_reconnect_interval_s=0.0 if config.server else 1.0,
+        ),
         encrypt=config.encrypt,
         keyring_file=_file(config, "local.keyring"),
         snapshot_file=_file(config, "local.snapshot"),

@@ -270,6 +270,8 @@ class ServerDelegate:
         self._wan_pool.on_silent = self.wan.suspect
         self.driver.on_restored.extend((self.server.on_restored, _freeze))
         self.driver.on_leader_change.append(_freeze)
+        # The check must precede the calls to a new leader, which can be slow at first.
+        self.driver.on_leader_known.insert(0, self._on_leader_known)
         self.caller: Caller = self.server
         self.on_leader_change = self.driver.on_leader_change
         self.on_failure = self.driver.on_failure
@@ -651,6 +653,9 @@ class ServerDelegate:
                 self.wan.add_server(*where, address)
                 if server.datacenter == self._config.primary_datacenter:
                     self._on_primary()
+
+    def _on_leader_known(self, address: str) -> None:
+        self.rpc_pool.check_connection(address)
 
     def _on_primary(self) -> None:
         """Retry replication and ACL resolution now that the primary is reachable."""

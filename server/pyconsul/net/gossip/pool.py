@@ -92,6 +92,7 @@ class GossipPool:
         self._left: asyncio.Future[None] | None = None
         self._has_left = False
         self._snapshot: SerfSnapshotWriter | None = None
+        self.packets_received = 0
         self.rejections = Rejections()
         self.meters = NO_METERS
         """Records the pool's metrics. It must be set before ``start``."""
@@ -504,6 +505,7 @@ class GossipPool:
     def _receive_packet(self, data: bytes, source: tuple[str, int]) -> None:
         if self._stopped or not self.options.allows(source[0]):
             return
+        self.packets_received += 1
         self.meters.counter("memberlist.udp.received").add(len(data))
         self._serf.receive_packet(data, source, monotonic())
         self._process_outputs()

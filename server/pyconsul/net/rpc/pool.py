@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import msgspec
 
+from pyconsul.calls.methods import READ_METHODS
 from pyconsul.lib.futures import EagerFuture, link_futures, succeed, then
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.rpc.codec.bodies import Body
@@ -42,7 +43,7 @@ from pyconsul.net.rpc.streaming.grpc_methods import GRPC_METHODS, TRANSFER_LEADE
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.net.tls import OutgoingTls, connect, type_byte
 from pyconsul.types.errors import NO_SERVICE, ConsulError, NotFoundError
-from pyconsul.types.messages import Reply
+from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux.events import (
     Event,
     StreamData,
@@ -56,6 +57,8 @@ from pyconsul_support.formats.host_port import split_host_port
 _log = logging.getLogger(__name__)
 
 _TAG = b"\x04"
+STALLED_S = 1.0
+"""Seconds within which a connection must respond after a partition has ended."""
 _FIRST_BATCH = 8
 """The number of calls after which a connection writes before the loop iteration ends.
 
@@ -254,6 +257,29 @@ class RpcPool:
         """
         self._by_address.clear()
         self._grpc.retire_connections()
+
+    def retire_connection(self, address: str) -> None:
+        """Make future calls to one server open a new connection."""
+        self._by_address.pop(address, None)
+
+    def check_connection(self, address: str) -> None:
+        """Replace a connection that stays silent although a partition has ended.
+
+        TCP's retransmissions back off, so a connection can stall for as long as the
+        partition lasted. Its reads fail, and their callers retry them. Writes continue
+        to wait for their replies.
+        """
+        link = self._by_address.get(address)
+        if link is None or not link.might_be_stalled():
+            return
+        checked_at = link.loop.time()
+
+        def judge(ping: asyncio.Future[Reply]) -> None:
+            if ping.exception() and link.is_silent_since(checked_at):
+                link.retire_stalled()
+
+        ping = self.call(address, "Status.Ping", EmptyRequest(), timeout_s=STALLED_S)
+        ping.add_done_callback(judge)
 
     def forget(self, link: _ClientLink) -> None:
         """Stop assigning new calls to the connection ``link``."""
@@ -455,6 +481,26 @@ class _ClientLink(YamuxLink):
         if self.transport is None and not self.closed:
             return  # Cancelling the dial cleans up.
         self.drop("EOF")
+
+    def might_be_stalled(self) -> bool:
+        """Return whether the connection has been silent although calls were made."""
+        has_calls = (
+            self._running or self._waiting or self.is_silent_since(self._begun_at)
+        )
+        return bool(has_calls) and self.is_silent_since(self.loop.time() - STALLED_S)
+
+    def is_silent_since(self, at: float) -> bool:
+        """Return whether nothing has arrived on a connection that existed ``at``."""
+        return max(self._dialed_at, self.session.last_received_at) < at
+
+    def retire_stalled(self) -> None:
+        """Fail the calls that can be retried, and accept no new ones."""
+        self._pool.forget(self)
+        self._fail_waiting(broken_call("i/o deadline reached", sent=False))
+        for stream in list(self._streams.values()):
+            if (call := stream.call) is not None and call.name in READ_METHODS:
+                self.abandon(call)
+                call.fail(broken_call("i/o deadline reached", sent=True))
 
     def tick(self, now: float) -> None:
         """Fail timed-out calls, send keepalives, and close the connection if idle."""

@@ -40,7 +40,7 @@ from pyconsul_client.backoff import Backoff
 log = logging.getLogger("pyconsul.wan")
 
 PING_S = 5.0
-PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S = 0.5, 8.0
+PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S = 0.5, 1.0
 """Bounds of the exponential backoff between pings of an unresponsive server."""
 PORT_LINGER_S = 0.02
 """Seconds to wait before repeating a first ping that failed immediately.
