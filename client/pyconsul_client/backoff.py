@@ -54,7 +54,11 @@ class Backoff:
         """Record a failure and return the delay before the next attempt."""
         self.failures += 1
         delay = backoff_delay(self.failures, self._base, self._cap)
-        return delay if self._jitter is None else delay * (0.5 + self._jitter() / 2)
+        return delay * (0.5 + self.random() / 2)
+
+    def random(self) -> float:
+        """Return the next number from ``jitter``, or 1 if there is no jitter."""
+        return 1.0 if self._jitter is None else self._jitter()
 
     def reset(self) -> None:
         """Reset the failure count, so that the next delay is ``base`` again."""

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakValueDictionary
 
 import anyio
 
@@ -16,6 +17,7 @@ from .background import Background
 from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
 from .blocking.driver import OnChange, OnError, OnOmission, View
 from .errors import ClientError
+from .outage import Outage, allows_early_retries
 from .queries import Data, Query
 
 if TYPE_CHECKING:
@@ -78,6 +80,7 @@ class Views:
         self._inherited: dict[Query, Any] = {}
         self._rules = rules or Rules()
         self._views: dict[Query, View] = {}
+        self._outages = WeakValueDictionary[str, Outage]()
         self._group: TaskGroup | None = None
         self._patient: list[View] | None = [] if patient else None
         # Used only for jitter, so it need not be cryptographically secure.
@@ -169,12 +172,18 @@ class Views:
                 self._on_omission,
                 self._client.options,
                 self._on_recovery,
+                self._outage_for(query),
             )
             if query in self._inherited:
                 view.ready, view.data = True, self._inherited.pop(query)
             self._views[query] = view
             self._start(view)
         return view
+
+    def _outage_for(self, query: Query) -> Outage | None:
+        if not allows_early_retries(self._rules.backoff_base, self._rules.backoff_cap):
+            return None
+        return self._outages.setdefault(dict(query.params).get("dc", ""), Outage())
 
     def results(self) -> dict[Query, Any]:
         """Return the current data of every live query that has a result."""

@@ -392,6 +392,7 @@ class ViewCore:
         *,
         retryable: bool = True,
         retry_after: float | None = None,
+        counts: bool = True,
     ) -> float:
         """Record that a live query's request failed, and return the backoff delay in
         seconds.
@@ -399,11 +400,12 @@ class ViewCore:
         The blocking query index is reset, because the agent might have lost its state.
         The last result is kept. An error that is not ``retryable`` gets a longer
         minimum delay. ``retry_after`` is the delay that the agent requested, if any.
+        Only a failure that ``counts`` doubles the backoff.
         """
         self._pending = None
         self.trust = Trust.UNKNOWN
         self._probes, self._readable = [], {}
-        self._failures += 1
+        self._failures += counts
         self.index = 0
         self._must_retry = False
         rules = self.rules
@@ -416,6 +418,10 @@ class ViewCore:
         self._not_before = now + delay
         self._mode_reset()
         return delay
+
+    def end_backoff(self) -> None:
+        """Plan the next request without a backoff, because the caller has waited."""
+        self._not_before = 0.0
 
     def unanswered(self) -> None:
         """Discard the pending request without counting it as a failure.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import logging
 import math
+import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic
 
@@ -30,6 +31,7 @@ from ..errors import (
     HiddenError,
     TransportError,
 )
+from ..outage import Outage, RetryTimer, is_outage
 from ..queries import Data, Query
 from ..transport import HttpTransport
 from .core import Ask, Trust, Verdict, ViewCore
@@ -50,11 +52,14 @@ class View(Generic[Data]):
     """The result of one query, kept up to date while the owning ``Views`` is open."""
 
     __slots__ = (
+        "_must_pause",
         "_on_change",
         "_on_error",
         "_on_omission",
         "_on_recovery",
         "_options",
+        "_outage",
+        "_retry",
         "_scope",
         "_stopped",
         "_waiters",
@@ -75,6 +80,7 @@ class View(Generic[Data]):
         on_omission: OnOmission | None = None,
         options: Options | None = None,
         on_recovery: OnChange | None = None,
+        outage: Outage | None = None,
     ) -> None:
         self.query = query
         self.core = core
@@ -100,6 +106,9 @@ class View(Generic[Data]):
         self._on_change = on_change
         self._on_error = on_error
         self._on_recovery = on_recovery
+        self._outage = outage
+        self._retry: RetryTimer | None = None
+        self._must_pause = False
         self._scope: anyio.CancelScope | None = None
         self._stopped = False
         self._waiters: list[anyio.Event] = []
@@ -182,6 +191,8 @@ class View(Generic[Data]):
             try:
                 # stop() might have run before this task had a scope to cancel.
                 while not self._stopped:
+                    if self._must_pause:
+                        await self._pause()
                     is_due = False
                     if lane is None and core.index and self.query.blocking:
                         lane = transport.lane()
@@ -216,6 +227,12 @@ class View(Generic[Data]):
                 if lane is not None:
                     await lane.aclose()
                 self._scope = None
+
+    async def _pause(self) -> None:
+        self._must_pause = False
+        for seconds in self._retry.pauses() if self._retry else ():
+            await anyio.sleep(seconds)
+        self.core.end_backoff()
 
     def first(self) -> Ask:
         """Return the parameters of this live query's initial, non-blocking request.
@@ -255,6 +272,9 @@ class View(Generic[Data]):
             return
         if verdict is Verdict.DISTRUSTED:
             return
+        if self._retry is not None:
+            self._retry.succeeded()
+            self._retry = None
         self._end_errors()
         if self.error is not None and self._on_error is None:
             _log.info("the view of %s is up to date again", self.query.path)
@@ -286,6 +306,12 @@ class View(Generic[Data]):
         if isinstance(error, ConnectionRefusedByLimitError):
             self.core.unanswered()
             return
+        if self._retry is None:
+            self._retry = RetryTimer(self._outage, anyio.current_time, random.random)
+        self._must_pause = True
+        if not self._retry.failed(is_outage=is_outage(error)):
+            self.core.failed(anyio.current_time(), counts=False)
+            return
         previous, self.error = self.error, error
         self._wake()
         delay = self.core.failed(
@@ -293,6 +319,7 @@ class View(Generic[Data]):
             retryable=error.retryable,
             retry_after=error.retry_after if isinstance(error, ApiError) else None,
         )
+        self._retry.schedule(delay)
         keeps = self.core.rules.on_denied == "keep" and isinstance(error, HiddenError)
         if self.ready and not self.core.ready and is_denied(error) and not keeps:
             # This token may not read the data that the view inherited.

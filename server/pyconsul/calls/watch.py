@@ -7,6 +7,9 @@ The first query returns immediately. Each later query blocks until the index pas
 of the previous reply or the wait expires, so consecutive replies can be equal. After an
 error, or when the index goes backwards (a snapshot restore), the next query does not
 block. Cancel the iterating task to stop a watch.
+
+While no server is reachable, the watches of one caller and datacenter share early
+retries (``pyconsul_client.outage``), so they all resume soon after the outage.
 """
 
 from __future__ import annotations
@@ -14,22 +17,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, Self
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.lib.operations import Operation
-from pyconsul.lib.tasks import wait_for_event
 from pyconsul.lib.token_bucket import TokenBucket
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, NoPathToDatacenterError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
 from pyconsul_client.backoff import Backoff
+from pyconsul_client.outage import Outage, RetryTimer
 
 _log = logging.getLogger("agent")
 
 RETRY_S, RETRY_MAX_S = 1.0, 60.0
 """The minimum and maximum default delay in seconds before a failed call is retried."""
+_outages = WeakValueDictionary[tuple[int, str], Outage]()
+"""By the caller's ``id`` and the datacenter, for as long as a watch is failing."""
 
 
 async def await_call(caller: Caller, method: str, args: Any) -> Reply:
@@ -83,6 +91,8 @@ class Watch:
         self._wake = wake
         self._delay_s = None if bucket is None else bucket.reserve()
         self._has_failed = False
+        self._datacenter = ""
+        self._retry: RetryTimer | None = None
 
     def __aiter__(self) -> Self:
         return self
@@ -91,6 +101,9 @@ class Watch:
         # A round counts as a success only now, because the loop body can ``fail`` it.
         if not self._has_failed:
             self._backoff.reset()
+            if self._retry is not None:
+                self._retry.succeeded()
+                self._retry = None
             if self._operation is not None and self._delay_s is not None:
                 self._operation.succeeded()
         while True:
@@ -105,6 +118,7 @@ class Watch:
     async def query(self) -> Reply:
         """Run one query, without delays or retries; raises ``ConsulError``."""
         args = self._args if isinstance(self._args, QueryOptions) else self._args()
+        self._datacenter = args.datacenter
         wait = args.max_query_time if self.index else 0
         args = replace(args, min_query_index=self.index, max_query_time=wait)
         try:
@@ -133,12 +147,19 @@ class Watch:
         if not isinstance(error, ConsulError):
             _log.error("watch failed: method=%s", self._method, exc_info=error)
             error = ConsulError(str(error) or type(error).__name__)
+        self.index, self._has_failed, self._delay_s = 0, True, None
+        if self._retry is None:
+            outage = _outages.setdefault((id(self._caller), self._datacenter), Outage())
+            clock = asyncio.get_running_loop().time
+            self._retry = RetryTimer(outage, clock, self._backoff.random)
+        is_outage = is_unreachable(error) or isinstance(error, NoPathToDatacenterError)
+        if not self._retry.failed(is_outage=is_outage):
+            return
         if self._operation is not None:
             self._operation.failed(error)
         if self._on_error is not None:
             self._on_error(error)
-        self.index, self._has_failed = 0, True
-        self._delay_s = self._backoff.next_delay()
+        self._retry.schedule(self._backoff.next_delay())
 
     def pause(self, seconds: float) -> None:
         """Delay the next query by ``seconds``.
@@ -157,10 +178,19 @@ class Watch:
 
     async def _sleep(self) -> None:
         seconds, self._delay_s = self._delay_s, None
-        if seconds is None:
-            return
+        if seconds is not None:
+            await self._is_woken(seconds)
+        elif self._retry is not None:
+            for seconds in self._retry.pauses():
+                if await self._is_woken(seconds):
+                    break
+
+    async def _is_woken(self, seconds: float) -> bool:
         if self._wake is None or not seconds:
             # Sleeping for 0 s lets other tasks run between immediate replies.
             await asyncio.sleep(seconds)
-            return
-        await wait_for_event(self._wake, seconds)
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                return await self._wake.wait()
+        return False

@@ -79,24 +79,26 @@ async def fetch_all(
     true, an ACL denial raises that error without any retry.
     """
     results: dict[SourceQuery, QueryResult] = {}
+    retries = config.consul.retry.retries(backoff)
     for source in config.sources:
         question = source.query
         while question not in results:
             try:
                 results[question] = await fetch_one(question, config, io, omissions)
-                backoff.reset()
+                retries.reset()
             except OptionsError as error:
                 raise ToolError(
                     exits.BAD_CONFIG, explained(error, question[0])
                 ) from error
             except ClientError as error:
-                pause = backoff.next_delay()
+                delay = retries.failed(error)
                 text = f"{question[0]}: {explained(error, question[0])}"
-                if backoff.exhausted or (once and is_denied(error)):
+                if retries.exhausted or (once and is_denied(error)):
                     raise ToolError(exits.FAILED, text) from error
-                config.logger.warn(f"{text} (retry in {pause:.3g}s)")
-                waits()
-                await io.sleep(pause)
+                if delay is not None:
+                    config.logger.warn(f"{text} (retry in {delay:.3g}s)")
+                    waits()
+                await io.sleep(retries.pause())
     return results
 
 

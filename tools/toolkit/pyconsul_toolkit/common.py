@@ -8,13 +8,15 @@ Names and defaults match consul-template and envconsul. The ``vault`` block is i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_client.advice import TOOL_SETTINGS, advice_for
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import OptionsError, SettingsError
 from pyconsul_client.options import Options, resolve
+from pyconsul_client.outage import Outage, Retries, RetryTimer, allows_early_retries
 from pyconsul_support.platform.host import HAS_SYSLOG
 from pyconsul_support.platform.signals import HAS_RELOAD_SIGNALS, SIGNALS
 from pyconsul_support.runtime.logger import (
@@ -128,6 +130,14 @@ class Retry(Block):
         """Return the backoff between attempts."""
         cap = min(self.max_backoff, BACKOFF_MAX_S)
         return Backoff(self.backoff, cap, _jitter, retries=self.max_retries(once=once))
+
+    def retries(
+        self, backoff: Backoff, clock: Callable[[], float] = time.monotonic
+    ) -> Retries:
+        """Return ``backoff`` with early retries, unless these settings lengthen it."""
+        is_early = allows_early_retries(self.backoff, self.max_backoff)
+        timer = RetryTimer(Outage() if is_early else None, clock, _jitter)
+        return Retries(backoff, timer)
 
 
 class Tls(Block):

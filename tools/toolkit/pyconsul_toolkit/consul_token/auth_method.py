@@ -60,7 +60,8 @@ class AuthMethodIssuer(Issuer):
     async def run(self) -> None:
         """Keep a valid token until cancelled."""
         clock = asyncio.get_running_loop().time
-        backoff, reported = self._consul.retry.delays(once=False), ""
+        retry, reported = self._consul.retry, ""
+        retries = retry.retries(retry.delays(once=False))
         expires_at = 0.0
         while True:
             self._wake.clear()
@@ -70,11 +71,12 @@ class AuthMethodIssuer(Issuer):
                 self._publish(error)
                 if str(error) != reported:
                     self._log("warn", reported := str(error))
-                delay = backoff.next_delay()
+                retries.failed(error)
+                delay = retries.pause()
                 if (left := expires_at - clock()) > 0:
                     delay = min(delay, left / 4)  # Try several times before it expires.
             else:
-                backoff.reset()
+                retries.reset()
                 delay, reported = None, ""
                 if token.expiration_time is not None:
                     # Both times are the server's, so the local clock can be wrong.
