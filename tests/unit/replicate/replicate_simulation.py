@@ -17,11 +17,13 @@ from manual_policies import policies
 
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.context import AclOptions
+from pyconsul.endpoints.leader.datacenter_id import DatacenterIdInitializer
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import parse_headers
+from pyconsul.state.snapshot import with_restore_id
 from pyconsul_client import locks
 from pyconsul_client.errors import TransportError
 from pyconsul_client.http.responses import Response
@@ -57,6 +59,7 @@ class Site:
         cluster.log.index = cluster.log.applied_index = index
         for callback in cluster.log.on_leader_known:
             callback(cluster.log.leader_address)
+        DatacenterIdInitializer(cluster.server).start()
         AclInitializer(cluster.server).start()
         await asyncio.sleep(0.01)
         options = HttpOptions(
@@ -112,7 +115,16 @@ class Site:
         self.snapshot = list(self.cluster.state.snapshot().chunks()), self.hidden
 
     def restore(self):
-        (chunks, self.hidden), log = self.snapshot, self.cluster.log
+        chunks, self.hidden = self.snapshot
+        index = self.cluster.log.index + 1
+        self._load(with_restore_id(chunks, str(uuid.uuid4()), index))
+
+    def install_snapshot(self):
+        """Continue like a newly elected server that has caught up by a snapshot."""
+        self._load(list(self.cluster.state.snapshot().chunks()))
+
+    def _load(self, chunks):
+        log = self.cluster.log
         self.cluster.state.restore(chunks)
         log.restored_index = log.applied_index = log.index = log.index + 1
         self.cluster.server.on_restored()
@@ -134,7 +146,7 @@ class Process:
         port = len(world.processes) + 1
         world.processes.append(self)
         words = [
-            "-prefix=app@dc1:backup/app", "-consul-retry-max-backoff=4s",
+            "-prefix=app@dc1:backup/app",
             f"-source-addr=127.0.0.1:{port}", f"-source-token={TOKEN}",
             f"-consul-addr=127.0.0.2:{port}", f"-consul-token={TOKEN}",
             *world.flags, *flags,
@@ -199,7 +211,7 @@ class Connection:
             return Response(403, {}, b"Permission denied")
         if path == "/v1/connect/ca/roots":
             return Response(200, {}, b'{"TrustDomain": "%d"}' % site.generation)
-        if path.endswith("/timeline") and not self.world.has_history:
+        if path.endswith(("/timeline", "/identity")) and not self.world.is_pyconsul:
             return Response(404, {}, b"")
         reply = await site.handle(f"{method} {target}", body, TOKEN)
         if path == "/v1/txn" and reply.status == 200:
@@ -213,10 +225,10 @@ class Connection:
 
 
 class World:
-    """``has_history=False`` hides the change history, which Consul does not have."""
+    """``is_pyconsul=False`` hides the IDs and the change history, like Consul."""
 
-    def __init__(self, monkeypatch, *flags, seed=0, has_history=True):
-        self.flags, self.rng, self.has_history = flags, Random(seed), has_history
+    def __init__(self, monkeypatch, *flags, seed=0, is_pyconsul=True):
+        self.flags, self.rng, self.is_pyconsul = flags, Random(seed), is_pyconsul
         self.is_two_way = any(flag.startswith("-conflict") for flag in flags)
         self.processes, self.deleted = [], set()
         self._patch = monkeypatch

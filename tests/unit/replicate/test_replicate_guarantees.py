@@ -12,6 +12,8 @@ from jumping_time import run
 from replicate_simulation import World
 
 from pyconsul_replicate.blocks import BLOCK_BYTES, block_of
+from pyconsul_replicate.cli import REPLICATE
+from pyconsul_replicate.config import load
 
 STATUSES = "kv/service/consul-replicate/statuses/"
 both_modes = pytest.mark.parametrize("mode", ["-once=false", "-conflict=refuse"])
@@ -109,17 +111,125 @@ def test_changes_flow_past_an_unwritable_key(scenario, mode, size):
 
 
 @both_modes
-def test_a_released_lock_is_not_copied(scenario, mode):
+def test_a_key_is_copied_once_it_is_released(scenario, mode):
     @scenario(mode)
     async def _(world, source, destination):
         session = (await source.call("PUT session/create", {}))["ID"]
         for verb in "acquire", "release":
-            await source.put(f"lock?{verb}={session}", "holder")
+            await source.put(f"schema?{verb}={session}", verb)
+            await world.run("-once")
+            assert ("schema" in await destination.keys()) == (verb == "release")
+
+
+async def wipe(world):
+    await world.source.delete("?recurse")
+    assert await world.run("-once") == 14
+
+
+@both_modes
+def test_a_block_ends_after_a_quiet_import_of_nine_tenths(scenario, mode):
+    @scenario(mode)
+    async def _(world, source, destination):
+        for number in range(10, 20):
+            await source.put(number)
         await world.run("-once")
-        assert "lock" not in await destination.keys()
-        await source.put("lock", "ordinary data")
+        await wipe(world)
+        daemon = world.daemon("-reconcile-interval=0s")
+        for number, seconds in enumerate([0] * 16 + [300, 25, 25]):
+            await source.put(number)
+            await asyncio.sleep(seconds)
+            assert not world.deleted
+        await asyncio.sleep(7)
+        assert (world.deleted, daemon.health) == ({"19"}, "ok")
+
+
+@both_modes
+@pytest.mark.parametrize(("limit", "status"), [(0, 14), (1, 0)])
+def test_a_single_run_finishes_an_import_within_the_limit(
+    scenario, mode, limit, status
+):
+    @scenario(mode, f"-max-deletes={limit}")
+    async def _(world, source, destination):
+        await wipe(world)
+        for number in range(9):
+            await source.put(number)
+        assert await world.run("-once") == status
+        assert len(world.deleted) == limit
+
+
+def test_keys_that_a_restore_returns_release_nothing(scenario):
+    @scenario()
+    async def _(world, source, destination):
+        source.save()
+        await source.put("newer")
         await world.run("-once")
-        assert "lock" in await destination.keys()
+        await wipe(world)
+        source.restore()
+        world.daemon()
+        await asyncio.sleep(200)
+        await wipe(world)
+        for number in range(9):
+            await source.put(number)
+        await asyncio.sleep(200)
+        assert world.deleted == {"9"}
+
+
+def test_deleted_copies_do_not_count_as_returned_keys(scenario):
+    @scenario()
+    async def _(world, source, destination):
+        await wipe(world)
+        for number in range(9):
+            await destination.delete(number)
+        assert (await world.run("-once"), world.deleted) == (14, set())
+
+
+@both_modes
+def test_a_higher_limit_releases_only_what_the_limit_blocked(scenario, mode):
+    @scenario(mode)
+    async def _(world, source, destination):
+        for number in range(4):
+            await source.delete(number)
+        for limit, status in (2, 14), (3, 14), (4, 0):
+            assert await world.run("-once", f"-max-deletes={limit}") == status
+        await wipe(world)
+        assert await world.run("-once", "-max-deletes=1000") == 14
+
+
+@pytest.mark.parametrize("is_pyconsul", [True, False])
+def test_a_delete_is_replicated_after_its_tombstone_expired(scenario, is_pyconsul):
+    @scenario(is_pyconsul=is_pyconsul)
+    async def _(world, source, destination):
+        source.cluster.server.tombstones.start()
+        await source.delete(9)
+        await asyncio.sleep(3600)
+        assert not source.cluster.state.tombstone_max()
+        assert (await world.run("-once"), world.deleted) == (0, {"9"})
+
+
+@both_modes
+def test_replication_resumes_soon_after_a_long_outage(scenario, mode):
+    @scenario(mode)
+    async def _(world, source, destination):
+        world.daemon()
+        for site in world.sites:
+            site.partition()
+            await source.put(site.name)
+            await asyncio.sleep(200)
+            site.heal()
+            await asyncio.sleep(3)
+            assert site.name in await destination.keys()
+
+
+@pytest.mark.parametrize("flag", ["-once", "-verify", "-dry-run"])
+def test_a_comparison_leaves_the_pid_file_to_the_daemon(flag):
+    config = load(REPLICATE.read(["-prefix=app@dc1", "-pid-file=r.pid", flag]), {})
+    assert bool(config.pid_file) == (flag == "-once")
+
+
+def test_an_exclude_without_a_name_excludes_nothing(scenario):
+    @scenario("-exclude=/")
+    async def _(world, source, destination):
+        assert len(await destination.keys()) == 10
 
 
 @pytest.mark.parametrize(
@@ -131,18 +241,18 @@ def test_an_exclude_can_have_a_leading_slash(scenario, flag):
         assert set(await destination.keys()) == set("023456789")
 
 
-@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("is_pyconsul", [True, False])
 @pytest.mark.parametrize("later", [0, 1])
-def test_the_later_edit_wins_despite_different_clocks(scenario, later, has_history):
-    @scenario("-conflict=last", has_history=has_history)
+def test_the_later_edit_wins_despite_different_clocks(scenario, later, is_pyconsul):
+    @scenario("-conflict=last", is_pyconsul=is_pyconsul)
     async def _(world, source, destination):
         for side in 1 - later, later:
             await asyncio.sleep(8)
             await world.sites[side].put(1, f"side {side}")
-        winner = await world.sites[later if has_history else 0].keys()
+        winner = await world.sites[later if is_pyconsul else 0].keys()
         assert await world.run("-once") == 0
         assert await source.keys() == await destination.keys() == winner
-        assert ("cannot tell" in world.last_log) != has_history
+        assert ("cannot tell" in world.last_log) != is_pyconsul
 
 
 @pytest.mark.parametrize("rule", ['session_prefix ""', "leader/"])

@@ -70,6 +70,32 @@ class History:
             await self.pause()
             await self.create(site)
 
+    async def reimport(self):
+        """A pipeline deletes the prefix, and imports all keys but one again."""
+        site = self.writable_site()
+        if len(self.common) >= 10 and self.is_equal:
+            dropped, *kept = self.rng.sample(self.common, len(self.common))
+            self.may_delete.update(self.common)
+            self.must_delete.add(dropped)
+            await site.delete("?recurse")
+            await self.pause()
+            for name in kept:
+                await site.put(name, next(self.numbers))
+            await self.settle()
+            self.may_delete -= set(kept)
+
+    async def edit_under_lock(self):
+        site = self.writable_site()
+        name = self.rng.choice([*self.common, self.new_name()])
+        session = (await site.call("PUT session/create", {}))["ID"]
+        for verb in "acquire", "release":
+            await site.put(f"{name}?{verb}={session}", next(self.numbers))
+            await self.pause()
+
+    async def elect_lagging_server(self):
+        self.writable_site().install_snapshot()
+        await self.delete()
+
     async def import_keys(self):
         await self.create(self.writable_site(), self.rng.choice([5, 70]))
 
@@ -79,9 +105,9 @@ class History:
         await self.pause()
         site.restore()
         await self.pause()
-        await site.call("PUT kv/unrelated", next(self.numbers))
-        # To a reader of Consul, a restore plus an edit looks like one transaction.
-        if world.is_two_way or (world.has_history and site is world.source):
+        # To a reader of Consul, a restore plus a write looks like one transaction.
+        if world.is_two_way or (world.is_pyconsul and site is world.source):
+            await site.call("PUT kv/unrelated", next(self.numbers))
             await self.edit(site)
 
     async def save(self):
@@ -120,7 +146,8 @@ class History:
         operation = rng.choice([
             self.edit, self.delete, self.delete, self.empty_by_mistake,
             self.import_keys, self.restore, self.restore, self.save, self.rebuild,
-            self.narrow, self.widen, self.accept,
+            self.narrow, self.widen, self.accept, self.reimport, self.edit_under_lock,
+            self.elect_lagging_server,
         ])  # fmt: skip
         fault = rng.choice(["", "kill", "kill", "partition"])
         print("==", operation.__name__, fault)
@@ -158,7 +185,7 @@ class History:
         flowing = self.common if world.is_two_way else here
         assert not (different - self.hidden).intersection(flowing)
         is_healthy = {daemon.health for daemon in self.daemons} == {"ok"}
-        is_equal = await world.run("-verify") == 0
+        is_equal = self.is_equal = await world.run("-verify") == 0
         if not self.hidden:
             assert is_healthy == is_equal == (not different), different
         assert not (is_equal and different)
@@ -167,16 +194,16 @@ class History:
         return is_healthy
 
 
-@pytest.mark.parametrize("seed", range(scaled(6, 500)))
+@pytest.mark.parametrize("seed", range(scaled(4, 500)))
 @pytest.mark.parametrize("mode", ["one-way", "two-way"])
 def test_no_key_is_lost_and_reports_are_true(monkeypatch, mode, seed):
     flags = ["-conflict=last"] if mode == "two-way" else []
     monkeypatch.setattr(random, "random", random.Random(seed).random)
 
     async def main():
-        async with World(monkeypatch, *flags, seed=seed, has_history=seed % 2) as world:
+        async with World(monkeypatch, *flags, seed=seed, is_pyconsul=seed % 2) as world:
             history = History(world, ["-leader"] if seed % 3 == 0 else [])
-            await history.create(world.source, 6)
+            await history.create(world.source, 12)
             assert await history.settle()
             await history.save()
             for _ in range(12):

@@ -26,7 +26,7 @@ from pyconsul_replicate.plan import (
     plan,
     plan_changes,
 )
-from pyconsul_replicate.store import Status
+from pyconsul_replicate.store import Identity, Status
 
 ORIGIN, OTHER = Origin("dc1", "dc2"), Origin("dc3", "dc2")
 NAMES = ["a", "b", "c", "d", "private/e", "f.tmp", "status/g", "leader", "unselected"]
@@ -212,17 +212,19 @@ def test_deletes_are_blocked_just_past_each_limit(change, reason):
 
 
 @pytest.mark.parametrize(
-    ("cluster", "now", "prefix_index", "reason"),
+    ("stored", "now", "reason"),
     [
-        ("a", Position(7, "a", 1.0), 5, ""),
-        ("", Position(7, "a", 0.0), 0, ""),
-        ("a", Position(6, "a", 1.0), 5, "went back from index 7 to 6"),
-        ("a", Position(7, "b", 1.0), 5, "is a different cluster"),
-        ("a", Position(7, "a", 2.0), 5, "was restored from a snapshot"),
-        ("a", Position(9, "a", 1.0), 4, "has no record of the deletes"),
+        (None, Position(7, "a", None), ""),
+        (None, Position(6, "a", None), "went back from index 7 to 6"),
+        (None, Position(7, "b", None), "is a different cluster"),
+        (None, Position(7, "a", Identity("d", "r")), ""),
+        (Identity("d"), Position(7, "a", None), ""),
+        (Identity("d"), Position(7, "b", Identity("d")), ""),
+        (Identity("", "r"), Position(7, "a", Identity("d", "r")), ""),
+        (Identity("d"), Position(7, "a", Identity("e")), "is a different cluster"),
+        (Identity("d"), Position(7, "a", Identity("d", "r")), "was restored"),
     ],
 )
-def test_each_sign_of_a_restore(cluster, now, prefix_index, reason):
-    status = Status(source_index=7, cluster=cluster, newest=5, restored_at=1.0)
-    found = discontinuity(status, now, prefix_index)
+def test_each_sign_of_a_restore(stored, now, reason):
+    found = discontinuity(Status(source_index=7, cluster="a", identity=stored), now)
     assert found.startswith(reason) if reason else not found

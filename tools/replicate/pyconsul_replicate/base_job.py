@@ -50,6 +50,7 @@ class BaseJob(ABC):
     def __post_init__(self) -> None:
         self.counters = Counters(behind_since=time.time())
         self.key_filter = KeyFilter(self.pair, self.rules)
+        self.guards: Sequence[DeleteGuard] = ()
         self._datacenters = (self.pair.datacenter, "")
         self._unwritable: dict[str, str] = {}
         """The keys whose writes were rejected since the last full pass began."""

@@ -67,6 +67,8 @@ def _run(call: ToolArguments) -> int:
     if not config.pairs:
         text = "no prefix to replicate: give -prefix SRC@DC or a prefix block"
         raise ToolError(exits.BAD_CONFIG, text)
+    if any(set(rule.source) == {"/"} for rule in config.exclude):
+        call.journal.warn('exclude: "/" names no prefix, so it excludes nothing')
 
     def log_in(config: Config) -> Config:
         sides = filter(None, (config.source_side, *config.destinations))

@@ -322,7 +322,7 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     election = _election(config, pairs)
     status_dir = config.status_dir or DEFAULT_STATUS_DIR
     rules = Rules(
-        excludes=tuple(key_path(rule.source) for rule in config.exclude if rule.source),
+        excludes=tuple(filter(None, (key_path(r.source) for r in config.exclude))),
         patterns=tuple(
             key_path(rule.pattern, is_pattern=True) for rule in config.exclude_matches
         ),
@@ -337,8 +337,6 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
         delete_after=config.delete_after,
         origin=config.origin,
     )
-    if "" in rules.excludes:
-        raise SettingsError('exclude: "/" would exclude all keys; name a prefix')
     _check_directions(config, pairs, rules)
     try:
         compile_patterns(rules.patterns)
@@ -353,6 +351,8 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
         config.source_side = _side(values.get(block, {}), _SOURCE, block)
     compare_only = config.dry_run or (config.verify and not config.once)
     config.once = config.once or compare_only
+    if compare_only:
+        config.pid_file = ""  # It belongs to the daemon with the same configuration.
     if config.once and rules.delete_after and not compare_only:
         raise SettingsError("delete_after: cannot be used with -once")
     config.values, config.pairs, config.rules = values, pairs, rules

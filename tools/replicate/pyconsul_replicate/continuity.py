@@ -10,8 +10,7 @@ import asyncio
 
 import msgspec
 
-from .history import restored_at
-from .store import Status, Store
+from .store import Identity, Status, Store
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -20,7 +19,7 @@ class Position(msgspec.Struct, frozen=True):
     index: int
     """The index of the whole KV store."""
     cluster: str
-    restored_at: float
+    identity: Identity | None
 
 
 async def position_of(source: Store, *, stale: bool = False) -> Position:
@@ -29,29 +28,28 @@ async def position_of(source: Store, *, stale: bool = False) -> Position:
         *await asyncio.gather(
             source.kv_index(consistent=not stale),
             source.cluster(),
-            restored_at(source, stale=stale),
+            source.identity(stale=stale),
         )
     )
 
 
-def discontinuity(status: Status, now: Position, prefix_index: int = 0) -> str:
+def discontinuity(status: Status, now: Position) -> str:
     """Return why the source's history does not continue ``status``, or ``""``."""
     if not status.source_index:
         return ""
+    old, new = status.identity, now.identity
+    if old and new and old.datacenter_id and new.datacenter_id:
+        is_other = old.datacenter_id != new.datacenter_id
+    else:
+        is_other = bool(status.cluster) and now.cluster != status.cluster
+    # Consul has no IDs, and a leader of an earlier version does not replace them.
     if now.index < status.source_index:
         return (
             f"went back from index {status.source_index} to {now.index}: "
             "stale, restored, or another cluster"
         )
-    if status.cluster and now.cluster != status.cluster:
+    if is_other:
         return "is a different cluster than before"
-    if now.restored_at > status.restored_at:
+    if old and new and old.restore_id != new.restore_id:
         return "was restored from a snapshot"
-    # A delete raises the prefix's index until its tombstone expires. Writes to other
-    # prefixes do not, so they cannot conceal a restore.
-    if 0 < prefix_index < status.newest:
-        return (
-            "has no record of the deletes: it was restored, or they are more than "
-            "15 minutes old"
-        )
     return ""

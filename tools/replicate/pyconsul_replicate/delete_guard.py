@@ -7,25 +7,31 @@ source key is missing. Suspicious deletes enter a ``Block``, which the job store
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 
 import msgspec
+from msgspec.structs import replace
 
 from pyconsul_client.errors import ApiError
 
-from .blocks import Block, block_of
+from .blocks import Block, MassDelete, block_of, covers
 from .concurrency import for_each
 from .model import PrefixMapping, Rules
-from .plan import Delete, exceeded_limit
+from .plan import Delete, delete_limit, exceeded_limit
 from .store import Store
 
 CONCURRENT_READS = 16
 WINDOW_S = 60.0
 """Deletes within this many seconds count toward one limit, so that the gradual deletion
 of a tree is also caught.
+"""
+RETURNED_PER_MISSING, QUIET_S = 9, 30.0
+"""A mass delete was part of an import if nine tenths of its keys have returned. The
+import has ended when no key has returned for ``QUIET_S`` seconds.
 """
 
 
@@ -128,6 +134,14 @@ class DeleteGuard:
         """
         self._checked_at = 0.0
         self._recent = RecentDeletes(clock)
+        self._returned: int = 0
+        self.block_ends_at = math.inf
+        """The clock time at which a pass releases a mass delete, or infinity."""
+
+    @property
+    def has_timers(self) -> bool:
+        """Whether a pass must call ``decide`` even without deletes or a block."""
+        return bool(self._missing) or self.block_ends_at < math.inf
 
     @property
     def waiting(self) -> int:
@@ -136,11 +150,11 @@ class DeleteGuard:
 
     @property
     def next_due(self) -> float:
-        """The clock time at which the next grace period ends, or infinity."""
+        """The clock time at which the next grace period or block ends, or infinity."""
         grace = self._rules.delete_after
         # An overdue delete that was not applied waits for the next full pass.
         times = (at + grace for at in self._missing.values())
-        return min((at for at in times if at > self._checked_at), default=float("inf"))
+        return min([self.block_ends_at, *(at for at in times if at > self._checked_at)])
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
         """Return the ``deletes`` whose grace period has ended.
@@ -190,6 +204,10 @@ class DeleteGuard:
         keys, reason = set[str](), ""
         if is_protected and (old := context.block):
             keys, reason = set(filter(old.covers, context.absent)), old.reason
+        mass, mass_keys = self._stored_mass_delete(keys, context)
+        if self._has_ended(mass):
+            keys, mass_keys = keys - mass_keys, set[str]()
+            self._time_release(None)
         if is_protected and context.doubt:
             lost = set(filter(self._manages, context.absent)) - keys
             keys |= lost
@@ -201,22 +219,63 @@ class DeleteGuard:
         # An emptied source is judged now, as it can have new keys after a grace period.
         noticed = [delete for delete in fresh if delete.key not in self._missing]
         if is_protected and (emptied := _emptied(len(noticed), context)):
-            keys.update(delete.key for delete in noticed)
+            mass_keys.update(delete.key for delete in noticed)
+            mass = MassDelete(returned=_already_returned(context))
+            keys |= mass_keys
             reason = f"{source} {emptied}"
         due = self.due([d for d in fresh if d.key not in keys], whole=True)
         if too_many := self.limit_reason(len(due), len(context.copies)):
-            keys.update(delete.key for delete in due)
+            was_emptied = mass_keys and mass.limit is None
+            limit = delete_limit(self._rules, len(context.copies))
+            mass = MassDelete(
+                returned=_already_returned(context),
+                limit=None if was_emptied else limit,
+            )
+            mass_keys.update(delete.key for delete in due)
+            keys |= mass_keys
             due, reason = [], too_many
         if context.is_complete:
             due, hidden = await self.confirm(due)
         for key in keys:
             self.cancel(key)
+        block = block_of(reason, keys, chain(context.copies, context.new_copies))
+        block = block and block.with_mass_delete(mass, mass_keys, keys)
+        self._time_release(block.mass_delete if block else None)
         return Decision(
             allowed=due,
             blocked=[delete for delete in deletes if delete.key in keys],
             hidden=hidden,
-            block=block_of(reason, keys, chain(context.copies, context.new_copies)),
+            block=block,
         )
+
+    def _stored_mass_delete(
+        self, blocked: set[str], context: PassContext
+    ) -> tuple[MassDelete, set[str]]:
+        """Return the block's mass delete with current counts, and its missing keys."""
+        block = context.block
+        # If a restore has returned the other keys, these might be newer than it.
+        if not (block and block.mass_delete) or context.doubt:
+            return MassDelete(), set()
+        mass = block.mass_delete
+        keys = {key for key in blocked if covers(mass.ranges, key)}
+        if (returned := mass.missing - len(keys)) > 0:
+            # A key whose copy was deleted is no longer missing, but has not returned.
+            present = sum(map(block.covers, context.copies)) - len(blocked)
+            mass = replace(mass, returned=mass.returned + min(returned, present))
+        return replace(mass, missing=len(keys)), keys
+
+    def _has_ended(self, mass: MassDelete) -> bool:
+        """Return whether a mass delete's keys are now judged like ordinary deletes."""
+        limit = self._rules.max_deletes or 0
+        if mass.limit is not None and limit > mass.limit and limit >= mass.missing:
+            return True  # The operator has raised the limit.
+        return mass.returned == self._returned and self._clock() >= self.block_ends_at
+
+    def _time_release(self, mass: MassDelete | None) -> None:
+        if mass is None or mass.returned < mass.missing * RETURNED_PER_MISSING:
+            self._returned, self.block_ends_at = 0, math.inf
+        elif mass.returned != self._returned:
+            self._returned, self.block_ends_at = mass.returned, self._clock() + QUIET_S
 
     async def confirm(self, deletes: list[Delete]) -> tuple[list[Delete], list[str]]:
         """Return the deletes whose source keys are missing, and the unreadable keys.
@@ -239,6 +298,13 @@ class DeleteGuard:
 
         await for_each(deletes, read, CONCURRENT_READS)
         return sorted(confirmed, key=lambda delete: delete.key), hidden
+
+
+def _already_returned(context: PassContext) -> int:
+    """Return how many keys an import had written before a pass noticed the delete."""
+    if context.has_survivors or context.is_first:
+        return 0
+    return min(context.source_keys, len(context.copies) - len(context.absent))
 
 
 def _emptied(missing: int, context: PassContext) -> str:

@@ -35,7 +35,7 @@ from .errors import (
     is_unwritable,
     write_error,
 )
-from .model import DestinationKey, Entry, is_directory
+from .model import DestinationKey, Entry
 from .origin import Origin
 from .plan import Delete, Plan, Write, plan, plan_changes
 from .preflight import check_loop, check_sides
@@ -84,6 +84,7 @@ class Job(BaseJob):
         self.guard = DeleteGuard(
             self.pair, self.rules, self.source, self.key_filter.manages
         )
+        self.guards = (self.guard,)
 
     @property
     def name(self) -> str:
@@ -208,8 +209,7 @@ class Job(BaseJob):
             source_index=index,
             cluster=position.cluster,
             origin=self.rules.origin,
-            newest=self._newest(),
-            restored_at=position.restored_at,
+            identity=position.identity or old.identity,
             blocked=decision.block,
         )
         if found.doubt:
@@ -242,15 +242,6 @@ class Job(BaseJob):
         )
         return await self.guard.decide(planned.deletes, context)
 
-    def _newest(self) -> int:
-        """Return the highest ModifyIndex of the source keys below the prefix."""
-        keys, root = self.source_keys, self.pair.source
-        if root in keys and not is_directory(root):
-            keys = keys | {root: 0}
-        newest = max(keys.values(), default=0)
-        # The newest key might be one that is hidden now.
-        return max(newest, self._stored.status.newest if self._decision.hidden else 0)
-
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
     ) -> bool:
@@ -276,13 +267,9 @@ class Job(BaseJob):
         due = self.guard.due(planned.deletes, whole=False)
         if due and len((await self.guard.confirm(due))[0]) < len(due):
             return False  # A key is hidden, or has reappeared.
-        old, root = self._stored.status, self.pair.source
-        below = (entry.modify_index for entry in changed if entry.key != root)
+        old = self._stored.status
         status = replace(
-            old,
-            last_replicated=index,
-            source_index=max(old.source_index, index),
-            newest=self._newest() if removed else max(old.newest, 0, *below),
+            old, last_replicated=index, source_index=max(old.source_index, index)
         )
         if not await self._execute(planned.writes, due, status):
             return False
@@ -340,16 +327,20 @@ class Job(BaseJob):
         await self._stored.load(self._datacenters[0] if self.rules.origin else "")
 
     async def _read_sides(self, consistent: bool) -> _Comparison:
-        pair = self.pair
+        pair, status = self.pair, self._stored.status
+        is_stale = self.source.allows_stale and not consistent
+        # IDs that are stored for the first time must be older than the listing.
+        identity = status.identity or await self.source.identity(stale=is_stale)
         here, there = await asyncio.gather(
             self.source.tree(pair, source=True, consistent=consistent),
             self.destination.tree(pair, source=False, consistent=consistent),
         )
-        is_stale = self.source.allows_stale and not consistent
         position = await position_of(self.source, stale=is_stale)
         held = {entry.key: entry for entry in there.entries}
         planned = plan(self.key_filter, here.entries, held)
-        doubt = discontinuity(self._stored.status, position, here.prefix_index)
+        doubt = discontinuity(replace(status, identity=identity), position)
+        if not (status.identity or doubt):
+            position = replace(position, identity=identity)
         if planned.absent and not doubt:
             known = self.source_keys
             if any(e.modify_index < known.get(e.key, 0) for e in here.entries):

@@ -32,8 +32,6 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
     key: str
     modify_index: int
     create_index: int = 0
-    lock_index: int = 0
-    """Nonzero from the acquisition of a lock until the next ordinary write."""
     flags: int = 0
     value: str | None = None
     session: str = ""

@@ -286,7 +286,7 @@ def _prepare_entry(entry: Entry, accept: KeyFilter, planned: Plan) -> Entry | No
     if not accept.content.selects(entry):
         planned.filtered_out.append(entry.key)
         return None
-    if entry.session or entry.lock_index or entry.is_lock:
+    if entry.session or entry.is_lock:
         if accept.rules.locks != "copy":
             planned.locks.append(entry.key)
         if accept.rules.locks == "skip":

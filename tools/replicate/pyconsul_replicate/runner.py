@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import time
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import ClientError
+from pyconsul_client.outage import Retries
 from pyconsul_replicate.model import PrefixMapping
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.logger import ToolLogger
@@ -162,19 +164,23 @@ class Runner:
             return await work()
         from .candidacy import Candidacy  # It loads the lock library.
 
-        retries = self._config.consul.retry.delays(once=self._config.once)
+        retries = self._retries()
         while True:
             try:
                 return await lead(
                     election, side.options, side.datacenter, jobs, journal, work
                 )
             except ClientError as error:
-                pause = retries.next_delay()
+                retries.failed(error)
                 Candidacy(election.key, jobs, journal).failed(error)
                 # With ``-once``, the lock's own retries are the only retries.
                 if config.once or retries.exhausted:
                     return exits.FAILED
-                await asyncio.sleep(pause)
+                await asyncio.sleep(retries.pause())
+
+    def _retries(self) -> Retries:
+        retry, clock = self._config.consul.retry, asyncio.get_running_loop().time
+        return retry.retries(retry.delays(once=self._config.once), clock)
 
     async def _run_job(self, job: Job | TwoWayJob, pieces: int) -> int:
         """Run one job with retries and return its exit status.
@@ -183,7 +189,7 @@ class Runner:
         separately.
         """
         once = self._config.once
-        retries = self._config.consul.retry.delays(once=self._config.once)
+        retries = self._retries()
         while True:
             try:
                 await job.check()
@@ -206,14 +212,13 @@ class Runner:
                 self._journal.error(str(error))
                 return exits.FAILED
             except ClientError as error:
-                job.counters.failed(str(error), is_temporary=error.retryable)
-                pause = retries.next_delay()
-                final = retries.exhausted or (once and not error.retryable)
-                self._journal.error(f"{job.name}: {error}")
-                if final:
-                    return exits.FAILED
-                self._journal.warn(f"{job.name}: retrying in {pause:.2f} s")
-                await asyncio.sleep(pause)
+                if (delay := retries.failed(error)) is not None:
+                    job.counters.failed(str(error), is_temporary=error.retryable)
+                    self._journal.error(f"{job.name}: {error}")
+                    if retries.exhausted or (once and not error.retryable):
+                        return exits.FAILED
+                    self._journal.warn(f"{job.name}: retrying in {delay:.2f} s")
+                await asyncio.sleep(retries.pause())
 
     async def _run_once(self, job: Job | TwoWayJob) -> int:
         """Replicate, verify or dry-run once, according to the settings."""
@@ -222,10 +227,27 @@ class Runner:
             return exits.OK if await job.dry_run() else DIFFERENT
         for _ in range(MAX_PASSES):
             if not settings.compare_only:
-                await job.sync()
+                await self._sync_once(job)
                 await job.check_loop()
             if not settings.verify or await job.verify():
                 return exits.OK
             if settings.compare_only or job.counters.partly_hidden:
                 break
         return DIFFERENT
+
+    async def _sync_once(self, job: Job | TwoWayJob) -> None:
+        """Replicate, and wait for a block that is about to end."""
+        for passes_left in reversed(range(MAX_PASSES)):
+            try:
+                return await job.sync()
+            except IncompletePassError:
+                ends_at = min(guard.block_ends_at for guard in job.guards)
+                if ends_at == math.inf or not passes_left:
+                    raise
+            delay = ends_at - asyncio.get_running_loop().time()
+            self._journal.warn(
+                f"{job.name}: most deleted keys are back; waiting {delay:.0f} s for "
+                "the others before deleting their copies"
+            )
+            await asyncio.sleep(delay)
+        return None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from urllib.parse import quote
@@ -16,6 +15,7 @@ from pyconsul_client.blocking.core import Rules, Verdict, ViewCore
 from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for, trust_of
 from pyconsul_client.errors import ApiError, HiddenError
 from pyconsul_client.http.responses import Response, error_of, freshness_of
+from pyconsul_client.outage import is_outage
 from pyconsul_client.queries import Query
 from pyconsul_replicate.errors import decode_reply
 from pyconsul_replicate.model import is_directory
@@ -37,7 +37,6 @@ from .plan import Write
 
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)
-_OUTAGE = re.compile(rb"leader|No path to|no server|EOF|timeout|connection")
 EARLY_S = 0.2
 WATCH_RATE = 1000.0
 """The maximum number of requests per second of one watch."""
@@ -51,8 +50,14 @@ class Listing(msgspec.Struct, frozen=True):
     entries: list[Entry]
     index: int
     trust: Trust = Trust.COMPLETE
-    prefix_index: int = 0
-    """The index of the last write or recent delete below the prefix."""
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """The IDs that a pyconsul datacenter reports. Either can be empty."""
+
+    datacenter_id: str = msgspec.field(default="", name="DatacenterID")
+    restore_id: str = msgspec.field(default="", name="RestoreID")
+    """Each snapshot restore replaces it."""
 
 
 class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
@@ -74,10 +79,8 @@ class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
     """The source's trust domain, if it reports one."""
     origin: bool = False
     """Whether copies are tagged with their source datacenter."""
-    newest: int = 0
-    """The highest ModifyIndex of the source keys below the prefix."""
-    restored_at: float = 0.0
-    """The Unix time of the source's last known restore."""
+    identity: Identity | None = None
+    """The last IDs that the source has reported."""
     blocked: Block | None = None
 
 
@@ -140,7 +143,7 @@ class Store:
         )
         entries = [*own.entries, *below.entries]
         index = max((e.modify_index for e in entries), default=below.index)
-        return Listing(entries, index, below.trust, below.index)
+        return Listing(entries, index, below.trust)
 
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
@@ -157,7 +160,7 @@ class Store:
             path, response.headers, response.body, has_token=agent.has_token
         )
         if trust is Trust.UNKNOWN:
-            for probe in probes_for((path, ())):
+            for probe in probes_for((path, (("recurse", ""),))):
                 reply = await agent.request("GET", Query(*probe).target())
                 if not probe_passes(reply.status, reply.headers, reply.body):
                     raise agent.explained(HiddenError(), read_permission(path))
@@ -306,8 +309,8 @@ class Store:
         response = await self.agent.request("GET", target)
         if response.status == 200:
             return response
-        if response.status == 429 or _OUTAGE.search(response.body):
-            raise error_of(response)
+        if is_outage(error := error_of(response)) or response.status in (429, 503):
+            raise error
         return None
 
     async def cluster(self) -> str:
@@ -318,6 +321,15 @@ class Store:
             return _ROOTS.decode(response.body).trust_domain if response else ""
         except msgspec.MsgspecError:
             return ""
+
+    async def identity(self, *, stale: bool) -> Identity | None:
+        """Return the datacenter's IDs, or ``None`` if it has none, like Consul."""
+        response = await self.optional("/v1/status/identity" + "?stale" * stale)
+        try:
+            found = _IDENTITY.decode(response.body) if response else None
+        except msgspec.MsgspecError:
+            return None
+        return None if found == Identity() else found
 
     async def leader(self) -> str:
         """Return the address of the leader."""
@@ -355,7 +367,7 @@ def listing(response: Response, trust: Trust | None = None) -> Listing:
     entries = None
     if response.status != 404:
         entries = decode_reply(_ENTRIES, response.body, "/v1/kv")
-    return Listing(entries or [], response.index, trust, response.index)
+    return Listing(entries or [], response.index, trust)
 
 
 def name_list(response: Response) -> list[str]:
@@ -394,5 +406,6 @@ class _Roots(msgspec.Struct, rename="pascal"):
     trust_domain: str = ""
 
 
+_IDENTITY = msgspec.json.Decoder(Identity)
 _ROOTS = msgspec.json.Decoder(_Roots)
 _SELF = msgspec.json.Decoder(_Self)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from pyconsul_client.errors import ClientError
+from pyconsul_client.outage import is_outage
 from pyconsul_support.platform.signals import SIGHUP
 from pyconsul_support.runtime.daemon import Daemon, background
 from pyconsul_support.runtime.logger import ToolLogger
@@ -80,7 +81,7 @@ class SyncWatch:
                 if is_first and not is_temporary:
                     raise
                 self._log(error, self._logger.error)
-                failures, is_first = failures + 1, False
+                failures, is_first = 1 if is_outage(error) else failures + 1, False
             await asyncio.sleep(PAUSE_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(failures, RETRY_MAX_S) or None):

@@ -225,10 +225,7 @@ def merge(
             merged.unchanged += 1
             merged.adopted += sum(new)
             handled.append(key)
-        elif any(end and (end.session or end.is_lock) for end in ends) or any(
-            end and end.lock_index and is_new
-            for end, is_new in zip(ends, new, strict=True)
-        ):
+        elif any(end and (end.session or end.is_lock) for end in ends):
             merged.held.append(key)
         else:
             _decide(merged, key, ends, new, policy, watched, delete=delete)

@@ -65,7 +65,7 @@ class TwoWayJob(BaseJob):
             pair, source=pair.destination, destination=pair.source
         )
         # Each side's guard confirms its deletes by reading the other side.
-        self._guards = (
+        self.guards = (
             DeleteGuard(
                 self._reverse_pair, rules, destination, self.key_filter.includes
             ),
@@ -163,7 +163,7 @@ class TwoWayJob(BaseJob):
             decision = await self._decide(side, *compared)
             if decision.block and decision.blocked:
                 reason = f"at {self._side_name(side)}: {decision.block.reason}"
-                store, guard = self._stores[side], self._guards[side]
+                store, guard = self._stores[side], self.guards[side]
                 found.append(BlockedDeletes(store, guard, decision.blocked, reason))
         return found
 
@@ -323,7 +323,7 @@ class TwoWayJob(BaseJob):
         counters.skipped_locked = len(merged.held)
         counters.open_conflicts = len(merged.open)
         counters.partly_hidden = any(census.is_partial for census in censuses)
-        counters.waiting_deletes = sum(guard.waiting for guard in self._guards)
+        counters.waiting_deletes = sum(guard.waiting for guard in self.guards)
         counters.caught_up(listings[0].index)
         self._unwritable = applier.unwritable
         conflicts = (
@@ -362,8 +362,8 @@ class TwoWayJob(BaseJob):
     ) -> Decision:
         """Decide on the planned deletes in one cluster."""
         ledger, across = self._ledger, other_side(side)
-        guard = self._guards[side]
-        if not (merged.removes[side] or ledger.blocks[side] or guard.waiting):
+        guard = self.guards[side]
+        if not (merged.removes[side] or ledger.blocks[side] or guard.has_timers):
             return Decision()
         name = partial(name_at, self.pair, side)
         returning = {copy.key for copy in merged.copies[across]}
@@ -412,7 +412,7 @@ class TwoWayJob(BaseJob):
             counters.changes += 1
             if isinstance(unit, Remove):
                 deleted += 1
-                self._guards[side].cancel(name_at(self.pair, side, unit.key))
+                self.guards[side].cancel(name_at(self.pair, side, unit.key))
                 continue
             counters.written += 1
             counters.bytes += size(unit.entry.value)
@@ -424,7 +424,7 @@ class TwoWayJob(BaseJob):
                     f'is kept at "{CONFLICT_DIR}/{key}" of {self._side_name(side)}'
                 )
         counters.deleted += deleted
-        self._guards[side].record_deletes(deleted)
+        self.guards[side].record_deletes(deleted)
 
     def _warn(self, merged: Merge) -> None:
         """Log a warning for each key that is skipped, or copied without its TTL."""
@@ -456,7 +456,7 @@ class TwoWayJob(BaseJob):
                 await self._sync_or_log()
                 if updates.empty():
                     self.counters.caught_up(self.counters.seen_index)
-                due = min(guard.next_due for guard in self._guards)
+                due = min(guard.next_due for guard in self.guards)
                 try:
                     async with asyncio.timeout_at(min(again, due)):
                         await self._wait_for_updates(updates)
