@@ -343,6 +343,17 @@ def test_a_template_follows_a_grant_and_survives_a_revocation(tenant, start, tmp
     expect("3 2")
 
 
+def test_a_follower_does_not_write_what_its_leader_is_denied(tenant, start, tmp_path):
+    kinds = ("key", "session", "agent", "node")
+    tenant.grant(" ".join(f'{kind}_prefix "" {{ policy = "write" }}' for kind in kinds))
+    (tmp_path / "in.ctmpl").write_text(f'{{{{ len (service "{tenant.name}") }}}}')
+    for _role in ("leader", "follower"):
+        start("pyconsul-template", "-dedup", "-template=in.ctmpl:file")
+        until(lambda: "ACLs hide all results" in (tmp_path / "log").read_text())
+        (tmp_path / "log").unlink()
+    assert not (tmp_path / "file").exists()
+
+
 def test_envconsul_can_treat_hidden_keys_as_deleted(tenant, start, tmp_path):
     child = "env | grep -c '^[ab]1=' >count; exec sleep 120"
     tenant.allow("c")
