@@ -144,9 +144,10 @@ def test_status_fails_while_a_childs_reload_does(agent, start, configure, tmp_pa
     until("status succeeds", lambda: verdicts(tmp_path) == (0, 200))
 
 
-def test_status_fails_before_the_first_render(start, configure, tmp_path):
-    configure("true", contents="{{ key('app/absent') }}")
-    start("-config=c.json")
+def test_status_fails_while_a_key_is_missing(agent, start, configure, tmp_path):
+    configure("true")
+    start("-config=c.json").wrote("d/out", "1")
+    agent.request("DELETE", "/v1/kv/app/v")
     until("it waits", lambda: "waits for key" in status(tmp_path).stdout)
     assert verdicts(tmp_path) == (14, 503)
 

@@ -198,7 +198,7 @@ class RegisterBlock(Block):
     )
 
 
-class WorkloadSettings(VaultKeys):
+class WorkloadSettings(VaultKeys, group="Command Options"):
     """The top-level keys that ``pyconsul-template`` and envconsul share.
 
     A block that is declared here gets its keys, flags, help and completion in both.

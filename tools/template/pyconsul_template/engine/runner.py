@@ -23,7 +23,7 @@ from pyconsul_client.advice import WARNINGS_MAX, is_denied
 from pyconsul_client.errors import HiddenError, OptionsError
 from pyconsul_client.queries import Query
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_template.data.result import Outcome, Rendered
+from pyconsul_template.data.result import Rendered
 from pyconsul_template.data.source import (
     Entry,
     Source,
@@ -426,56 +426,42 @@ class Runner:
         now = anyio.current_time()
         try:
             made = template.render()
+            outcome = made.outcome
         except TemplateError as error:
-            if self._is_token_wrong(index, template.failed_outcome(), now):
-                return
-            self._rendered(index, template.failed_outcome(), now)
-            raise (without_values(error) if plan.variable else error) from None
-        if self._is_token_wrong(index, made.outcome, now):
+            made = without_values(error) if plan.variable else error
+            outcome = template.failed_outcome()
+        if state.rendered_at:
+            self._rest_s += (anyio.current_time() - now) * REST_SHARE
+        state.has_secrets |= outcome.has_secrets
+        self._files.add(template.files() | self._watched_sources(template))
+        self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
+        if denied := wholly_denied(outcome.used):
+            outcome = replace(outcome, missing=outcome.missing | denied)
+        causes = self.engine.rendered(index, outcome, now)
+        for entry in outcome.waiting:
+            if entry.view.error is not None:
+                self.engine.failed(entry)
+        if denied:  # The token is wrong, unless a pending lookup is readable.
+            if not outcome.waiting:
+                query = min((entry.query for entry in denied), key=describe)
+                self._report_rejection(query, HiddenError())
+                state.fail(describe_error(query, HiddenError()), retries=False)
             return
-        causes = self._rendered(index, made.outcome, now)
+        if isinstance(made, TemplateError):
+            raise made from None
         if self.is_held:
             is_live = None if plan.atomic_dir else self.is_live
-            if not (is_live and all(is_live(each.query) for each in made.outcome.used)):
+            if not (is_live and all(is_live(each.query) for each in outcome.used)):
                 return
-        if made.outcome.complete:
+        if outcome.complete:
             state.rendered_at = time.time()
         elif isinstance(made, Rendered):
             log.debug("%s: incomplete", plan.name)
             return
         await self.delivery.deliver(index, made, causes, is_first=state.is_first)
-        state.is_first &= not made.outcome.complete
-        if not plan.atomic_dir and (state.written or made.outcome.complete):
+        state.is_first &= not outcome.complete
+        if not plan.atomic_dir and (state.written or outcome.complete):
             state.has_output = True
-
-    def _is_token_wrong(self, index: int, outcome: Outcome[Entry], now: float) -> bool:
-        """Make a template wait if it can read none of its services and prefixes."""
-        if not (denied := wholly_denied(outcome.used)):
-            return False
-        self._rendered(index, replace(outcome, missing=outcome.missing | denied), now)
-        if not outcome.waiting:
-            query, error = min((e.query for e in denied), key=describe), HiddenError()
-            self._report_rejection(query, error)
-            self.states[index].fail(describe_error(query, error), retries=False)
-        return True
-
-    def _rendered(
-        self, index: int, outcome: Outcome[Entry], began: float
-    ) -> tuple[Entry, ...]:
-        """Record what a render has read; return the queries that caused it."""
-        template, state = self._templates[index], self.states[index]
-        if state.rendered_at:
-            self._rest_s += (anyio.current_time() - began) * REST_SHARE
-        state.has_secrets |= outcome.has_secrets
-        self._files.add(template.files() | self._watched_sources(template))
-        self._key_timeouts.update(
-            index, outcome.missing, template.key_timeouts(), began
-        )
-        causes = self.engine.rendered(index, outcome, began)
-        for entry in outcome.waiting:
-            if entry.view.error is not None:
-                self.engine.failed(entry)
-        return causes
 
     # Timers
 

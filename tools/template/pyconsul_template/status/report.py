@@ -146,10 +146,13 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def problem(self) -> str:
         """Why ``/health`` and the ``status`` command fail, or ``""``."""
+        missing = {name for template in self.templates for name in template.missing}
+        absent = missing & {query.name for query in self.dependencies if query.ready}
         errors = (
             *((query.name, query.error) for query in self.dependencies),
             *((own.source, own.error or own.command_error) for own in self.templates),
             *((child.name or "exec", child.reload_error) for child in self.children),
+            *((name, "a template waits for it") for name in sorted(absent)),
         )
         problems = (f"{name}: {error}" for name, error in errors if error)
         return next(problems, "" if self.ready else UNRENDERED)
@@ -349,7 +352,7 @@ def overview(status: Status) -> str:
     rows = [("TEMPLATE", "DESTINATION", "WRITTEN", "STATE")]
     stale = {name for d in status.dependencies if d.error for name in d.templates}
     for template in status.templates:
-        state = "ok" if template.complete else "waits"
+        state = "ok" if template.complete and not template.missing else "waits"
         if template.has_failed or template.source in stale:
             state = "failed"
         written = _ago(now - template.written_at) if template.written_at else "never"
