@@ -14,6 +14,7 @@
 #   make newest     the TLS tests on a newer Python (NEWEST_PYTHON)
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
+#   make compare    the tools, compared with earlier releases and the original programs
 #   make test-image builds the container image and runs clusters from it (as root)
 #   make dist       self-contained archives, a .deb and an .rpm, in dist/
 #   make test-dist  tests that build in a root without Python
@@ -45,7 +46,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 
 .DEFAULT_GOAL := test
 .PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
 	bench bench-production bench-fleet bench-freshness bench-replicas bench-client bench-memory bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -120,6 +121,10 @@ differential: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential $(ARGS)
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.xds $(XDS_ARGS)
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.clients $(CLIENT_ARGS)
+
+# ARGS='--against COMMIT' compares with any earlier commit. See ARGS=--help.
+compare: $(VENV)/.dev
+	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.tools $(ARGS)
 
 # This target is not part of CI. It needs root, buildah, debootstrap and iproute2.
 test-image: $(VENV)/.dev

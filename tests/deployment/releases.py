@@ -32,15 +32,19 @@ def has_previous():
 
 
 def previous():
-    """Install the previous release from the Git history, once for each checkout."""
-    target = ROOT / "build" / f"release-{PREVIOUS}"
+    return install(PREVIOUS)
+
+
+def install(commit):
+    """Install a commit from the Git history, once for each checkout."""
+    target = ROOT / "build" / f"release-{commit}"
     target.mkdir(parents=True, exist_ok=True)
     with open(target / "lock", "w") as lock, tempfile.TemporaryDirectory() as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (target / "installed").exists():
             archive = f"{scratch}/source.tar"
             for words in (
-                ["git", "archive", "--prefix=source/", "-o", archive, PREVIOUS],
+                ["git", "archive", "--prefix=source/", "-o", archive, commit],
                 [sys.executable, "-m", "venv", target],
                 [target / "bin/python", "-m", "pip", "install", "--quiet", archive],
             ):

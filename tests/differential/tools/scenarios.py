@@ -1,0 +1,57 @@
+"""Generate the set-up and the healthy history of a seed."""
+
+import hashlib
+import json
+import random
+from dataclasses import dataclass
+
+from differential.tools.envconsul import Envconsul
+from differential.tools.lock import Lock
+from differential.tools.remote_exec import Exec
+from differential.tools.replicate import Replicate
+from differential.tools.template import Template
+from differential.tools.watch import Watch
+
+SEEDS = range(200)
+"""The seeds that have recordings in the repository, and that use every exemption."""
+TOOLS = {
+    "template": Template,
+    "envconsul": Envconsul,
+    "replicate": Replicate,
+    "watch": Watch,
+    "lock": Lock,
+    "exec": Exec,
+}
+# A tool with more kinds of set-up gets more seeds.
+_ROTATION = (*TOOLS, "template", "template", *list(TOOLS)[:-1], "template")
+
+
+@dataclass(frozen=True)
+class Scenario:
+    name: str
+    tool: str
+    setup: dict
+    steps: list
+
+    @property
+    def digest(self):
+        """A hash of the scenario, by which an outdated recording is recognized."""
+        kind = TOOLS[self.tool]
+        inputs = [part(self.setup) for part in (kind.files, kind.arguments, kind.rules)]
+        text = json.dumps([self.setup, self.steps, inputs], sort_keys=True)
+        return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+    def describe(self, step_count=None):
+        setup = " ".join(f"{name}={value}" for name, value in self.setup.items())
+        steps = "; ".join(" ".join(map(str, step)) for step in self.steps[:step_count])
+        return f"  set-up: {setup}\n  steps: {steps}"
+
+
+def tool_of(seed):
+    return _ROTATION[seed % len(_ROTATION)]
+
+
+def generate(seed):
+    tool = tool_of(seed)
+    history = TOOLS[tool].generate(random.Random(seed))
+    return Scenario(f"seed{seed:04}", tool, history.setup, history.steps)
