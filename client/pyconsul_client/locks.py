@@ -187,6 +187,8 @@ class Lock:
         self._denied_at: float | None = None
         self._context: AbstractAsyncContextManager[Lock] | None = None
         self._held = False
+        self._is_claimed = False
+        """Whether the key can still name our session, even after the lock was lost."""
         self.session = ""
         """The ID of the session that holds or is waiting for the lock."""
         self.fence = 0
@@ -331,7 +333,7 @@ class Lock:
 
         If these requests fail, the lock is freed when the session's TTL expires.
         """
-        was_held, deadline = self.held, anyio.current_time() + CLEANUP_S
+        was_held, deadline = self._is_claimed, anyio.current_time() + CLEANUP_S
         try:
             await self._release(min(retry_s, RELEASE_S))
             deadline = anyio.current_time() + CLEANUP_S
@@ -401,8 +403,8 @@ class Lock:
         await self._release(RELEASE_S)
 
     async def _release(self, retry_s: float) -> None:
-        deadline = anyio.current_time() + (retry_s if self.held else 0.0)
-        self._held = False
+        deadline = anyio.current_time() + (retry_s if self._is_claimed else 0.0)
+        self._held = self._is_claimed = False
         while self.session:
             try:
                 with anyio.move_on_after(CLEANUP_S):
@@ -536,7 +538,8 @@ class Lock:
         elif self._lease.left(self._clock()) <= 0:
             self.cause = TransportError(_NO_RESPONSE)
         else:
-            self.cause, self.fence, self._held = None, outcome.index, True
+            self.cause, self.fence = None, outcome.index
+            self._held = self._is_claimed = True
             self._renew_at -= self._rules.ttl * (WAITER_RENEWAL - HOLDER_RENEWAL)
         return outcome.index
 

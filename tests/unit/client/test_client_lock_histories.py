@@ -156,3 +156,17 @@ def test_a_semaphore_is_acquired_after_its_contender_key_has_gone():
         assert await lock.acquire(5)
 
     jumping_time.run(main)
+
+
+def test_a_lock_that_was_lost_in_an_outage_is_released_after_it():
+    async def main():
+        world = World(0)
+        lock = world.lock(None)
+        assert await lock.acquire()
+        world.fault = "down"
+        assert "not renewed" in await lock.watch()
+        asyncio.get_running_loop().call_later(15, setattr, world, "fault", None)
+        await lock.release()
+        assert not world.holders()
+
+    jumping_time.run(main)
