@@ -98,6 +98,9 @@ class Child:
             self._process.host.child_crashed()
             self._exit.set_result(1)
 
+    async def finish_stop(self, timeout_s):
+        pass
+
     def stop(self, number=9):
         if not self._exit.done():
             self._exit.set_result(-number)

@@ -50,6 +50,8 @@ def reload(number, _):
     signal.signal(number, reload)
 signal.signal(signal.SIGTERM, stop)
 signal.signal(signal.SIGINT, stop)
+if os.path.exists("draining"):
+    signal.signal(signal.SIGQUIT, stop)  # This hides that it is a background job.
 signal.signal(signal.SIGUSR2, reload)
 note("started")
 time.sleep(120)
@@ -64,6 +66,8 @@ SCRIPTS = {
     "forwarding at exit": "#!/bin/bash\n"
     f"trap 'sleep .1; kill $!; wait' EXIT\n{RUN} &\nwait",
     "forwarding only": f"#!/bin/sh\ntrap 'kill $!; sleep .1' TERM\n{RUN} &\nwait",
+    "fed": f"#!/bin/bash\nsleep 120 | {RUN}",
+    "deferred cleanup": f"#!/bin/bash\ntrap 'rm -f x' EXIT INT TERM\n{RUN} | cat",
     "background": f"#!/bin/sh\n{RUN} &\nwait",
     "forwarding": "#!/bin/sh\n"
     "trap 'sleep 0.5; echo trap >> events; kill $!; wait' TERM\n"
@@ -90,7 +94,9 @@ class Scene:
         (self.folder / "start.sh").chmod(0o755)
 
     def run(self, *argv, has_terminal=False, **options):
-        stdin, session = subprocess.DEVNULL, ["setsid"]
+        # Both systemd and a shell's ``&`` open /dev/null only for reading.
+        stdin, session = os.open(os.devnull, os.O_RDONLY), ["setsid"]
+        self._cleanup.callback(os.close, stdin)
         if has_terminal:
             self.keyboard, stdin = pty.openpty()
             session.append("--ctty")
@@ -196,6 +202,18 @@ def test_a_slow_drain_behind_a_trap_gets_a_warning_and_one_signal(scene, capfd):
 def test_a_setting_names_the_recipient(scene, tool, script, target, has_terminal):
     scene.script(script)
     process = scene.tool(tool, signal_target=target, has_terminal=has_terminal)
+    process.terminate()
+    process.wait(60)
+    assert scene.events == ["started", "drained"]
+
+
+@pytest.mark.parametrize(
+    ("script", "timeout"),
+    [("deferred trap", "1s"), ("deferred cleanup", "1s"), ("fed", "60s")],
+)
+def test_an_application_that_nothing_else_stops_is_signalled(scene, script, timeout):
+    scene.script(script)
+    process = scene.tool("envconsul", kill_timeout=timeout)
     process.terminate()
     process.wait(60)
     assert scene.events == ["started", "drained"]

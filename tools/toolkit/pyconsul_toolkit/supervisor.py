@@ -201,7 +201,10 @@ class Supervisor:
             process.kill()
         elif is_stop:
             process.stop(number)
-            self._begin("stop", self._report_slow_stop)
+            self._begin(
+                "stop", lambda: process.finish_stop(self.core.rules.kill_timeout)
+            )
+            self._begin("warning", self._report_slow_stop)
         else:
             process.send(number)
             if number == self.core.rules.reload_signal:

@@ -8,6 +8,7 @@ first process on each branch that is not a shell, or to a shell that traps the s
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -17,6 +18,8 @@ from pyconsul_support.platform import process_tree
 from pyconsul_support.platform.process_tree import Handling, Member
 from pyconsul_support.platform.signals import SIGCONT, name_of, parse_signal
 
+FLUSH_S = 1.0
+"""Seconds in which a pipe's reader can finish after the end of its input."""
 _EXIT_TRAP = re.compile(r"\btrap\b.*\s(EXIT|0)\b")
 _QUOTE_OR_COMMENT = re.compile(r"""(\\.|"[^"\n]*"|'[^'\n]*')|(?<![^\s;])#.*""")
 
@@ -32,6 +35,10 @@ class ProcessGroup:
         self._known = set(self._roots)
         self._stopping: set[Member] = set()
         """The processes that are expected to exit without another signal."""
+        self._readers: set[Member] = set()
+        """The processes whose stop signal waits for the end of their input."""
+        self._deferred: list[Member] = []
+        """The foreground commands that keep a script from running its trap."""
 
     def members(self) -> list[Member]:
         """Return the live processes.
@@ -78,14 +85,34 @@ class ProcessGroup:
 
     def stop(self, number: int) -> bool:
         """Send a stop signal; return ``False`` if the processes cannot be examined."""
-        # Without its log pipe's reader, a draining application would get SIGPIPE.
-        readers = process_tree.pipe_readers(self.members()).difference(self._roots)
-        self._stopping |= readers
-        # The scripts come first, so that none continues with its next command.
-        for each in chain(*self._route(self._roots, number, is_stop=True)):
-            if each not in readers:
-                self._stop(each, number)
+        self._readers = process_tree.pipe_readers(self.members()) - set(self._roots)
+        self._stop_branches(self._roots, number)
         return bool(self._roots)
+
+    def _stop_branches(self, roots: list[Member], number: int) -> None:
+        scripts, programs = self._route(roots, number, is_stop=True)
+        self._deferred = []
+        for children in [self._children(each) for each in programs if each.is_shell]:
+            # A shell gives its background jobs /dev/null as their input.
+            if ahead := [m for m in children if m.shares_stdin() and not _is_job(m)]:
+                self._deferred += [*ahead, *self._readers.intersection(children)]
+        # The scripts come first, so that none continues with its next command.
+        for each in (*scripts, *programs):
+            self._stop(each, number)
+
+    def stop_deferred(self, number: int) -> None:
+        """Signal the foreground commands, to which no trap can have forwarded it."""
+        while left := [m for m in self._deferred if m not in self._stopping]:
+            self._stop_branches(left, number)
+
+    async def stop_readers(self, number: int) -> None:
+        """Signal each pipe's reader that keeps running after the end of its input."""
+        while self._readers:
+            ended = self._readers - process_tree.pipe_readers(self.members())
+            await asyncio.sleep(FLUSH_S)
+            self._readers -= ended
+            for each in ended & self._stopping:
+                self._stop(each, signal.SIGTERM if _ignores(each, number) else number)
 
     def note_signalled(self, number: int) -> None:
         """Record that the whole group gets a stop signal."""
@@ -103,6 +130,10 @@ class ProcessGroup:
         return not self._stopping.isdisjoint(members)
 
     def _stop(self, member: Member, number: int) -> None:
+        if member in self._readers:
+            # Without its log pipe's reader, a draining application would get SIGPIPE.
+            self._stopping.add(member)
+            return
         if not _ignores(member, number):
             self._stopping.add(member)
         member.send(number)
