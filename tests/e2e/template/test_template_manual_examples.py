@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 from envconsul_process import put
-from haproxy_process import HAPROXY, NGINX
+from haproxy_process import GLOBAL, HAPROXY, NGINX, running_haproxy
 from running_agent import free_port
 from template_process import run, starter, until
 from typed_docs import ROOT, blocks
@@ -93,7 +93,8 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     if output.startswith("location"):
         output = f"server {{ listen 127.0.0.1:{free_port()}; {output} }}"
     else:
-        assert output.count(":8001") == sum(i["port"] == 8001 for i in instances)
+        last = output.rpartition("\nbackend ")[2]
+        assert last.count(":8001") == sum(i["port"] == 8001 for i in instances)
     if output.rstrip().endswith("}"):
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         output += "".join(f"{kind}_temp_path {kind};" for kind in kinds)
@@ -107,16 +108,37 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize(("first", "ports"), [("warning", "1"), ("critical", "12")])
-def test_critical_instances_serve_only_if_no_other_is_left(first, ports):
+@pytest.mark.parametrize(
+    ("other", "backend"),
+    [
+        ({"status": "warning"}, "web"),
+        ({"status": "critical"}, "web_fallback"),
+        ({"port": 0}, "web_fallback"),
+        ({"address": BAD_ADDRESSES[0]}, "web_fallback"),
+        ({"status": "warning", "weights": {"Warning": 0}}, "web_fallback"),
+    ],
+)
+def test_critical_instances_serve_only_if_no_other_can(other, backend, tmp_path):
     heading = "Keep serving when every check fails"
     [(_, text)] = blocks("docs/how-to/tools/template.md", heading)
-    maintenance = {"Node": "node", "CheckID": "_node_maintenance", "Status": "critical"}
-    web = [{"port": 1, "status": first}, {"port": 2, "status": "critical"}]
-    web.append({"port": 3, "checks": [maintenance]})
+    front, port = free_port(), free_port()
+    text = f"""{GLOBAL}
+defaults
+  mode http
+frontend application
+  bind 127.0.0.1:{port}
+  http-request return status 200
+{text}
+""".replace("bind :80", f"bind 127.0.0.1:{front}\n http-response set-header B %b")
+    web = [{"port": port, "status": "critical"}, {"port": port, **other}]
     data = parse_data(json.dumps({"services": {"web": web}}), "data")
     output = open_template(TemplateSource(contents=text), Source(data)).render().content
-    assert re.findall(r":(\d)", output.decode()) == list(ports)
+    (tmp_path / "cfg").write_bytes(output)
+    with (
+        running_haproxy(HAPROXY, tmp_path / "s", "cfg"),
+        urlopen(f"http://127.0.0.1:{front}", timeout=30) as response,
+    ):
+        assert response.headers["B"] == backend
 
 
 @pytest.fixture
