@@ -22,7 +22,7 @@ class History:
     def __init__(self, world, flags):
         self.world, self.rng, self.flags = world, world.rng, flags
         self.numbers = itertools.count()
-        self.may_delete, self.must_delete = set(), set()
+        self.may_delete, self.must_delete, self.emptied = set(), set(), set()
         self.daemons = [world.daemon(*flags) for _ in range(2 if flags else 1)]
 
     def writable_site(self):
@@ -66,6 +66,7 @@ class History:
         site = self.writable_site()
         if len(self.common) > 1 and not self.hidden:
             self.may_delete -= set(self.common)
+            self.emptied.update(self.common)
             await site.delete("?recurse")
             await self.pause()
             await self.create(site)
@@ -104,6 +105,10 @@ class History:
         await self.create(site if world.is_two_way else world.source)
         await self.pause()
         site.restore()
+        # The block is rolled back too, and a refilled source no longer looks emptied.
+        is_copy = site is world.destination and not world.is_two_way
+        if is_copy and len(await world.source.keys()) >= len(await site.keys()):
+            self.may_delete |= self.emptied
         await self.pause()
         # To a reader of Consul, a restore plus a write looks like one transaction.
         if world.is_two_way or (world.is_pyconsul and site is world.source):
