@@ -239,7 +239,7 @@ def test_a_secondary_follows_its_primary_and_no_new_cluster(seed):
                 backups.append(snapshot(wan.primary))
                 knows_id |= not (wan.primary.is_old or wan.secondary.is_old)
                 step = random.randrange(7)
-                print(step, wan.mesh, wan.primary.is_old, wan.secondary.is_old)
+                print(f"{step=} {wan.mesh=} {wan.primary.is_old=} {knows_id=}")
                 match step:
                     case 0:  # An election, an upgrade or a rollback.
                         is_old = random.random() < 0.3
