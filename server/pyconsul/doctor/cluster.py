@@ -159,9 +159,11 @@ class Session(_Record, frozen=True):
 
 
 class Identity(_Record, frozen=True):
-    """A datacenter's ID, and the ID of the primary for which it has paused."""
+    """The response of ``/v1/status/identity``."""
 
     datacenter_id: str = msgspec.field(name="DatacenterID")
+    from_scratch: bool = False
+    primary: str = ""
     paused_for: str = ""
 
 

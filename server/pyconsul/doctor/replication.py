@@ -18,17 +18,24 @@ def pauses(cluster: Cluster, datacenter: str = "") -> Iterator[Finding]:
     """Yield the pauses of a datacenter and of those secondaries that respond."""
     if not (own := cluster.identity(datacenter)):
         return
-    for name in sorted(cluster.datacenters):
-        other = cluster.identity(name)
-        if not (other and other.paused_for):
+    known = {name: cluster.identity(name) for name in sorted(cluster.datacenters)}
+    for name, other in known.items():
+        if other is None:
             continue
-        if other == own or other.paused_for == own.datacenter_id:
+        # A secondary pauses only when it has reconnected, which takes some seconds.
+        primary, _, last_id = other.primary.rpartition("/")
+        is_replaced = known.get(primary) == own and last_id != own.datacenter_id
+        if other.paused_for == own.datacenter_id or (is_replaced and own.from_scratch):
+            new_id = own.datacenter_id
+        else:
+            new_id = other.paused_for if other == own else ""
+        if new_id:
             yield Finding(
                 "critical",
                 f"The datacenter {name} has paused replication, because the primary "
                 "is a new cluster. Token revocations and intentions do not reach it.",
                 "Restore the primary's snapshot. To discard the replicated data of "
                 f"{name} instead, set connect.ca_config.cluster_id to "
-                f"{other.paused_for} on its servers and restart them. First read "
+                f"{new_id} on its servers and restart them. First read "
                 "'Rebuild a lost primary datacenter' in the manual.",
             )

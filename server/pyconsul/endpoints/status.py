@@ -10,7 +10,8 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.replication import ReplicationContext
 from pyconsul.endpoints.leader import autopilot
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
-from pyconsul.endpoints.leader.datacenter_id import identity_of
+from pyconsul.endpoints.leader.datacenter_id import identity_of, stored_value
+from pyconsul.state.identity import PRIMARY
 from pyconsul.state.rules.versions import LATEST
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import LogRulesStatus
@@ -73,8 +74,11 @@ def identity(
     server: ReplicationContext, args: EmptyRequest, authz: Authorizer
 ) -> Reply:
     """``Status.Identity``: return the datacenter ID and the restore ID."""
-    paused_for = server.replication.paused_for
-    return Reply(replace(identity_of(server.state), paused_for=paused_for))
+    found = replace(identity_of(server.state), paused_for=server.replication.paused_for)
+    primary = stored_value(server.state, PRIMARY)
+    if primary.startswith(f"{server.options.primary_datacenter}/"):
+        found = replace(found, primary=primary)
+    return Reply(found)
 
 
 def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:

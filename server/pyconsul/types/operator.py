@@ -136,6 +136,8 @@ class DatacenterIdentity(Record, frozen=True, kw_only=True):
     restore_id: str = msgspec.field(name="RestoreID", default="")
     is_from_scratch: bool = False
     """Whether the cluster started empty, and has never restored or replicated data."""
+    primary: str = ""
+    """``NAME/ID`` of the datacenter from which this secondary last replicated."""
     paused_for: str = ""
     """The ID of the new primary, while this datacenter has paused replication."""
 

@@ -73,7 +73,8 @@ def test_a_secondary_that_reaches_the_empty_primary_waits_for_the_restore(tmp_pa
         secondary.eventually(ENTRIES, bool)
         eventually(lambda: 'replicated: what="authority"' in secondary.output())
         first = secondary.get(f"{IDENTITY}?dc=dc1")
-        assert not first["RestoreID"]
+        assert (first["RestoreID"], first["FromScratch"]) == ("", True)
+        assert secondary.get(IDENTITY)["Primary"] == f"dc1/{first['DatacenterID']}"
         roots = secondary.get("/v1/connect/ca/roots")
         backup = str(tmp_path / "backup.snap")
         assert primary.run("snapshot", "save", backup).returncode == 0

@@ -36,9 +36,11 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/status/identity
     Returns the `DatacenterID`, which snapshots keep, and the `RestoreID`, which is
-    empty at first and changes with each snapshot restore. While a secondary datacenter
-    has paused replication, `PausedFor` is the new primary's ID. This endpoint is a
-    pyconsul extension.
+    empty at first and changes with each snapshot restore. `FromScratch` is true for a
+    cluster that started empty and has never restored or replicated data. In a secondary
+    datacenter, `Primary` is the `NAME/ID` from which it last replicated, and
+    `PausedFor` is the new primary's ID during a pause. This endpoint is a pyconsul
+    extension.
     Shared: consistency, dc
     Example: /v1/status/identity
     """
@@ -57,9 +59,14 @@ def leader(request: Request) -> HandlerResult:
 def identity(request: Request) -> HandlerResult:
     """Return the datacenter ID and the restore ID."""
 
-    def convert(found: DatacenterIdentity) -> dict[str, str]:
-        ids = {"DatacenterID": found.datacenter_id, "RestoreID": found.restore_id}
-        return ids | ({"PausedFor": found.paused_for} if found.paused_for else {})
+    def convert(found: DatacenterIdentity) -> dict[str, object]:
+        return {
+            "DatacenterID": found.datacenter_id,
+            "RestoreID": found.restore_id,
+            "FromScratch": found.is_from_scratch,
+            "Primary": found.primary,
+            "PausedFor": found.paused_for,
+        }
 
     args = EmptyRequest(**read_options(request))
     return call(request, "Status.Identity", args, convert)
