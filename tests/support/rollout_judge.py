@@ -28,6 +28,7 @@ class Attempt:
     Only these events could be a fix, and allow another trial:
 
     - A key is written, or an operator resumes the failed rollout.
+    - The trial has lost a host before any verdict, a bounded number of times.
     - A secret that was part of the failed change is written.
     - A host has an untried edit of the template that the failed host had accepted.
     - The failed host undoes the template edit that was part of the change.
@@ -123,6 +124,8 @@ class Judge:
                     and self._replaced_at[each] < self._ledger_at
                 ):
                     raise Violation(3, name, each)
+        if trial and before and trial.lost > before.lost:
+            self.allow_retry()
         self._ledger_at = fleet.now
 
     def began(self, host, before):

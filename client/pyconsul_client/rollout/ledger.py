@@ -59,6 +59,8 @@ class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
     is_interrupted: bool = False
     """Whether the host has stopped or lost its session."""
     is_retry: bool = False
+    is_unmeasured: bool = False
+    """Whether the host was stopped while its child might still have been starting."""
     was_unhealthy: bool = False
     """Whether a host of 0.4 was already failing, so that it cannot fail the change."""
 
@@ -91,7 +93,7 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     inconclusive: tuple[str, ...] = ()
     """Only hosts of 0.4 use it, to list those that stayed unhealthy."""
     lost: int = 0
-    """How often the trial has had to replace a healthy member."""
+    """How often the trial has had to replace a member."""
     probe_was_failing: bool = False
     """Whether the fleet-wide probe was already failing, so that it can only hold."""
     skips_probe: bool = False

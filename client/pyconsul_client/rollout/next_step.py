@@ -6,7 +6,7 @@ import shlex
 from typing import NamedTuple
 
 from .overview import Overview
-from .stamps import key_source
+from .stamps import EARLY, Mark, key_source
 
 
 class NextStep(NamedTuple):
@@ -37,7 +37,17 @@ def next_step(overview: Overview) -> NextStep:
         return NextStep(purpose, command_line(words, overview.prefix, label))
 
     can_undo = any(map(key_source, overview.before_release))
-    needs_it = any(host.is_early and not host.health for host in overview.hosts)
+    if overview.can_promote and not overview.state.paused:
+        return step(
+            "If the change works, let it continue", "promote", overview.trial_label
+        )
+    failed = overview.failure.changed if overview.failure else ()
+    needs_it = any(
+        key_source(name) and host.sources.get(name) == Mark(EARLY)
+        for host in overview.hosts
+        if host.is_early and not host.health
+        for name in failed
+    )
     if overview.halt == "failed" and needs_it:
         purpose = "Some hosts have no other version that works. If it is good, retry it"
         return step(purpose, overview.retry_command)
@@ -66,10 +76,6 @@ def next_step(overview: Overview) -> NextStep:
         )
     if overview.is_down:
         return step("If the hosts keep restarting, write a fix. Then run", "wait", "")
-    if overview.can_promote:
-        return step(
-            "If the change works, let it continue", "promote", overview.trial_label
-        )
     if overview.is_only_failed and not overview.current and can_undo:
         return step("No host can run the version. To undo it", "revert -previous")
     if overview.is_only_failed:

@@ -13,7 +13,7 @@ from pyconsul_client.records import KVPair
 from .ledger import Failure, Shared, Trial, text_of
 from .records import HostRecord, State, decode_host
 from .releases import tag_of
-from .stamps import TEMPLATES, Mark, key_source
+from .stamps import TEMPLATES, Mark, key_source, secrets_among
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
@@ -70,8 +70,14 @@ class Overview(Struct, frozen=True):
         shared = self.shared
         if shared.state.halt:
             return next(reversed(shared.ledger.failures), None)
-        held = (host for host in self.hosts if host.waits_for == "failure")
-        for host in () if self.trial else held:
+        if self.trial and secrets_among(self.trial.changed) != self.trial.changed:
+            return None
+        # Keys stay failed while the hosts roll out a secret without them.
+        for host in self.hosts if shared.ledger.failures else ():
+            if not (
+                host.has_backlog or (host.waits_for == "failure" and not self.trial)
+            ):
+                continue
             if failure := self.failure_holding(host):
                 return failure
         return None
@@ -355,7 +361,7 @@ class Overview(Struct, frozen=True):
     def can_retry(self) -> bool:
         """Whether a failed version is keeping hosts from a change."""
         is_held = any(host.status in ("held", "failed") for host in self.hosts)
-        return is_held or bool(self.state.halt)
+        return is_held or bool(self.halt)
 
     @property
     def can_abort(self) -> bool:

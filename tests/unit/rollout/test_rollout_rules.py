@@ -127,3 +127,30 @@ def test_a_revert_restores_any_release_and_keeps_the_secrets(back):
     assert settles(fleet)
     expected = states[-max(back, 1)] | {VERSIONED: ("rotated",)}
     assert [host.running for host in fleet.hosts] == [expected] * 2
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_keys_are_shown_as_failed_during_the_trial_of_a_secret(is_revoked):
+    fleet = Fleet(3, SLOW, secrets=(VERSIONED,))
+    fleet.put("bad 1")
+    fleet.run(20)
+    fleet.put_secret(VERSIONED, "rotated")
+    fleet.broken = {"0"} if is_revoked else set()
+    assert not fleet.run(60, lambda: next_step(fleet.overview).action != "revert")
+    assert (fleet.overview.word, [*fleet.overview.trial.changed]) == (
+        "failed",
+        [VERSIONED],
+    )
+
+
+@pytest.mark.parametrize(("seconds", "word"), [(0, "running"), (15, "failed")])
+def test_a_stopped_canary_fails_a_change_only_if_it_was_measured(seconds, word):
+    fleet = Fleet(2, Rules(timeout_s=20, steps=SLOW.steps))
+    fleet.broken = {"new"}
+    fleet.put("new")
+    assert fleet.run(10, lambda: ("new",) in fleet.running())
+    fleet.run(seconds)
+    next(host for host in fleet.hosts if host.core.turn).stop(is_graceful=True)
+    fleet.broken = set()
+    fleet.run(60)
+    assert (fleet.overview.word, bool(fleet.overview.trial)) == (word, not seconds)

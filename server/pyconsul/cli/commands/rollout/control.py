@@ -240,7 +240,8 @@ def _release_of(flags: Flags, overview: Overview) -> int:
         raise WrongUsageError("-to and -previous cannot be combined")
     if "to" in flags.given and flags.text("to") not in known:
         raise CommandError(
-            f"-to must be an earlier release: {', '.join(known) or 'none'}"
+            f"-to must be an earlier release: {', '.join(known) or 'none'}",
+            "Hosts of pyconsul 0.4 and earlier erase that list; -previous still works.",
         )
     return int(flags.text("to") or 0)
 

@@ -14,7 +14,9 @@ from .turn import Turn
 T = TypeVar("T")
 
 REPLACEMENTS = 5
-"""How often a trial replaces a healthy member. The change might be what ends them."""
+"""How often a trial replaces a member. The change might be what ends them."""
+BOOT_S = 10.0
+"""A stop after a shorter time of failed probes is no evidence against a change."""
 _STOPPED_TWICE = "the host stopped twice during its trial"
 _NOT_RETURNED = "the host stopped during its trial, and did not return"
 
@@ -23,10 +25,11 @@ def departed(shared: Shared, key: str, reason: str) -> Shared:
     """Return the record without a member; ``reason`` is for an unproven one."""
     trial = shared.ledger.trial
     assert trial is not None
-    if (member := trial.members[key]).has_passed:
+    member = trial.members[key]
+    if is_lost := member.has_passed or member.is_unmeasured:
         shared = shared.with_trial(lost=trial.lost + 1)
-        reason = f"{trial.lost + 1} healthy hosts have stopped during its trial"
-    is_replaced = member.has_passed and trial.lost < REPLACEMENTS + trial.limit - 1
+        reason = f"{trial.lost + 1} hosts have stopped during its trial"
+    is_replaced = is_lost and trial.lost < REPLACEMENTS + trial.limit - 1
     if not (is_replaced or member.was_unhealthy):
         shared = shared.trial_failed(member.host, reason)
     return shared.abandoned(key)
@@ -62,12 +65,16 @@ def with_progress(
     return shared if member == trial.members[key] else shared.with_member(key, member)
 
 
-def with_stopped(shared: Shared, key: str, *, is_healthy: bool) -> Shared:
+def with_stopped(shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
     """Return the record after the tool of the member ``key`` has stopped."""
     trial = shared.ledger.trial
     assert trial is not None
     member = trial.members[key]
-    member = replace(member, has_passed=member.has_passed or is_healthy)
+    member = replace(
+        member,
+        has_passed=member.has_passed or bool(turn and turn.was_healthy),
+        is_unmeasured=not (member.is_retry or (turn and turn.failing_s >= BOOT_S)),
+    )
     if member.has_passed and len(trial.members) > 1:
         return shared.abandoned(key)  # A deploy can stop any number of them.
     if trial.is_over or member.is_retry or member.has_passed:

@@ -69,9 +69,7 @@ def after_stop(
     shared, turn = with_results(shared, own, session, holding), own.turn
     trial = shared.ledger.trial
     if trial is not None and own.key in trial.members:
-        shared = with_stopped(
-            shared, own.key, is_healthy=bool(turn and turn.was_healthy)
-        )
+        shared = with_stopped(shared, own.key, turn)
     elif turn and turn.kind == "change" and turn.failed_probes and turn.can_fail:
         # A supervisor that restarts unhealthy hosts would hide every failure.
         shared = shared.with_ledger(stops=shared.ledger.stops + 1)

@@ -45,6 +45,9 @@ class Turn(Struct, Generic[T], eq=False):
     """Whether an operator has released the change, so that probes only pace it."""
     is_early: bool = False
     """Whether the host tries the change before its turn; see ``recovery.py``."""
+    failing_since: float = math.inf
+    failing_s: float = 0.0
+    """For how long the probes have failed without a break."""
     was_healthy: bool = False
     """Whether the last probe with a result has passed."""
     obstacle: str = ""
@@ -93,10 +96,13 @@ class Turn(Struct, Generic[T], eq=False):
         elif not is_healthy:
             self.healthy_since, self.was_healthy = None, False
             self.failed_probes += 1
+            self.failing_since = min(self.failing_since, now)
+            self.failing_s = now - self.failing_since
             is_late = self.has_passed and self.deadline < now
             return is_late and self.failed_probes >= BAKE_FAILURES
         else:
             self.failed_probes, self.was_healthy = 0, True
+            self.failing_since, self.failing_s = math.inf, 0.0
             if self.healthy_since is None:
                 self.healthy_since = now
             if now - self.healthy_since >= rules.stable_s:
