@@ -17,7 +17,7 @@ from .background import Background
 from .caller import encode
 from .delayed_stop import DelayedStop
 from .errors import ApiError, ArgumentError, ClientError, TransportError
-from .shared_registration import Share
+from .shared_registration import Share, is_replaceable_worker
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -66,6 +66,7 @@ class Registration:
         self._permission = f'service:write on "{fields["name"]}"'
         self._ttl = ttl
         self._check_id = f"service:{self.id}:heartbeat"
+        self._maintenance_id = f"_service_maintenance:{self.id}"
         self._drain = drain and seconds("drain", drain)
         self._is_required = required
         self._token: str | None = None
@@ -161,7 +162,7 @@ class Registration:
     async def _remove_other_checks(self) -> None:
         # The parameter replace-existing-checks would also end maintenance mode.
         kept = _check_ids(self.id, self._definition)
-        kept.add(f"_service_maintenance:{self.id}")
+        kept.add(self._maintenance_id)
         if self._ttl is not None:
             kept.add(self._check_id)
         agent = self._client.agent
@@ -239,12 +240,23 @@ class Registration:
                 if is_last and deregisters:
                     await self._deregister()
 
+    async def _keeps_maintenance(self) -> bool:
+        """Return whether a successor needs the mode that a deregistration would end."""
+        if self._ttl is None or not is_replaceable_worker():
+            return False
+        return self._maintenance_id in await self._client.agent.checks()
+
     async def _deregister(self) -> None:
+        agent = self._client.agent
         error: ClientError = _no_response()
         with anyio.move_on_after(TIMEOUT_S, shield=True):
             while error.retryable:
                 try:
-                    await self._client.agent.deregister_service(self.id)
+                    if await self._keeps_maintenance():
+                        # Without a successor, the failed check removes the service.
+                        await agent.update_check(self._check_id, "critical")
+                    else:
+                        await agent.deregister_service(self.id)
                     return
                 except ClientError as failure:
                     if "Unknown service" in str(failure):

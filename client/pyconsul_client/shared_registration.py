@@ -8,10 +8,12 @@ acts as the only one.
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
+from typing import Any
 
 import anyio
 
@@ -20,6 +22,15 @@ from pyconsul_support.platform.files import lock_for_process, open_own_file
 RETRY_S = 0.02
 JOIN_S = 10.0
 """Seconds for which a process waits while the last one deregisters the service."""
+
+
+def is_replaceable_worker() -> bool:
+    """Return whether a parent, such as uvicorn or uWSGI, can replace this process."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if hasattr(uwsgi, "masterpid"):
+        return uwsgi.masterpid() not in (0, os.getpid())
+    multiprocessing: Any = sys.modules.get("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
 
 
 class Share:

@@ -4,6 +4,7 @@ import asyncio
 import atexit
 import json
 import os
+import sys
 import threading
 from contextlib import ExitStack
 from wsgiref.simple_server import make_server
@@ -19,9 +20,7 @@ def register():
     atexit.register(stack.close)
 
 
-if NAME.startswith("uwsgi"):
-    import uwsgi
-
+if (uwsgi := sys.modules.get("uwsgi")) and not uwsgi.worker_id():
     uwsgi.post_fork_hook = register  # The master runs no atexit functions.
 else:
     register()

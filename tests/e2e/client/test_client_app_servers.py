@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
+import psutil
 import pytest
 from client_agents import KINDS, ROOT_TOKEN, default_deny, mutual_tls
 from foreign import eventually
@@ -26,6 +27,7 @@ SERVERS = {
     },
     "uwsgi": UWSGI,
     "uwsgi-master": f"{UWSGI} --master",
+    "uwsgi-lazy": f"{UWSGI} --master --lazy-apps",
     "uvicorn": "uvicorn matrix_app:asgi --workers 2 --port PORT",
     "celery": "celery -A matrix_app:celery worker --pool prefork --concurrency 2",
 }
@@ -61,7 +63,7 @@ def running(name, port, folder, agent):
             yield
             if name == "uwsgi":
                 os.killpg(process.pid, signal.SIGINT)  # No master stops the workers.
-            elif name == "uwsgi-master":
+            elif program == "uwsgi":
                 process.send_signal(signal.SIGINT)  # SIGTERM would reload it.
             else:
                 process.terminate()
@@ -93,6 +95,7 @@ def test_the_application_works(secured, name, tmp_path, capfd):
             lambda: seen.update(concurrently(path)) or list(seen.values()),
             lambda values: values == [expected] * 2,
         )
+        return list(seen)
 
     secured.put(f"/v1/kv/{name}/setting", b"one")
     with running(name, port, tmp_path, secured):
@@ -109,4 +112,15 @@ def test_the_application_works(secured, name, tmp_path, capfd):
         eventually(lambda: secured.get(passing))
         secured.put(f"/v1/agent/service/deregister/{name}")
         eventually(lambda: name in secured.get("/v1/agent/services"))
+
+        if name in ("uwsgi-master", "uwsgi-lazy", "uvicorn"):
+            secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
+            old = both_workers_return("/loop", False)
+            for pid in old:
+                os.kill(pid, signal.SIGTERM if name == "uvicorn" else signal.SIGHUP)
+            eventually(lambda: not any(map(psutil.pid_exists, old)))
+            both_workers_return("/setting", "three")
+            assert f"_service_maintenance:{name}" in secured.get("/v1/agent/checks")
+            secured.put(f"/v1/agent/service/maintenance/{name}?enable=false")
+            eventually(lambda: secured.get(passing))
     assert "Traceback" not in "".join(capfd.readouterr())
