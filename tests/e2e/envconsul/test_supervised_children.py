@@ -208,6 +208,28 @@ def test_a_setting_names_the_recipient(scene, tool, script, target, has_terminal
 
 
 @pytest.mark.parametrize(
+    "argv",
+    [
+        ("envconsul", "-prefix=app", "-exec-signal-target=child", "./start.sh"),
+        ("pyconsul-template", "-config=exec.json", "-exec-signal-target=child"),
+        ("pyconsul-template", "-config=execs.json"),
+    ],
+)
+def test_a_flag_or_a_named_block_names_the_recipient(scene, argv):
+    scene.script("forwarding only")
+    child = {"command": ["./start.sh"], "signal_target": "auto"}
+    blocks = {"exec": child, "execs": {"web": child | {"signal_target": "child"}}}
+    for key, block in blocks.items():
+        settings = {key: block, "template": {"contents": "1", "destination": "out"}}
+        (scene.folder / f"{key}.json").write_text(json.dumps(settings))
+    process = scene.run(*argv)
+    scene.until("started")
+    process.terminate()
+    process.wait(60)
+    assert scene.events == ["started", "drained"]
+
+
+@pytest.mark.parametrize(
     ("script", "timeout"),
     [("deferred trap", "1s"), ("deferred cleanup", "1s"), ("fed", "60s")],
 )

@@ -26,6 +26,7 @@ REFUSED = {"nomad"}
 """Keys that are an error whatever their value."""
 SHARED = (
     "test_result_trust.py",
+    "test_supervised_children.py",
     "test_tools_rollout*.py",
     "test_tools_vault*.py",
 )

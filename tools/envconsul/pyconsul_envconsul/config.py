@@ -120,7 +120,7 @@ class Settings(WorkloadSettings, group="Command Options"):
         "File with a base64-encoded 32-byte key that encrypts the cache.",
         offers="files",
     )
-    exec = maybe_nested(common.Child, group=common.EXEC)
+    exec = maybe_nested(common.SupervisedChild, group=common.EXEC)
     http_addr = field(
         text, "", "HOST:PORT or unix:PATH to serve /status, /metrics and /ready on."
     )
@@ -242,7 +242,7 @@ class Config(Settings):
                 "VAULT_WRAP_TTL is ignored: a wrapped secret has no fields"
             )
         self.vault.wrap_ttl = ""
-        child = self.exec or common.Child()
+        child = self.exec or common.SupervisedChild()
         kill_signal = child.kill_signal or int(signal.SIGINT)
         self.rules = ChildRules(kill_signal, child.kill_timeout, child.splay)
         program = _program(child, direct=direct)

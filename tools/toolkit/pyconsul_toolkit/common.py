@@ -248,7 +248,7 @@ class Environment(Block):
 
 
 class Child(Block):
-    """The ``exec`` block: the supervised child process."""
+    """An ``exec`` block, of a supervised child or of a template's command."""
 
     command = field(
         words, "", "Command to run as the child process, using sh -c.", flag="exec"
@@ -267,12 +267,6 @@ class Child(Block):
         "Signal to send to the child on a change, instead of restarting it.",
         flag="",
     )
-    signal_target = field(
-        one_of("auto", "child", "group"),
-        "auto",
-        "Recipient of signals: child, group (its process group), or auto, which finds "
-        "the application behind a start script.",
-    )
     splay = field(
         duration,
         "0s",
@@ -283,6 +277,17 @@ class Child(Block):
         "0s",
         "Time after which the child is stopped. Use 0 for no limit.",
         flag="",
+    )
+
+
+class SupervisedChild(Child):
+    """The ``exec`` block of the supervised child process."""
+
+    signal_target = field(
+        one_of("auto", "child", "group"),
+        "auto",
+        "Recipient of signals: child, group (its process group), or auto, which finds "
+        "the application behind a start script.",
     )
 
 

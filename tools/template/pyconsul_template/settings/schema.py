@@ -132,7 +132,7 @@ class ExecBlock(common.Child):
     kill_signal = field(signal_name, "", "Signal to send on timeout, before SIGKILL.")
 
 
-class ChildBlock(common.Child):
+class ChildBlock(common.SupervisedChild):
     """A top-level ``exec`` block, which defines a supervised child process."""
 
     reload_signal = field(
