@@ -940,6 +940,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             ),
         ),
         Step("lock -skip-if-held jobs/a 'echo free'", out=("free",)),
+        Step("lock -signal-target=child jobs/a 'echo free'", out=("free",)),
     ),
     "distances and maintenance": (
         Step("maint -enable", out=("Node maintenance is now enabled",)),

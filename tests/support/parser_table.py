@@ -427,7 +427,11 @@ def _text_parsers() -> dict[str, Parser]:
                 b"defaults d\n default-server check weight 2 # a\nbackend b from d\n"
                 b" server a [::1]:80 no-check\n server b c sni \"a\\ b\" 'c'\n"
             ],
-            largest=[partial(numbered, "backend b{}\n server a ::1:9\n", 10_000)],
+            largest=[
+                lambda: (
+                    b"defaults\n" + numbered("backend b{}\n server a ::1:9\n", 10_000)
+                )
+            ],
             limited_by="template_output_bytes",
             is_on_loop=False,
         ),

@@ -29,6 +29,7 @@ types/field_table.py fields_of
 types/gomsgpack.py _readers
 types/wire_fields.py wire_fields
 pyconsul_support/formats/sockaddr_attributes.py rfc_networks
+pyconsul_client/arguments.py warn_once
 pyconsul_client/transport.py _contexts
 pyconsul_toolkit/agent_link.py _logged_at
 
@@ -45,6 +46,7 @@ agent/cluster/areas.py _logged
 agent/metrics/telemetry.py _logged
 mesh/certificates.py _issuer_key
 pyconsul_client/blocking/overflow.py _indexes
+pyconsul_support/outbound.py _lasting_file
 pyconsul_support/system/file_watcher.py _known
 pyconsul_support/system/secret_sources.py _memory_file
 pyconsul_toolkit/logins.py _active
@@ -100,6 +102,7 @@ advice/uses.py names
 endpoints/virtual_ip_allocator.py _proposed
 lib/tasks.py _tasks
 state/tables/catalog.py nodes
+pyconsul_toolkit/signalling/process_group.py _stopping
 
 # Programs fill these from the responses of the agent or Vault server that they trust.
 pyconsul_client/advice.py _causes

@@ -87,7 +87,9 @@ class Member(psutil.Process):
     def shares_stdin(self) -> bool:
         """Return whether the process is known to have inherited our standard input."""
         with suppress(OSError):
-            if os.path.samefile("/proc/self/fd/0", os.devnull):
+            if sys.platform != "win32" and os.path.samefile(
+                "/proc/self/fd/0", os.devnull
+            ):
                 # The flag has no effect there, but a newly opened /dev/null lacks it.
                 os.set_blocking(0, False)
             own, other = (
@@ -134,7 +136,10 @@ def pipe_readers(members: list[Member]) -> set[Member]:
 
 def leads_group() -> bool:
     """Return whether this process leads its group, as a shell's job does."""
-    return sys.platform != "win32" and os.getpgrp() == os.getpid()
+    if sys.platform == "win32":
+        return False
+    else:
+        return os.getpgrp() == os.getpid()
 
 
 def in_group(leader: int = 0) -> list[Member]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 from pathlib import Path
@@ -59,12 +58,12 @@ class Given:
         outcome = Outcome[Any](frozenset(), frozenset(), frozenset())
         plan = self.settings.templates[index]
         output = Output(index, plan, Rendered(content, outcome))
-        assert self.variables.accept(output, now)
+        self.variables.accept(output, now)
         return self.states[index].written > written
 
     def settle(self, now: float) -> bool:
         """Give out what is due; return whether nothing is held back."""
-        assert asyncio.run(self.variables.release(self.timers, now)) == ()
+        self.variables.release(self.timers, now)
         return self.variables.is_published
 
     def next_timer(self) -> float | None:

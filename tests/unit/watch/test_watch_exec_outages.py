@@ -109,7 +109,7 @@ def execute(monkeypatch, random, names, outages, doomed=()):
     """Return the caller's results, each node's output, and counts of the commands."""
     commands, output = Counter(), defaultdict(list)
 
-    async def command(job, results):
+    async def command(job, results, is_leaving):
         commands["started"] += 1
         for line in LINES:
             await asyncio.sleep(random.uniform(0, 2))

@@ -42,7 +42,7 @@ async def run(settings: Settings) -> int:
     rules = LockRules(retries=settings.retries)
     if not settings.verbose:
         # The final error names its cause, and cron would mail every passing one.
-        logging.getLogger("pyconsul_client.locks").setLevel(logging.ERROR)
+        logging.getLogger("pyconsul_client.locks").addHandler(logging.NullHandler())
     async with Client(options=settings.options) as client:
         prefix, limit = settings.prefix, settings.limit
         if limit == 1:

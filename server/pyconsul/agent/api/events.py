@@ -80,7 +80,9 @@ class EventLog:
         for callback in list(self.on_change):
             callback()
 
-    def list_events(self, name: str, *, with_missed: bool) -> list[UserEvent]:
+    def list_events(
+        self, name: str = "", *, with_missed: bool = False
+    ) -> list[UserEvent]:
         """Return the events, oldest first, optionally filtered by name."""
         events = (event for event, missed in self._ring if with_missed or not missed)
         return [event for event in events if not name or event.name == name]
