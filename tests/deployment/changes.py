@@ -18,6 +18,15 @@ def put(d, key):
     d.put(key, str(next(d.numbers)))
 
 
+@operation(*KEYS)
+def put_under_lock(d, key):
+    """Edit a key with acquire and release, after which it is an ordinary key."""
+    value = str(next(d.numbers))
+    session = d.api("PUT", "session/create", {"NodeChecks": []})["ID"]
+    d.api("PUT", f"kv/{key}?acquire={session}", value.encode())
+    d.put(key, value, f"?release={session}")
+
+
 @operation(*KEYS, weight=4)
 def delete(d, key):
     require("source" not in d.faults)  # The replicator might block this delete too.
@@ -31,6 +40,17 @@ def delete_prefix_by_mistake(d):
     for name in d.model.below("app/"):
         del d.model.keys[f"app/{name}"]
     protect_lost_keys(d, before)
+
+
+@operation(when_settled=True)
+def reimport(d):
+    """Publish the prefix again without one key, which needs no operator."""
+    keys = sorted(f"app/{name}" for name in d.model.below("app/"))
+    require(len(keys) > 10)
+    delete_prefix_by_mistake(d)
+    del d.model.protected[keys[-1]]
+    d.period.deleted.add(keys[-1])
+    d.faults.pop("source")()
 
 
 def protect_lost_keys(d, before):

@@ -14,7 +14,8 @@ def differences(subject, actual, expected):
 
 
 def haproxy_differences(d):
-    instances = d.model.instances.items()
+    hidden = "canary-1" if "canary" in d.faults else None
+    instances = [one for one in d.model.instances.items() if one[0] != hidden]
     expected = {"api": sorted(f"{d.ip(name)}:{port}" for name, port in instances)}
     if not d.is_impaired(*WEB):
         healthy = [name for name in WEB if probes.environment(d, name)]

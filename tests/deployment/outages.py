@@ -127,10 +127,12 @@ def fill_disk(d, name):
     d.wait("the failure", lambda: len(probes.haproxy_servers(d, "web")) < len(WEB))
 
 
-def _edit_policy(d, name, edit):
+def _edit_policy(d, name, edit, fault=None):
+    # The repair of a second edit would bring the first one back.
+    require(name != "haproxy" or not {"canary", "token of haproxy"} & {*d.faults})
     policy = d.api("GET", f"acl/policy/name/{name}")
     path, body = f"acl/policy/{policy['ID']}", {"Name": name, "Rules": policy["Rules"]}
-    d.add_fault(f"token of {name}", lambda: d.api("PUT", path, body))
+    d.add_fault(fault or f"token of {name}", lambda: d.api("PUT", path, body))
     d.api("PUT", path, body | {"Rules": edit(policy["Rules"])})
 
 
@@ -148,6 +150,15 @@ def revoke_token(d, target):
     d.add_fault(f"token of {name}", lambda: d.issue_token(name))
     d.api("DELETE", path)
     d.snapshot = None  # It lacks the new token.
+
+
+@operation(when_settled=True)
+def hide_service_from_haproxy(d):
+    """Deny a service that has no instances yet. It does not excuse the other ones."""
+    require("canary-1" not in d.model.instances)
+    denial = rule("service", "canary", "deny")
+    _edit_policy(d, "haproxy", lambda rules: rules + denial, fault="canary")
+    time.sleep(d.timing(5, 35))  # Client agents cache tokens for acl.token_ttl.
 
 
 @operation("app/a", "app/c", when_settled=True)

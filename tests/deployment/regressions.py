@@ -25,6 +25,11 @@ REGRESSIONS = {
     "template-status-hides-denial": Regression(
         "template_status", "narrow_policy:haproxy sleep:10 register:api-1 observe"
     ),
+    "hidden-service-freezes-file": Regression(
+        "haproxy_servers",
+        "hide_service_from_haproxy register:canary-1 restart:haproxy register:api-1 "
+        "observe",
+    ),
     "jinja-import-empty": Regression(
         "haproxy_servers", "edit_template:import settle register:api-1"
     ),
@@ -70,6 +75,8 @@ REGRESSIONS = {
     "empty-guard-lapses": Regression(
         "copies_are_kept", "delete_prefix_by_mistake put:app/c observe"
     ),
+    "reimport-stays-blocked": Regression("replica", "reimport"),
+    "released-key-stale": Regression("replica", "put_under_lock:app/a"),
     "last-key-stays": Regression(
         "replica", "put:deploy/freeze settle delete:deploy/freeze"
     ),

@@ -226,8 +226,8 @@ class Deployment(contextlib.ExitStack):
         token = self.wait(name, lambda: self.leader.request("GET", path, token=secret))
         return token["AccessorID"]
 
-    def put(self, key, value):
-        self.api("PUT", f"kv/{key}", value.encode())
+    def put(self, key, value, query=""):
+        self.api("PUT", f"kv/{key}{query}", value.encode())
         self.model.keys[key] = value
         self.model.protected.pop(key, None)
         self._changed(key)
