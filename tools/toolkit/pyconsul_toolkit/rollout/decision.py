@@ -104,6 +104,15 @@ def decide_about(
     return decision
 
 
+def has_failed_writes(shared: Shared, candidate: Candidate[T], names: Marks) -> bool:
+    """Return whether any of the named sources still has a write that has failed."""
+    return any(
+        _has_writes_of(shared, failure, name, candidate.inputs[name], None)
+        for failure in shared.ledger.failures
+        for name in failure.changed.keys() & names.keys()
+    )
+
+
 def _has_writes_of(
     shared: Shared, failure: Failure, name: str, read: Input, accepted: Input | None
 ) -> bool:

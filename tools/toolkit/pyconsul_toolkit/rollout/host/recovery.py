@@ -9,7 +9,7 @@ from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.rollout.ledger import Shared, differ
 from pyconsul_client.rollout.stamps import Candidate
 
-from ..decision import Decision, decide_about
+from ..decision import Decision, decide_about, has_failed_writes
 from .turn import Turn
 from .workload import Workload
 
@@ -46,10 +46,9 @@ class Recovery(Generic[T]):
         if start is not None:
             for each, decision in self._others(shared):
                 # Existing files are a version that works, although it goes out of date.
-                is_worse = start.has_output and any(
-                    failure is decision.failure
-                    or failure.changed.keys() & decision.unproven
-                    for failure in shared.ledger.failures
+                is_worse = start.has_output and (
+                    decision.failure
+                    or has_failed_writes(shared, each, decision.unproven)
                 )
                 if (is_broken or (start.is_due and not is_worse)) and any(
                     map(shared.ledger.knows, decision.unproven)
