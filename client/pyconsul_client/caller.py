@@ -12,7 +12,7 @@ import msgspec
 from .advice import is_single_key
 from .arguments import checked_path, duration, warn_once
 from .blocking.trust import Trust, trust_of
-from .errors import ProtocolError
+from .errors import ArgumentError, ProtocolError
 from .http.responses import Response, error_of
 from .options import Options
 from .transport import REQUEST_TIMEOUT, Transport
@@ -222,10 +222,7 @@ class Caller:
 
 
 def _check_read(path: str, how: Read) -> None:
-    """Report the read options that the agent would silently ignore.
-
-    They are not errors, because a caller can share one ``Read`` between all its calls.
-    """
+    """Report the read options that the agent would silently ignore."""
     if not hasattr(how, "wait"):
         raise TypeError(
             f"how must be a Read, such as Read(index=5), not {type(how).__name__}"
@@ -235,8 +232,9 @@ def _check_read(path: str, how: Read) -> None:
     if not path.startswith(("/v1/catalog/", "/v1/health/")):
         for name in ("peer", "node_meta"):
             if getattr(how, name):
-                warn_once(f"{name} applies only to catalog and health reads")
+                raise ArgumentError(f"{name} applies only to catalog and health reads")
     if how.filter and path.startswith("/v1/kv"):
+        # A caller can share one ``Read`` between its health and KV calls.
         warn_once("filter does not apply to KV reads")
 
 
