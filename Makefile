@@ -211,6 +211,7 @@ soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
 	$(BIN)/python tests/bench/freshness.py --against none
+	$(MAKE) compare ARGS=
 	$(MAKE) test-dist-full
 
 # Measures requests through a client agent with ACLs and TLS, compared with Consul.

@@ -37,9 +37,10 @@ rollout {{
   healthy {{ stable = "500ms" }}
 }}
 register {{
-  name  = "web"
-  port  = {port}
-  drain = "1s"
+  name    = "web"
+  address = "127.0.0.1"
+  port    = {port}
+  drain   = "1s"
   check {{ http = "http://127.0.0.1:{port}/" }}
 }}
 """

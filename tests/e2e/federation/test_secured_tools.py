@@ -253,7 +253,8 @@ def test_filtered_results_are_reported_once(secured):
     env = secured.local | secured.token('service "web" { policy = "read" }')
     warning = 'needs service:read on "web" and node:read on its nodes'
     assert secured.render(BACKEND, "-once", env=env).stderr.count(warning) == 1
-    assert warning in secured.render(BACKEND, "-explain", env=env).stdout
+    explained = secured.render(BACKEND, "-explain", env=env).stdout
+    assert warning.replace("needs", "lacks") in explained
     words = ("watch", "-type=service", "-service=web", "-once", "cat")
     assert secured.run("pyconsul", *words, env=env).stderr.count(warning) == 1
     env |= secured.token(
