@@ -98,7 +98,7 @@ class Child:
             self._process.host.child_crashed()
             self._exit.set_result(1)
 
-    async def finish_stop(self, timeout_s):
+    async def finish_stop(self):
         pass
 
     def stop(self, number=9):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
 from stat import S_ISFIFO
 from typing import NamedTuple
 
@@ -83,21 +82,6 @@ class Member(psutil.Process):
             found = os.stat(f"/proc/{self.pid}/fd/{descriptor}")
             return (found.st_dev, found.st_ino) if S_ISFIFO(found.st_mode) else None
         return None
-
-    def shares_stdin(self) -> bool:
-        """Return whether the process is known to have inherited our standard input."""
-        with suppress(OSError):
-            if sys.platform != "win32" and os.path.samefile(
-                "/proc/self/fd/0", os.devnull
-            ):
-                # The flag has no effect there, but a newly opened /dev/null lacks it.
-                os.set_blocking(0, False)
-            own, other = (
-                (os.readlink(f"{at}/fd/0"), Path(at, "fdinfo/0").read_bytes())
-                for at in ("/proc/self", f"/proc/{self.pid}")
-            )
-            return own == other
-        return False
 
     def send(self, number: int) -> None:
         """Send a signal, unless the process has exited."""

@@ -50,8 +50,6 @@ def reload(number, _):
     signal.signal(number, reload)
 signal.signal(signal.SIGTERM, stop)
 signal.signal(signal.SIGINT, stop)
-if os.path.exists("draining"):
-    signal.signal(signal.SIGQUIT, stop)  # This hides that it is a background job.
 signal.signal(signal.SIGUSR2, reload)
 note("started")
 time.sleep(120)
@@ -67,7 +65,6 @@ SCRIPTS = {
     f"trap 'sleep .1; kill $!; wait' EXIT\n{RUN} &\nwait",
     "forwarding only": f"#!/bin/sh\ntrap 'kill $!; sleep .1' TERM\n{RUN} &\nwait",
     "fed": f"#!/bin/bash\nsleep 120 | {RUN}",
-    "deferred cleanup": f"#!/bin/bash\ntrap 'rm -f x' EXIT INT TERM\n{RUN} | cat",
     "background": f"#!/bin/sh\n{RUN} &\nwait",
     "forwarding": "#!/bin/sh\n"
     "trap 'sleep 0.5; echo trap >> events; kill $!; wait' TERM\n"
@@ -94,9 +91,7 @@ class Scene:
         (self.folder / "start.sh").chmod(0o755)
 
     def run(self, *argv, has_terminal=False, **options):
-        # Both systemd and a shell's ``&`` open /dev/null only for reading.
-        stdin, session = os.open(os.devnull, os.O_RDONLY), ["setsid"]
-        self._cleanup.callback(os.close, stdin)
+        stdin, session = subprocess.DEVNULL, ["setsid"]
         if has_terminal:
             self.keyboard, stdin = pty.openpty()
             session.append("--ctty")
@@ -229,13 +224,16 @@ def test_a_flag_or_a_named_block_names_the_recipient(scene, argv):
     assert scene.events == ["started", "drained"]
 
 
-@pytest.mark.parametrize(
-    ("script", "timeout"),
-    [("deferred trap", "1s"), ("deferred cleanup", "1s"), ("fed", "60s")],
-)
-def test_an_application_that_nothing_else_stops_is_signalled(scene, script, timeout):
-    scene.script(script)
-    process = scene.tool("envconsul", kill_timeout=timeout)
+def test_a_trap_lets_its_foreground_job_finish(scene, capfd):
+    scene.script("deferred trap")
+    scene.tool("envconsul", kill_timeout="2s").terminate()
+    until("the warning", lambda: "signal_target" in capfd.readouterr().err)
+    assert scene.events == ["started"]
+
+
+def test_an_application_that_outlives_its_input_is_signalled(scene):
+    scene.script("fed")
+    process = scene.tool("envconsul", kill_timeout="60s")
     process.terminate()
     process.wait(60)
     assert scene.events == ["started", "drained"]

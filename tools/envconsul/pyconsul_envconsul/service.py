@@ -60,7 +60,6 @@ class Service:
             lambda text: state.log_at("debug", text),
             lambda text: state.log_at("error", text),
         )
-        self.child.on_fatal_signal = lambda text: state.log_at("error", text)
         self.child.on_slow_stop = lambda text: state.config.logger.warn(text)
         self._report = Report(state, self.child)
         self.coordinator: Coordinator | None = None

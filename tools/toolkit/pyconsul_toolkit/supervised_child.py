@@ -152,15 +152,9 @@ class ChildProcess:
                 self._send(each, to_all=self._target == "group")
         self._last_signal = self._stop_signal = number
 
-    async def finish_stop(self, timeout_s: float) -> None:
-        """Send the stop signal to the processes for which ``stop`` has delayed it."""
-        import asyncio
-
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._group.stop_readers(self._stop_signal))
-            # A script can delay its trap on purpose, so that its current job finishes.
-            await asyncio.sleep(timeout_s / 2)
-            self._group.stop_deferred(self._stop_signal)
+    async def finish_stop(self) -> None:
+        """Stop the readers of pipes, for which ``stop`` has delayed the signal."""
+        await self._group.stop_readers(self._stop_signal)
 
     def kill(self) -> None:
         """Kill the child and the processes that it has started."""

@@ -60,8 +60,6 @@ class Supervisor:
         """Called to start a drain, if the rules ask for one."""
         self.on_kill: Callable[[], None] = lambda: None
         """Called before the child is sent SIGKILL."""
-        self.on_fatal_signal: Callable[[str], None] = lambda _: None
-        """Called with a message if a signal ends a child that was not being stopped."""
         self.on_slow_stop: Callable[[str], None] = lambda _: None
         """Called with a warning shortly before the kill timeout."""
         self._spawn = spawn
@@ -183,7 +181,7 @@ class Supervisor:
             task.cancel()
         self._say(f"the child exited with status {status}")
         if not self.core.is_ending and (message := fatal_signal_message(status)):
-            self.on_fatal_signal(message)
+            self._report(message)
         self.on_running(False)
         self._do(self.core.exited(status, self._loop.time()), ended=process)
         process.close()
@@ -201,9 +199,7 @@ class Supervisor:
             process.kill()
         elif is_stop:
             process.stop(number)
-            self._begin(
-                "stop", lambda: process.finish_stop(self.core.rules.kill_timeout)
-            )
+            self._begin("stop", process.finish_stop)
             self._begin("warning", self._report_slow_stop)
         else:
             process.send(number)

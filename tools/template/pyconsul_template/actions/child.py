@@ -50,7 +50,7 @@ class Child(Supervisor):
             runs_command=plan.reload_command is not None,
         )
         super().__init__(self._open, rules, log.info, log.error)
-        self.on_fatal_signal, self.on_slow_stop = log.error, log.warning
+        self.on_slow_stop = log.warning
         self._consul = consul
         self._configured = plan.command.environment({**os.environ, **consul})
         self._variables: dict[str, str] = {}

@@ -37,8 +37,6 @@ class ProcessGroup:
         """The processes that are expected to exit without another signal."""
         self._readers: set[Member] = set()
         """The processes whose stop signal waits for the end of their input."""
-        self._deferred: list[Member] = []
-        """The foreground commands that keep a script from running its trap."""
 
     def members(self) -> list[Member]:
         """Return the live processes.
@@ -86,24 +84,10 @@ class ProcessGroup:
     def stop(self, number: int) -> bool:
         """Send a stop signal; return ``False`` if the processes cannot be examined."""
         self._readers = process_tree.pipe_readers(self.members()) - set(self._roots)
-        self._stop_branches(self._roots, number)
-        return bool(self._roots)
-
-    def _stop_branches(self, roots: list[Member], number: int) -> None:
-        scripts, programs = self._route(roots, number, is_stop=True)
-        self._deferred = []
-        for children in [self._children(each) for each in programs if each.is_shell]:
-            # A shell gives its background jobs /dev/null as their input.
-            if ahead := [m for m in children if m.shares_stdin() and not _is_job(m)]:
-                self._deferred += [*ahead, *self._readers.intersection(children)]
         # The scripts come first, so that none continues with its next command.
-        for each in (*scripts, *programs):
+        for each in chain(*self._route(self._roots, number, is_stop=True)):
             self._stop(each, number)
-
-    def stop_deferred(self, number: int) -> None:
-        """Signal the foreground commands, to which no trap can have forwarded it."""
-        while left := [m for m in self._deferred if m not in self._stopping]:
-            self._stop_branches(left, number)
+        return bool(self._roots)
 
     async def stop_readers(self, number: int) -> None:
         """Signal each pipe's reader that keeps running after the end of its input."""
