@@ -63,7 +63,9 @@ class Bench:
         assert runner is not None
         with anyio.fail_after(60):
             while not (  # noqa: ASYNC110 - other processes change it
-                runner.renders >= reached if isinstance(reached, int) else reached()
+                sum(state.renders for state in runner.states) >= reached
+                if isinstance(reached, int)
+                else reached()
             ):
                 await asyncio.sleep(0)
 
@@ -136,7 +138,7 @@ async def test_a_change_is_rendered_and_the_command_runs(bench: Bench) -> None:
         await bench.until(lambda: len(ran(bench)) == 3)
         task.cancel()
     assert bench.out() == "3"
-    assert runner.renders == 3
+    assert sum(state.renders for state in runner.states) == 3
 
 
 @pytest.mark.anyio

@@ -48,7 +48,7 @@ class Given:
         self.settings = settings(
             once=once, env_template=blocks, exec={"command": ["true"]}
         )
-        self.states = [TemplateState() for _ in blocks]
+        self.states = [TemplateState(plan) for plan in self.settings.templates]
         self.variables = Variables(self.settings, self.states)
         self.timers = Timers()
 

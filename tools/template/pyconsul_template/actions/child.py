@@ -12,11 +12,11 @@ import logging
 import os
 from collections.abc import Mapping
 
-from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.process import start_failure
 from pyconsul_support.platform import processes
 from pyconsul_support.platform.shell import command_of
 from pyconsul_support.runtime.exits import FAILED, ToolError
+from pyconsul_template.actions.commands import retry_delay
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan
@@ -27,9 +27,6 @@ from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 
 log = logging.getLogger("pyconsul_template")
-
-RETRY_S, RETRY_MAX_S = 1.0, 60.0
-"""The first and the longest delay before a failed reload command runs again."""
 
 
 class Child(Supervisor):
@@ -132,7 +129,7 @@ class Child(Supervisor):
                 failures += 1
                 if not self._must_reload.is_set():
                     self.reload_error = "the child's reload command failed"
-                delay = backoff_delay(failures, RETRY_S, RETRY_MAX_S)
+                delay = retry_delay(failures)
                 log.error("reload command %s; retrying in %gs", error, delay)
                 await wait_for(self._must_reload, delay)
             else:

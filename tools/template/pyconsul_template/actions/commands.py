@@ -122,8 +122,11 @@ class Commands:
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
 
-    def inherit_backoff(self, last: Commands) -> None:
-        """Keep the delay of a failing command that might have caused the reload."""
+    def inherit(self, last: Commands) -> None:
+        """Keep HAProxy's state, and the backoff of a command that caused the reload."""
+        self._haproxies = last._haproxies
+        for haproxy in self._haproxies.values():
+            haproxy.resume()
         for command, old in last._due.items():
             if last.has_delayed_reload and (due := self._due.get(command)):
                 due.failures, due.at, due.changes = old.failures, old.at, []
@@ -145,12 +148,6 @@ class Commands:
         from pyconsul_template.actions.haproxy.client import Haproxy
 
         return self._haproxies.setdefault(address, Haproxy(address))
-
-    def inherit_haproxies(self, last: Commands) -> None:
-        """Keep track of HAProxy's removed servers across a configuration reload."""
-        self._haproxies = last._haproxies
-        for haproxy in self._haproxies.values():
-            haproxy.resume()
 
     async def aclose(self) -> None:
         """Stop the background tasks."""

@@ -84,7 +84,7 @@ class Runner:
         """
         self._on_fetched = on_fetched
         self._on_pass = on_pass
-        self._settings = settings
+        self.settings = settings
         self._key_timeouts = KeyTimeouts()
         self._listings: dict[Path, frozenset[str]] = {}
         self.on_directory_change: Callable[[], None] = lambda: None
@@ -94,7 +94,7 @@ class Runner:
         self._source: Source | None = None
         self._templates: list[AnyTemplate] = []
         self.engine: Engine[Entry] = Engine([], 0.0)
-        self.states = [TemplateState() for _ in settings.templates]
+        self.states = [TemplateState(plan) for plan in settings.templates]
         self.delivery = Delivery(settings, self.states, print_dry)
         self.delivery.commands.gate.on_open = self._wake_up
         self._files = WatchedFiles()
@@ -128,13 +128,6 @@ class Runner:
         self._edited: set[Path] = set()
         self._passing = asyncio.Lock()
         self._is_paused = False
-        self.renders = 0
-        """The number of renders, including incomplete ones."""
-
-    @property
-    def settings(self) -> Settings:
-        """The settings of this run."""
-        return self._settings
 
     @property
     def is_passing(self) -> bool:
@@ -177,9 +170,7 @@ class Runner:
         if _is_rejected(query, error):
             self._report_rejection(query, error)
         if attempts is None:
-            attempts = self._settings.consul.retry.max_attempts(
-                once=self._settings.once
-            )
+            attempts = self.settings.consul.retry.max_attempts(once=self.settings.once)
         elif self.has_previous_output or self.engine.all_rendered():
             return
         if attempts and failures >= attempts:
@@ -194,9 +185,9 @@ class Runner:
         With ``-once``, the error aborts the run instead.
         """
         text = f"{describe(query)}: {describe_error(query, error)}"
-        if self._settings.explain:
+        if self.settings.explain:
             self._wake.set()
-        elif self._settings.once:
+        elif self.settings.once:
             self._abort(text)
         elif query not in self._rejected and len(self._rejected) < WARNINGS_MAX:
             self._rejected.add(query)
@@ -235,7 +226,7 @@ class Runner:
 
     async def watch_files(self) -> None:
         """Watch the templates' source files and the files that they read."""
-        self._files.add(folder.path for folder in self._settings.directories)
+        self._files.add(folder.path for folder in self.settings.directories)
         await self._files.watch(self._note_files)
 
     def _note_files(self, changed: set[Path]) -> None:
@@ -249,7 +240,7 @@ class Runner:
         """
         self._views = views
         self._source = Source(views)
-        plans = self._settings.templates
+        plans = self.settings.templates
         self._templates = [
             open_template(self.source_of(plan), self._source) for plan in plans
         ]
@@ -259,14 +250,14 @@ class Runner:
 
     def release(self) -> None:
         """Start to write output, beginning with a new first render of each template."""
-        waits = [plan.wait for plan in self._settings.templates]
+        waits = [plan.wait for plan in self.settings.templates]
         self.engine, self.is_held = Engine(waits, anyio.current_time()), False
         self._wake.set()
 
     def recompile(self) -> None:
         """Compile and render all templates again; raises ``TemplateError``."""
         assert self._source is not None
-        sources = map(self.source_of, self._settings.templates)
+        sources = map(self.source_of, self.settings.templates)
         self._templates = [open_template(source, self._source) for source in sources]
         for index in range(len(self._templates)):
             self.engine.touch(index, anyio.current_time())
@@ -274,7 +265,7 @@ class Runner:
 
     def watch_sources(self, paths: Iterable[Path]) -> None:
         """Call ``on_edit`` for these files, instead of compiling their templates."""
-        if self._settings.watch_templates:
+        if self.settings.watch_templates:
             self._edited = set(paths)
             self._files.add(self._edited)
 
@@ -291,22 +282,16 @@ class Runner:
         assert self._source is not None
         self._views.keep(self._source.keep(self.engine.wanted()))
 
-    def _watched_sources(self, template: AnyTemplate) -> frozenset[Path]:
-        """Return the source files of ``template`` that must be watched for changes.
-
-        The result is empty unless the ``watch_templates`` setting is enabled.
-        """
-        return (
-            template.source_files() if self._settings.watch_templates else frozenset()
-        )
-
     async def run(self) -> None:
         """Render indefinitely or, with ``once``, until every template is rendered.
 
         Raises ``RunError`` or ``TemplateError`` on a fatal error.
         """
+        timeout = self.settings.once_timeout if self.settings.once else 0
         try:
-            await self._run()
+            with anyio.move_on_after(timeout or None):
+                return await self._loop()
+            raise RunError(f"timed out after {timeout:g}s; {self._describe_blocked()}")
         except asyncio.CancelledError:
             with anyio.CancelScope(shield=True):
                 await self.delivery.run_deferred()
@@ -315,19 +300,6 @@ class Runner:
             with anyio.CancelScope(shield=True):
                 await self.delivery.commands.aclose()
 
-    async def _run(self) -> None:
-        timeout = self._settings.once_timeout
-        if not (self._settings.once and timeout):
-            await self._loop()
-            return
-        try:
-            with anyio.fail_after(timeout):
-                await self._loop()
-        except TimeoutError:
-            raise RunError(
-                f"timed out after {timeout:g}s; {self._describe_blocked()}"
-            ) from None
-
     async def _loop(self) -> None:
         while True:
             self._wake = anyio.Event()
@@ -335,9 +307,9 @@ class Runner:
             if self.is_live if self.is_held else self.engine.all_rendered():
                 if (action := self.delivery.pop_child_action(self.engine)) is not None:
                     self._on_pass(action)
-                if self._settings.once:
+                if self.settings.once:
                     return
-            if self._settings.explain and self._is_explained():
+            if self.settings.explain and self._is_explained():
                 return
             if self.on_error is None:
                 self._give_up_on_missing()
@@ -404,7 +376,7 @@ class Runner:
 
     async def _update(self, index: int) -> None:
         """Render and write one template, and decide whether its error is fatal."""
-        plan, state = self._settings.templates[index], self.states[index]
+        state = self.states[index]
         state.has_failed, state.retry_at = False, math.inf
         try:
             await self._render(index)
@@ -412,16 +384,15 @@ class Runner:
             state.fail(str(error))
             if self.is_held and isinstance(error, TemplateError):
                 return  # A rollout can replace the data before the first output.
-            if self._settings.once or plan.is_fatal(error, has_output=state.has_output):
+            if self.settings.once or state.is_fatal(error):
                 raise
             log.error("%s; keeping the previous output", error)
         if not state.has_failed:
             state.recover()
 
     async def _render(self, index: int) -> None:
-        plan, template = self._settings.templates[index], self._templates[index]
-        state = self.states[index]
-        self.renders += 1
+        state, template = self.states[index], self._templates[index]
+        plan = state.plan
         state.renders += 1
         now = anyio.current_time()
         try:
@@ -433,11 +404,12 @@ class Runner:
         if state.rendered_at:
             self._rest_s += (anyio.current_time() - now) * REST_SHARE
         state.has_secrets |= outcome.has_secrets
-        self._files.add(template.files() | self._watched_sources(template))
+        sources = template.source_files() if self.settings.watch_templates else ()
+        self._files.add(template.files().union(sources))
         self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
         if denied := wholly_denied(outcome.used):
             outcome = replace(outcome, missing=outcome.missing | denied)
-        causes = self.engine.rendered(index, outcome, now)
+        state.causes = self.engine.rendered(index, outcome, now)
         for entry in outcome.waiting:
             if entry.view.error is not None:
                 self.engine.failed(entry)
@@ -458,7 +430,7 @@ class Runner:
         elif isinstance(made, Rendered):
             log.debug("%s: incomplete", plan.name)
             return
-        await self.delivery.deliver(index, made, causes, is_first=state.is_first)
+        await self.delivery.deliver(index, made)
         state.is_first &= not outcome.complete
         if not plan.atomic_dir and (state.written or outcome.complete):
             state.has_output = True
@@ -473,11 +445,11 @@ class Runner:
             *(state.retry_at for state in self.states),
         )
         times = [self._checks_at, *(timer for timer in timers if timer is not None)]
-        if self._settings.missing_timeout:
+        if self.settings.missing_timeout:
             now = anyio.current_time()
             held = self.engine.blocked_for(now)
             if held:
-                times.append(now + self._settings.missing_timeout - held)
+                times.append(now + self.settings.missing_timeout - held)
         return min(times)
 
     def _housekeeping(self) -> None:
@@ -486,7 +458,7 @@ class Runner:
         if self._fatal_error is not None:
             raise RunError(self._fatal_error)
         for index, needs in self.engine.reports(now).items():
-            name = self._settings.templates[index].name
+            name = self.settings.templates[index].name
             log.warning("%s waits for %s", name, describe_entries(needs))
         changed, self._changed_files = self._changed_files, set()
         if changed or now >= self._checks_at:
@@ -500,15 +472,16 @@ class Runner:
     def _file_changed(self, path: Path, now: float) -> None:
         if self.on_edit is not None and path in self._edited:
             self.on_edit()
+        reloads = self.settings.watch_templates and path not in self._edited
         for index, template in enumerate(self._templates):
-            if path in self._watched_sources(template) and path not in self._edited:
+            if reloads and path in template.source_files():
                 self._reload_template(index, now)
             elif path in template.files():
                 self.engine.touch(index, now)
 
     def _scan_directories(self) -> None:
-        for folder in self._settings.directories:
-            if not self._settings.watch_templates:
+        for folder in self.settings.directories:
+            if not self.settings.watch_templates:
                 return
             try:
                 listed = list_templates(folder.path, folder.exclude)
@@ -522,12 +495,12 @@ class Runner:
 
     def _reload_template(self, index: int, now: float) -> None:
         assert self._source is not None
-        plan = self._settings.templates[index]
+        plan = self.settings.templates[index]
         try:
             self._templates[index] = open_template(self.source_of(plan), self._source)
         except TemplateError as error:
             self.states[index].source_error = str(error)
-            if self._settings.on_reload_error == "die":
+            if self.settings.on_reload_error == "die":
                 raise
             log.error("%s; keeping the previous template", error)
             return
@@ -554,7 +527,7 @@ class Runner:
         self._outage = bool(errors)
 
     def _give_up_on_missing(self) -> None:
-        settings, engine = self._settings, self.engine
+        settings, engine = self.settings, self.engine
         if settings.err_on_failed_lookup and engine.all_fetched() and engine.missing():
             raise RunError(self._describe_blocked())
         limit = settings.missing_timeout
@@ -566,8 +539,7 @@ class Runner:
     def _describe_blocked(self) -> str:
         """Describe the data that each blocked template is waiting for."""
         parts = [
-            f"{self._settings.templates[index].name} waits for "
-            f"{describe_entries(needs)}"
+            f"{self.settings.templates[index].name} waits for {describe_entries(needs)}"
             for index, needs in self.engine.missing().items()
         ]
         return "; ".join(parts)

@@ -178,16 +178,10 @@ class AtomicDirs:
         return changes
 
     def _failed(self, file_set: _FileSet, error: CommandError | OutputError) -> None:
-        reason = str(error)
-        is_fatal = any(
-            plan.is_fatal(error, has_output=self._states[index].has_output)
-            for index, plan in file_set.members.items()
-        )
-        if isinstance(error, CommandError):
-            reason, is_fatal = (
-                f"{file_set.plan.path} was not updated: check {error}",
-                False,
-            )
+        is_check = isinstance(error, CommandError)
+        prefix = f"{file_set.plan.path} was not updated: check " if is_check else ""
+        reason, states = f"{prefix}{error}", (self._states[i] for i in file_set.members)
+        is_fatal = not is_check and any(state.is_fatal(error) for state in states)
         self._set_error(file_set, reason)
         if is_fatal or self._once:
             raise RunError(reason) from error

@@ -9,7 +9,7 @@ notify group, the command waits for the group's other files.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -26,7 +26,6 @@ from pyconsul_template.data.result import (
     Rendered,
     RenderedFiles,
 )
-from pyconsul_template.data.source import Entry
 from pyconsul_template.errors import (
     RejectedOutputError,
     RunError,
@@ -90,7 +89,6 @@ class Delivery:
         Their files are already written, so no render would run them. A change follows
         its destination, because the reload might have corrected the command.
         """
-        self.commands.inherit_haproxies(last.commands)
         plans = (*self._settings.templates, *self._atomic_dirs.plans().values())
         by_destination = {plan.destination: plan for plan in plans}
         by_command = {plan.command: plan for plan in plans}
@@ -101,7 +99,7 @@ class Delivery:
                 continue
             plan = replace(plan, rolls_back=False)  # The previous file was not saved.
             self.commands.add(replace(change, plan=plan), last.command_error(old))
-        self.commands.inherit_backoff(last.commands)
+        self.commands.inherit(last.commands)
 
     def _resume_command(self, plan: TemplatePlan) -> None:
         """Schedule a template's command if it had not succeeded before a restart."""
@@ -120,20 +118,11 @@ class Delivery:
         command = self._atomic_dirs.plans().get(plan.atomic_dir, plan).command
         return self.commands.errors.get(command, "") if command else ""
 
-    async def deliver(
-        self,
-        index: int,
-        made: Rendered | RenderedFiles,
-        causes: Iterable[Entry],
-        *,
-        is_first: bool,
-    ) -> None:
+    async def deliver(self, index: int, made: Rendered | RenderedFiles) -> None:
         """Write ``made``, the rendered output of the template numbered ``index``.
 
         Output for an ``atomic_dir`` or an environment variable is buffered instead,
-        until the related templates stop changing. ``causes`` holds the queries whose
-        changes triggered the render, for the log. ``is_first`` marks the template's
-        initial render.
+        until the related templates stop changing.
 
         Raises ``OutputError`` if the write fails, and ``RunError`` for a fatal check.
         """
@@ -141,10 +130,10 @@ class Delivery:
         if self._settings.explain:
             return
         plan, state = self._settings.templates[index], self._states[index]
-        if is_first and not self._settings.dry:
+        if state.is_first and not self._settings.dry:
             self._resume_command(plan)
         try:
-            changes = await self._deliver(Output(index, plan, made), causes, is_first)
+            changes = await self._deliver(Output(index, plan, made))
         except RejectedOutputError as error:
             state.fail(str(error), retries=not error.is_blank)
             once = self._settings.once
@@ -175,9 +164,7 @@ class Delivery:
             self.child_action = strongest({self.child_action, change.plan.child_action})
             self._child_quiescence.changed(anyio.current_time())
 
-    async def _deliver(
-        self, output: Output, causes: Iterable[Entry], is_first: bool
-    ) -> list[Change]:
+    async def _deliver(self, output: Output) -> list[Change]:
         """Write or buffer a template's output, and return the changed files."""
         index, plan, made = output.index, output.plan, output.result
         state, is_dry = self._states[index], self._settings.dry
@@ -195,21 +182,11 @@ class Delivery:
         if not is_dry and self._atomic_dirs.accept(output, now):
             return []
         if isinstance(made, RenderedFiles):
-            return await self._deliver_items(output, made, causes, is_first)
-        file = self.writer.compare(plan, state, plan.target, made.content, made.writes)
-        if file is None:
-            return []
-        return await self.writer.write(
-            plan, state, [file], (), causes, is_first=is_first
-        )
+            return await self._deliver_items(output, made)
+        file = self.writer.compare(state, plan.target, made.content, made.writes)
+        return await self.writer.write(state, [file], ()) if file else []
 
-    async def _deliver_items(
-        self,
-        output: Output,
-        made: RenderedFiles,
-        causes: Iterable[Entry],
-        is_first: bool,
-    ) -> list[Change]:
+    async def _deliver_items(self, output: Output, made: RenderedFiles) -> list[Change]:
         """Write the files of a ``for_each`` render, and remove the obsolete ones."""
         index, plan, state = output.index, output.plan, self._states[output.index]
         if made.names is None or plan.target is None:
@@ -223,7 +200,7 @@ class Delivery:
         files: list[OutputFile] = []
         for path, content in made.files.items():
             target, writes = ledger.target_of(plan.target, path), made.writes.get(path)
-            if file := self.writer.compare(plan, state, target, content, writes or ()):
+            if file := self.writer.compare(state, target, content, writes or ()):
                 files.append(file)
         for path in state.texts.keys() - (made.names or state.texts.keys()):
             del state.texts[path]
@@ -233,9 +210,7 @@ class Delivery:
             return []
         # Save first, so that the ledger lists a file even after a crash.
         ledger.save(ledger.known() | made.names)
-        changes = await self.writer.write(
-            plan, state, files, obsolete, causes, is_first=is_first
-        )
+        changes = await self.writer.write(state, files, obsolete)
         with suppress(WriteError):  # A ledger that lists removed files does no harm.
             ledger.save(made.names)
         return changes

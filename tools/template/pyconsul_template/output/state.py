@@ -10,6 +10,9 @@ import anyio
 from msgspec import Struct, field
 
 from pyconsul_template.actions.commands import retry_delay
+from pyconsul_template.data.source import Entry
+from pyconsul_template.errors import WriteError
+from pyconsul_template.settings.plans import TemplatePlan
 
 HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
 
@@ -20,7 +23,10 @@ class TemplateState(Struct):
     Times are Unix timestamps.
     """
 
+    plan: TemplatePlan
     renders: int = 0
+    causes: tuple[Entry, ...] = ()
+    """The queries whose changes triggered the last render, for the log."""
     rendered_at: float = 0.0
     """The time of the last complete render."""
     written: int = 0
@@ -65,6 +71,12 @@ class TemplateState(Struct):
         """Record that the template's output changed."""
         self.written += 1
         self.written_at = time.time()
+
+    def is_fatal(self, error: Exception) -> bool:
+        """Return whether a failed render or write ends the tool."""
+        if self.has_output:
+            return bool(self.plan.error_fatal) and not isinstance(error, WriteError)
+        return self.plan.error_fatal is not False
 
     def fail(self, error: str, *, retries: bool = True) -> None:
         """Record a failure, and schedule a render, because its cause might pass."""

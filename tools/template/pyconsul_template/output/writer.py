@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.data.result import Write
-from pyconsul_template.data.source import Entry, describe
+from pyconsul_template.data.source import describe
 from pyconsul_template.errors import CommandError, RunError
 from pyconsul_template.output import dry_run as dry
 from pyconsul_template.output.files import (
@@ -71,7 +71,6 @@ class Writer:
 
     def compare(
         self,
-        plan: TemplatePlan,
         state: TemplateState,
         target: Target | None,
         content: bytes,
@@ -82,6 +81,7 @@ class Writer:
         Returns ``None`` in a dry run, and if ``on_empty`` or ``min_ratio`` rejects the
         content. Raises ``RunError`` if that rejection is fatal.
         """
+        plan = state.plan
         content = plan.output_rules.encoded(content)
         if self._settings.render_visibility != NO and target is not None:
             state.texts[target.path] = content
@@ -117,13 +117,9 @@ class Writer:
 
     async def write(
         self,
-        plan: TemplatePlan,
         state: TemplateState,
         outputs: Sequence[OutputFile],
         obsolete: Sequence[Target],
-        causes: Iterable[Entry],
-        *,
-        is_first: bool,
     ) -> list[Change]:
         """Write ``outputs`` and remove ``obsolete`` in one transaction.
 
@@ -131,6 +127,7 @@ class Writer:
         fails the ``check`` command is left out with its ``writeToFile`` calls. Raises
         ``OutputError``, and changes nothing, if a file cannot be written.
         """
+        plan = state.plan
         while True:
             with FileTransaction() as transaction:
                 writes = (write for output in outputs for write in output.writes)
@@ -139,7 +136,7 @@ class Writer:
                 accepted = [
                     output
                     for output in outputs
-                    if await self._stage(transaction, plan, state, output, extra_paths)
+                    if await self._stage(transaction, state, output, extra_paths)
                 ]
                 if len(accepted) < len(outputs):
                     outputs = accepted
@@ -156,8 +153,8 @@ class Writer:
             log.info("wrote %s (writeToFile)", change.target.path)
         for output in outputs:
             if output.is_changed:
-                changes.append(_report(plan, state, output, causes))
-            elif plan.runs_at_start and is_first:
+                changes.append(_report(state, output))
+            elif plan.runs_at_start and state.is_first:
                 changes.append(_change(plan, output.target, output.current))
         for change in removals:
             log.info("removed %s: its item no longer exists", change.target.path)
@@ -166,13 +163,12 @@ class Writer:
     async def _stage(
         self,
         transaction: FileTransaction,
-        plan: TemplatePlan,
         state: TemplateState,
         output: OutputFile,
         extra_paths: set[Path],
     ) -> bool:
         """Stage one output, and return whether it passes the ``check`` command."""
-        target = output.target
+        plan, target = state.plan, output.target
         if not output.is_changed:
             transaction.keep(target)
             paths = (write.path for write in output.writes)
@@ -200,19 +196,15 @@ class Writer:
         return True
 
 
-def _report(
-    plan: TemplatePlan,
-    state: TemplateState,
-    output: OutputFile,
-    causes: Iterable[Entry],
-) -> Change:
+def _report(state: TemplateState, output: OutputFile) -> Change:
     """Log and count a file that was replaced, and return its change."""
     target, current, content = output.target, output.current, output.content
     if log.isEnabledFor(logging.INFO):
         added, removed = line_changes(current, content)
-        why = ", ".join(describe(entry.query) for entry in causes)
+        why = ", ".join(describe(entry.query) for entry in state.causes)
         why = why or ("a file changed" if state.written else "first render")
         log.info("wrote %s: +%d -%d lines (%s)", target.path, added, removed, why)
     state.wrote()
+    plan = state.plan
     contents = (current, content) if plan.haproxy and current is not None else None
     return _change(plan, target, current, contents)

@@ -10,7 +10,6 @@ from msgspec import Struct
 from pyconsul_client.options import Options
 from pyconsul_support.platform import shell
 from pyconsul_support.platform.paths import with_slashes
-from pyconsul_template.errors import WriteError
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import DedupBlock, FileConfig
 from pyconsul_toolkit.environ import EnvironmentFilter
@@ -220,12 +219,6 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
         if self.variable:
             return f"${self.variable}"
         return "" if self.target is None else str(self.target.path)
-
-    def is_fatal(self, error: Exception, *, has_output: bool) -> bool:
-        """Return whether a failed render or write ends the tool."""
-        if has_output:
-            return bool(self.error_fatal) and not isinstance(error, WriteError)
-        return self.error_fatal is not False
 
 
 class GroupPlan(Struct, frozen=True):

@@ -232,7 +232,7 @@ def status_of(
     return Status(
         ready=engine.all_rendered(),
         uptime=round(now - started_at, 3),
-        renders=runner.renders,
+        renders=sum(state.renders for state in runner.states),
         templates=templates,
         dependencies=dependencies,
         child=running[0] if running else None,
