@@ -112,6 +112,15 @@ def find(pid: int) -> Member | None:
     return None
 
 
+def has_descendant(program: str) -> bool:
+    """Return whether a process below this one runs a program, also through ``sudo``."""
+    for each in own.children(recursive=True) if (own := find(os.getpid())) else ():
+        with suppress(psutil.Error):
+            if program in map(os.path.basename, each.cmdline()[:2]):
+                return True
+    return False
+
+
 def pipe_readers(members: list[Member]) -> set[Member]:
     """Return the members whose standard input is a member's output."""
     outputs = {each.pipe(number) for each in members for number in (1, 2)} - {None}

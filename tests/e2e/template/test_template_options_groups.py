@@ -258,6 +258,22 @@ def test_systemd_hears_of_it(tmp_path: Path, start: Start, agent: RunningAgent) 
         hear("STOPPING=1")
 
 
+def test_readiness_waits_for_a_command_until_it_calls_systemctl(tmp_path, start):
+    (tmp_path / "systemctl").write_text("until test -e ready; do sleep .05; done")
+    command = "sleep 1.5; touch prepared; sh systemctl; echo finish''ed"
+    template = {"contents": "1", "destination": "out", "command": command}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(tmp_path / "notify"))
+        manager.settimeout(30)
+        one = start(write(tmp_path, template), NOTIFY_SOCKET=str(tmp_path / "notify"))
+        while manager.recv(4096) != b"READY=1":
+            pass
+        assert (tmp_path / "prepared").exists()
+        (tmp_path / "ready").touch()
+        one.said("finished")
+        assert one.end() == 0
+
+
 def free_port() -> int:
     with socket.socket() as one:
         one.bind(("127.0.0.1", 0))

@@ -52,6 +52,7 @@ log = logging.getLogger("pyconsul_template")
 
 EXPLAIN_S = 30.0
 """Seconds for which ``-explain`` waits for data before it reports what is missing."""
+SYSTEMCTL_POLL_S = 1.0
 QUIET_S = 0.2
 """Configuration file changes within this many seconds cause a single reload."""
 
@@ -124,6 +125,7 @@ class Service:
                 self._status_server(),
                 background(
                     daemon.systemd.send_heartbeats(self._summary),
+                    self._unblock_systemctl(),
                     self._config_files.watch(
                         lambda _: daemon.reload_requested.set(), QUIET_S
                     ),
@@ -140,6 +142,22 @@ class Service:
             await asyncio.gather(*(child.aclose() for child in self._children))
             # The children use their credentials until they exit.
             await self._providers.aclose()
+
+    async def _unblock_systemctl(self) -> None:
+        """Report readiness early if one of the first commands waits in ``systemctl``.
+
+        The unit that it starts can be ordered after this tool. Other commands delay
+        readiness, because a later unit might need their result.
+        """
+        systemd = self._daemon.systemd
+        while systemd.active and not systemd.is_ready:
+            runner = self._runner
+            if runner and runner.is_passing and runner.engine.all_rendered():
+                from pyconsul_support.platform.process_tree import has_descendant
+
+                if has_descendant("systemctl"):
+                    systemd.ready()
+            await asyncio.sleep(SYSTEMCTL_POLL_S)
 
     def _status_server(self) -> contextlib.AbstractAsyncContextManager[object]:
         if not self._settings.status_addr:
