@@ -193,6 +193,13 @@ class Serf:
         self._collect_outputs()
         return join_id
 
+    def reconnect(self, name: str, now: float) -> None:
+        """Exchange state with a member, unless this node is leaving."""
+        self.now = now
+        if self._table.is_staying:
+            self.rejoining.reconnect_to(name)
+        self._collect_outputs()
+
     def leave(self, now: float) -> None:
         """Start leaving the gossip pool gracefully; repeated calls have no effect.
 

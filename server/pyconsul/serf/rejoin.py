@@ -65,7 +65,7 @@ class Rejoiner:
         alive = len(self._table) - len(failed) - len(self._table.left)
         if self._serf.rng.random() > len(failed) / max(1, alive):
             return
-        self._reconnect_to_one(list(failed))
+        self.reconnect_to(self._serf.rng.choice(list(failed)))
 
     def _seek_server(self) -> None:
         """Try a failed server, and repeat that until a server is alive."""
@@ -80,7 +80,7 @@ class Rejoiner:
         # the rest. After an outage of the whole network, every agent is isolated.
         alive = len(table) - len(table.failed) - len(table.left)
         if serf.rng.random() * max(alive / 2, len(table) / SERVER_RECONNECTS) < 1:
-            self._reconnect_to_one(failed)
+            self.reconnect_to(serf.rng.choice(failed))
         serf.at(serf.now + serf.settings.server_reconnect_interval_s, self._seek_server)
 
     def _note_servers(self, event: MemberEvent) -> None:
@@ -94,8 +94,9 @@ class Rejoiner:
                 self._seeks_server = True
                 self._serf.at(self._serf.now + interval_s, self._seek_server)
 
-    def _reconnect_to_one(self, names: list[str]) -> None:
-        member = self._table.get(self._serf.rng.choice(names))
+    def reconnect_to(self, name: str) -> None:
+        """Exchange state with a member, so that each can refute its failure."""
+        member = self._table.get(name)
         if member is not None:
             address = (member.host, member.port)
             self._serf.join_without_intent(member.name, address, lambda _: None)

@@ -8,6 +8,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ _IP_PKTINFO = 8  # <bits/in.h>; Python 3.11 has no name for it
 _V4 = struct.Struct("=i4s4s")
 _V6 = struct.Struct("=16sI")
 _CONTROL_BYTES = 128
+_TCPI_BACKOFF = 4  # the offset in <linux/tcp.h>
 
 
 def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
@@ -45,6 +47,15 @@ def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
         raise OSError(NO_UNIX_SOCKETS)
     else:
         return socket.socket(socket.AF_UNIX, kind)
+
+
+def is_backing_off(connection: socket.socket | None) -> bool:
+    """Return whether Linux reports that TCP is delaying a retransmission."""
+    if sys.platform == "linux" and connection is not None:
+        with suppress(OSError):
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
+            return info[_TCPI_BACKOFF] > 0
+    return False
 
 
 async def open_unix_connection(path: str) -> tuple[StreamReader, StreamWriter]:

@@ -148,7 +148,9 @@ def test_the_end_of_a_partition_is_reported_once(outage_s, ends):
                 return "" if now() >= back_at else "timeout"
 
         pool = SilentPool()
-        watch = watch_partitions(pool, object, lambda: lags.append(now() - back_at))
+        watch = watch_partitions(
+            pool, {"s": None}, lambda: lags.append(now() - back_at)
+        )
         async with background(watch):
             await asyncio.sleep(100)
         assert [lag < 1.1 for lag in lags] == [True] * ends

@@ -315,3 +315,21 @@ def test_a_client_without_servers_soon_rejoins_one(outage_s) -> None:
     assert pool.status("c", "s") is Status.FAILED
     pool.add("s", tags={"role": "consul"})
     assert pool.run(2.0, until=lambda: pool.status("c", "s") is Status.ALIVE)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_reconnect_undoes_a_forced_leave_but_not_an_own_one(leaves) -> None:
+    pool = VirtualPool()
+    pool.add("a")
+    pool.add("b")
+    pool.join("b", "a")
+    pool.cut.add("b")
+    pool.run(40)
+    pool.do("a", lambda a: a.force_leave("b", False, pool.now))
+    if leaves:
+        pool.do("b", lambda b: b.leave(pool.now))
+    pool.run(40)
+    pool.cut.clear()
+    pool.do("b", lambda b: b.reconnect("a", pool.now))
+    pool.run(2.0)
+    assert pool.status("a", "b") is (Status.LEFT if leaves else Status.ALIVE)

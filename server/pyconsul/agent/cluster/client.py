@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import random
 from asyncio import Future
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -128,9 +127,6 @@ class ClientDelegate:
         for callback in self.on_server:
             callback()
 
-    def _any_server(self) -> Member | None:
-        return random.choice([*self._servers.values()]) if self._servers else None
-
     def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         return self._resolver.get_authorizer(token)
@@ -228,9 +224,7 @@ class ClientDelegate:
         closing.callback(self._registry.close_all)
         closing.push_async_callback(self._subscriber.stop)
         tasks = Tasks()
-        tasks.start(
-            watch_partitions(self._lan, self._any_server, self._on_partition_end)
-        )
+        tasks.start(watch_partitions(self._lan, self._servers, self._on_partition_end))
         closing.push_async_callback(tasks.stop)
 
     def on_datacenters(self, event: MemberEvent) -> None:

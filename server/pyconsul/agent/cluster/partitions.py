@@ -7,7 +7,8 @@ more slowly, so this module pings a server instead while no packet arrives.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Mapping
 
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member
@@ -17,9 +18,9 @@ PING_S = 1.0
 
 
 async def watch_partitions(
-    pool: GossipPool, server: Callable[[], Member | None], on_end: Callable[[], None]
+    pool: GossipPool, servers: Mapping[str, Member], on_end: Callable[[], None]
 ) -> None:
-    """Call ``on_end`` after each partition. ``server`` returns the member to ping."""
+    """Call ``on_end`` after each partition. The caller updates ``servers``."""
     clock, reached_at_packet = asyncio.get_running_loop().time, -1
     while True:
         packets, was_isolated = pool.packets_received, False
@@ -27,7 +28,8 @@ async def watch_partitions(
         # If only UDP is blocked, one successful ping is enough.
         while packets == pool.packets_received != reached_at_packet:
             next_at = clock() + PING_S
-            if (member := server()) is not None:
+            if servers:
+                member = random.choice([*servers.values()])
                 if not await pool.ping_over_tcp(member, PING_S):
                     reached_at_packet = packets
                     break

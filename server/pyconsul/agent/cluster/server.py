@@ -33,6 +33,7 @@ from pyconsul.agent.cluster.dropped_records import report_dropped
 from pyconsul.agent.cluster.first_tokens import first_tokens
 from pyconsul.agent.cluster.history_file import HistoryFile
 from pyconsul.agent.cluster.log_rules import LogRules
+from pyconsul.agent.cluster.partitions import watch_partitions
 from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.chart_sampler import ChartSampler
 from pyconsul.agent.metrics.collectors import Collectors
@@ -79,7 +80,7 @@ from pyconsul.net.rpc.wan_caller import GATEWAY_LIMITS, WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
 from pyconsul.raft.messages import Settings
 from pyconsul.serf.consul import server_info
-from pyconsul.serf.member import MemberEvent, Status
+from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.peerings import PEERINGS
 from pyconsul.types.coordinates import WAN
@@ -169,6 +170,8 @@ class ServerDelegate:
         self.views = None
         self.signs_agents = issues_agent_certificates(config.raw)
         self._pools = pools
+        self._peers: dict[str, Member] = {}
+        """The other servers of this datacenter, including failed ones."""
         self._requests = request_limits(config.limits)
         scale = config.performance.raft_multiplier
         hold_s = config.performance.rpc_hold_timeout / SECOND
@@ -433,6 +436,7 @@ class ServerDelegate:
         self._bootstrap.start()
         tasks = Tasks()
         tasks.start(self.areas.run())
+        tasks.start(watch_partitions(self._pools.lan, self._peers, self._rejoin))
         tasks.start(
             announce_cluster(
                 self._config, self.rpc_pool, self._pools.lan.members, self.is_leader
@@ -612,6 +616,10 @@ class ServerDelegate:
         """Handle a membership event of the LAN pool."""
         for member in event.members:
             server = server_of(member, self._config.datacenter)
+            if server is None or event.kind in ("leave", "reap"):
+                self._peers.pop(member.name, None)
+            elif member.name != self._config.node_name:
+                self._peers[member.name] = member
             if server is not None and server.status is Status.ALIVE:
                 self.driver.addresses[server.id] = server.address
                 if event.kind == "join":
@@ -653,6 +661,11 @@ class ServerDelegate:
                 self.wan.add_server(*where, address)
                 if server.datacenter == self._config.primary_datacenter:
                     self._on_primary()
+
+    def _rejoin(self) -> None:
+        """Return to gossip, because autopilot might have removed this server."""
+        for name in list(self._peers):
+            self._pools.lan.reconnect(name)
 
     def _on_leader_known(self, address: str) -> None:
         self.rpc_pool.check_connection(address)

@@ -228,6 +228,12 @@ class GossipPool:
         # The core has already added this prefix to its own errors.
         return error.removeprefix(f"Failed to join {target}: ")
 
+    def reconnect(self, name: str) -> None:
+        """Start a push/pull exchange with a known member."""
+        if not self._stopped:
+            self._serf.reconnect(name, monotonic())
+            self._process_outputs()
+
     def members(self) -> list[Member]:
         """Return all members, including those that have failed or left.
 

@@ -53,6 +53,7 @@ from pyconsul.yamux.events import (
     YamuxSettings,
 )
 from pyconsul_support.formats.host_port import split_host_port
+from pyconsul_support.platform.sockets import is_backing_off
 
 _log = logging.getLogger(__name__)
 
@@ -270,12 +271,13 @@ class RpcPool:
         to wait for their replies.
         """
         link = self._by_address.get(address)
-        if link is None or not link.might_be_stalled():
+        if link is None or not (link.might_be_stalled() or link.is_backing_off()):
             return
         checked_at = link.loop.time()
 
         def judge(ping: asyncio.Future[Reply]) -> None:
-            if ping.exception() and link.is_silent_since(checked_at):
+            is_stalled = link.is_silent_since(checked_at) or link.is_backing_off()
+            if ping.exception() and is_stalled:
                 link.retire_stalled()
 
         ping = self.call(address, "Status.Ping", EmptyRequest(), timeout_s=STALLED_S)
@@ -488,6 +490,11 @@ class _ClientLink(YamuxLink):
             self._running or self._waiting or self.is_silent_since(self._begun_at)
         )
         return bool(has_calls) and self.is_silent_since(self.loop.time() - STALLED_S)
+
+    def is_backing_off(self) -> bool:
+        """Return whether sending is stalled, even if the peer's keepalives arrive."""
+        transport = self.transport
+        return is_backing_off(transport and transport.get_extra_info("socket"))
 
     def is_silent_since(self, at: float) -> bool:
         """Return whether nothing has arrived on a connection that existed ``at``."""
