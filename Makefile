@@ -43,11 +43,14 @@ CONFORMANCE = $(BIN)/python tests/run_conformance.py
 SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 # A follower answers these itself, or forwards them differently from a client agent.
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
+DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
+BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip memory \
+	peering production replicas stalls tls tools ui wan)
 
 .DEFAULT_GOAL := test
-.PHONY: demo demo-rollout demo-wan demo-mesh demo-peering demo-vault demo-upgrade demo-ui screenshots test test-all unit long deployment newest conformance conformance-cluster \
+.PHONY: demo $(DEMOS) screenshots test test-all unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
-	bench bench-production bench-fleet bench-freshness bench-replicas bench-client bench-memory bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-advice bench-audit bench-tls bench-wan bench-peering bench-gossip bench-stalls soak clean
+	bench $(BENCHMARKS) bench-client bench-mesh soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -62,26 +65,10 @@ $(VENV)/.dev: $(VENV)/.runtime
 demo: $(VENV)/.runtime
 	$(BIN)/python demo/run.py $(ARGS)
 
-demo-rollout: $(VENV)/.runtime
-	$(BIN)/python demo/rollout.py
-
-demo-wan: $(VENV)/.runtime
-	$(BIN)/python demo/wan.py
-
-demo-mesh: $(VENV)/.runtime
-	$(BIN)/python demo/mesh.py
+$(DEMOS): demo-%: $(VENV)/.runtime
+	$(BIN)/python demo/$*.py
 
 demo-peering: $(VENV)/.dev
-	$(BIN)/python demo/peering.py
-
-demo-vault: $(VENV)/.runtime
-	$(BIN)/python demo/vault.py
-
-demo-upgrade: $(VENV)/.runtime
-	$(BIN)/python demo/upgrade.py
-
-demo-ui: $(VENV)/.runtime
-	$(BIN)/python demo/ui.py
 
 # Regenerates the screenshots in docs/images. It needs Debian's chromium and fonts-inter.
 screenshots: $(VENV)/.dev
@@ -214,69 +201,17 @@ soak: $(VENV)/.fuzz
 	$(MAKE) compare ARGS=
 	$(MAKE) test-dist-full
 
-# Measures requests through a client agent with ACLs and TLS, compared with Consul.
-bench-production: $(VENV)/.dev
-	$(BIN)/python tests/bench/production.py $(ARGS)
+# Each file in tests/bench describes its measurement in its first lines.
+$(BENCHMARKS): bench-%: $(VENV)/.dev
+	$(BIN)/python tests/bench/$*.py $(ARGS)
 
-# Measures servers under a fleet of emulated client agents.
-bench-fleet: $(VENV)/.dev
-	$(BIN)/python tests/bench/fleet.py $(ARGS)
-
-# Measures how long readers stay stale during and after faults, compared with Consul.
-bench-freshness: $(VENV)/.dev
-	$(BIN)/python tests/bench/freshness.py $(ARGS)
-
-# Measures each server's CPU time while reads are spread over read replicas.
-bench-replicas: $(VENV)/.dev
-	$(BIN)/python tests/bench/replicas.py $(ARGS)
-
-# Measures the CPU time of the Python client, compared with py-consul.
 bench-client: $(VENV)/.dev
 	$(BIN)/python tests/bench/python_client.py
-
-# Measures the memory of agents over 100,000 cycles of creating and deleting objects.
-bench-memory: $(VENV)/.dev
-	$(BIN)/python tests/bench/memory.py $(ARGS)
-
-bench-cluster: $(VENV)/.dev
-	$(BIN)/python tests/bench/cluster.py $(ARGS)
-
-bench-acl: $(VENV)/.dev
-	$(BIN)/python tests/bench/acl.py $(ARGS)
-
-bench-advice: $(VENV)/.dev
-	$(BIN)/python tests/bench/advice.py $(ARGS)
-
-bench-audit: $(VENV)/.dev
-	$(BIN)/python tests/bench/audit.py $(ARGS)
-
-bench-tls: $(VENV)/.dev
-	$(BIN)/python tests/bench/tls.py $(ARGS)
 
 bench-mesh: $(VENV)/.dev
 	$(BIN)/python tests/bench/mesh.py $(ARGS)
 	$(BIN)/python tests/bench/envoys.py
 	$(BIN)/python tests/bench/agentless.py
-
-bench-wan: $(VENV)/.dev
-	$(BIN)/python tests/bench/wan.py $(ARGS)
-
-bench-peering: $(VENV)/.dev
-	$(BIN)/python tests/bench/peering.py $(ARGS)
-
-bench-gossip: $(VENV)/.dev
-	$(BIN)/python tests/bench/gossip.py $(ARGS)
-
-# Measures how quickly pyconsul-template follows changes of 1,000 and 10,000 services.
-bench-tools: $(VENV)/.dev
-	$(BIN)/python tests/bench/tools.py $(ARGS)
-
-bench-ui: $(VENV)/.dev
-	$(BIN)/python tests/bench/ui.py $(ARGS)
-
-# Measures the longest event-loop stall of an agent with a million keys.
-bench-stalls: $(VENV)/.dev
-	$(BIN)/python tests/bench/stalls.py $(ARGS)
 
 clean:
 	rm -rf .python $(VENV) $(LOWEST) $(NEWEST) .pytest_cache .ruff_cache build dist
