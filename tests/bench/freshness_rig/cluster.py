@@ -93,7 +93,11 @@ class Agent:
 
     def stop(self, signal_number):
         self.process.send_signal(signal_number)
-        self.process.wait()
+        try:
+            self.process.wait(30)
+        except subprocess.TimeoutExpired:  # Consul can hang in its shutdown.
+            self.process.kill()
+            self.process.wait()
 
     def request(self, method, path, body=None, token=ROOT, timeout=10):
         """Return the status, headers and body of a response."""
