@@ -52,10 +52,17 @@ def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
 def is_backing_off(connection: socket.socket | None) -> bool:
     """Return whether Linux reports that TCP is delaying a retransmission."""
     if sys.platform == "linux" and connection is not None:
-        with suppress(OSError):
+        with suppress(OSError, ValueError):  # uvloop raises the latter after a close.
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
             return info[_TCPI_BACKOFF] > 0
     return False
+
+
+def discard_unsent(connection: socket.socket) -> None:
+    """Make closing a connection reset it, so that TCP delivers nothing afterwards."""
+    with suppress(OSError):
+        linger = struct.pack("ii", 1, 0)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
 async def open_unix_connection(path: str) -> tuple[StreamReader, StreamWriter]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from asyncio import Future
 from collections.abc import Callable, Coroutine
 from random import Random
@@ -330,3 +332,25 @@ async def test_only_reads_leave_a_stalled_connection(cluster: Cluster) -> None:
     assert not write.done()
     link.transport.resume_reading()
     await write
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports TCP's backoff")
+@on_cluster
+async def test_a_failed_write_does_not_reach_a_failed_server_later(cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        write = cluster.pool.call(address, "KVS.Apply", put("k" * 9000), timeout_s=60)
+        link = cluster.pool._by_address[address]
+        while not link.is_backing_off():  # noqa: ASYNC110 - the kernel changes it
+            await asyncio.sleep(0.02)
+        cluster.pool.retire_connection(address)
+        assert write.exception().sent
+        await link.lost
+        await asyncio.sleep(0)
+        with (
+            listener.accept()[0] as peer,
+            peer.makefile("rb") as received,
+            pytest.raises(ConnectionResetError),
+        ):
+            received.read()

@@ -318,18 +318,15 @@ def test_a_client_without_servers_soon_rejoins_one(outage_s) -> None:
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_a_reconnect_undoes_a_forced_leave_but_not_an_own_one(leaves) -> None:
+def test_a_reconnect_reaches_a_member_unless_the_node_is_leaving(leaves) -> None:
     pool = VirtualPool()
     pool.add("a")
     pool.add("b")
     pool.join("b", "a")
-    pool.cut.add("b")
-    pool.run(40)
-    pool.do("a", lambda a: a.force_leave("b", False, pool.now))
+    pool.run(5)
+    restarted = pool.add("a")
     if leaves:
         pool.do("b", lambda b: b.leave(pool.now))
-    pool.run(40)
-    pool.cut.clear()
     pool.do("b", lambda b: b.reconnect("a", pool.now))
-    pool.run(2.0)
-    assert pool.status("a", "b") is (Status.LEFT if leaves else Status.ALIVE)
+    pool.run(0.1)
+    assert (restarted.member("b") is None) is leaves

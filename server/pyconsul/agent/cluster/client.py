@@ -253,5 +253,5 @@ class ClientDelegate:
             elif event.kind in ("leave", "failed", "reap"):
                 self._subscriber.remove_server(server.address)
                 self._servers.pop(server.name, None)
-                self.rpc_pool.retire_connection(server.address)
                 self.caller.remove_server(server.name)
+                self.rpc_pool.retire_connection(server.address)

@@ -624,6 +624,9 @@ class ServerDelegate:
                 self.driver.addresses[server.id] = server.address
                 if event.kind == "join":
                     self.areas.look_for_neighbours()
+                    self.rpc_pool.check_connection(server.address)
+            elif server is not None and event.kind == "failed":
+                self.rpc_pool.retire_connection(server.address)
         self.server.cluster.on_members(event)
         self._bootstrap.on_members()
 
@@ -666,6 +669,8 @@ class ServerDelegate:
         """Return to gossip, because autopilot might have removed this server."""
         for name in list(self._peers):
             self._pools.lan.reconnect(name)
+        for address in self.driver.addresses.values():
+            self.rpc_pool.check_connection(address)
 
     def _on_leader_known(self, address: str) -> None:
         self.rpc_pool.check_connection(address)

@@ -53,7 +53,7 @@ from pyconsul.yamux.events import (
     YamuxSettings,
 )
 from pyconsul_support.formats.host_port import split_host_port
-from pyconsul_support.platform.sockets import is_backing_off
+from pyconsul_support.platform.sockets import discard_unsent, is_backing_off
 
 _log = logging.getLogger(__name__)
 
@@ -260,8 +260,9 @@ class RpcPool:
         self._grpc.retire_connections()
 
     def retire_connection(self, address: str) -> None:
-        """Make future calls to one server open a new connection."""
-        self._by_address.pop(address, None)
+        """Make future calls to a failed server open a new connection."""
+        if (link := self._by_address.pop(address, None)) and link.is_backing_off():
+            link.drop("EOF")
 
     def check_connection(self, address: str) -> None:
         """Replace a connection that stays silent although a partition has ended.
@@ -483,6 +484,12 @@ class _ClientLink(YamuxLink):
         if self.transport is None and not self.closed:
             return  # Cancelling the dial cleans up.
         self.drop("EOF")
+
+    def drop(self, reason: str) -> None:
+        if self.transport is not None and not self.closed and self.is_backing_off():
+            # After the partition, a failed write would arrive and undo a later one.
+            discard_unsent(self.transport.get_extra_info("socket"))
+        super().drop(reason)
 
     def might_be_stalled(self) -> bool:
         """Return whether the connection has been silent although calls were made."""
