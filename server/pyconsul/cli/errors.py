@@ -5,13 +5,13 @@ The exit statuses match the Consul 1.10.11 CLI.
 
 from __future__ import annotations
 
-import sys
 from typing import IO, Any
 
 import click
 
 from pyconsul_client.commandline import BadFlagError as BadFlagError
 from pyconsul_client.commandline import WrongUsageError as WrongUsageError
+from pyconsul_support.system.journal import print_error
 from pyconsul_support.system.terminal import hint
 
 
@@ -26,8 +26,10 @@ class CommandError(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the error message, if any, followed by the advice."""
-        if self.message:
-            print(self.message, file=file or sys.stderr)
+        if self.message and file:
+            print(self.message, file=file)
+        elif self.message:
+            print_error(self.message)
         if self.advice:
             hint(self.advice)
 

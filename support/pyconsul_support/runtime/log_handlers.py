@@ -65,7 +65,8 @@ class StandardStream(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record as one line."""
-        self.write(self.format(record) + "\n")
+        line = self.format(record).encode("utf-8", "backslashreplace") + b"\n"
+        self._output.write(line, SEVERITIES.get(record.levelno, syslog.DEBUG))
 
     def write(self, text: str) -> None:
         """Write raw text that is not a log record."""

@@ -102,6 +102,6 @@ class ToolLogger:
         line = format_line(time.time(), _TAGS[level], f"({self._topic}) {text}")
         with suppress(OSError, ValueError):
             sys.stderr.flush()
-        self._output.write(f"{line}\n".encode())
+        self._output.write(f"{line}\n".encode(), _SEVERITIES[level])
         if self._syslog is not None:
             self._syslog.send(_SEVERITIES[level], printable(text[:LINE_BYTES]))

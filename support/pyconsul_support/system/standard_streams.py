@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from ..limits import Limit
 from ..platform.files import is_writable_now, open_descriptor
+from .journal import is_journal, with_priority
 
 if TYPE_CHECKING:
     from threading import Thread
@@ -38,6 +39,7 @@ class StreamWriter:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+        self._is_journal = is_journal(descriptor)
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
         self._lock = allocate_lock()
@@ -45,8 +47,13 @@ class StreamWriter:
         self.lost = 0
         """The number of lines dropped because of a write error or a full queue."""
 
-    def write(self, line: bytes) -> None:
-        """Write a line now or queue it; errors on the stream are never raised."""
+    def write(self, line: bytes, priority: int | None = None) -> None:
+        """Write a line now or queue it; errors on the stream are never raised.
+
+        ``priority`` is the line's syslog severity, which only the journal receives.
+        """
+        if self._is_journal and priority is not None:
+            line = with_priority(line, priority)
         with self._lock:
             if not self._waiting and self._can_write_now(line):
                 self._write(line)

@@ -26,6 +26,7 @@ with loading():
     from pyconsul_support.platform.event_loop import new_event_loop
     from pyconsul_support.platform.service import run_program
     from pyconsul_support.runtime.exits import FAILED, OK, ToolError
+    from pyconsul_support.system.journal import print_error
     from pyconsul_support.system.terminal import printable
     from pyconsul_template import logs
     from pyconsul_template.errors import ConfigError, TemplateError
@@ -181,7 +182,7 @@ def _run_loop(work: Coroutine[Any, Any, int]) -> int:
 class _Template(Tool):
     def report_error(self, call: ToolArguments, text: str) -> None:
         """Print a fatal error to stderr, because logging might not be set up yet."""
-        print(f"pyconsul-template: {printable(text)}", file=sys.stderr)
+        print_error(f"pyconsul-template: {printable(text)}")
 
 
 TEMPLATE = _Template(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from pyconsul_client.advice import CLI_SETTINGS, advice_for
+from pyconsul_support.system.journal import print_error
 from pyconsul_support.system.terminal import hint
 
 
@@ -16,7 +17,8 @@ def print_stderr(text: str) -> None:
 
 def fail(text: str) -> int:
     """Print an error to standard error and return exit status 1."""
-    print_stderr(text)
+    sys.stdout.flush()
+    print_error(text)
     return 1
 
 
@@ -26,7 +28,7 @@ def fail_with_advice(text: str, error: BaseException, permission: str = "") -> i
     If the cause of ``error`` is recognized, a hint follows that names the setting or
     the ACL ``permission`` to check.
     """
-    print_stderr(text)
+    fail(text)
     cause: BaseException | None = error
     while cause is not None:
         if advice := advice_for(cause, permission, CLI_SETTINGS):

@@ -21,6 +21,7 @@ from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime.daemon import STOP_SIGNALS, Daemon
+from pyconsul_support.system import journal
 from pyconsul_support.system.standard_streams import StreamWriter
 
 from .json_lines import LineHandler, standard_output
@@ -192,8 +193,8 @@ async def run_watches(
     group = anyio.create_task_group()
     stderr = StreamWriter(2)
 
-    def say(text: str) -> None:
-        stderr.write(f"{text}\n".encode("utf-8", "backslashreplace"))
+    def say(text: str, priority: int = journal.ERROR) -> None:
+        stderr.write(f"{text}\n".encode("utf-8", "backslashreplace"), priority)
 
     command = _Command(setup, group, say)
     with Daemon() as daemon:
@@ -210,7 +211,7 @@ async def run_watches(
         async def reload_on_signal(load: Callable[[], Sequence[WatchPlan]]) -> None:
             while await daemon.reload_requested.wait() and not daemon.stopped.done():
                 daemon.begin_reload()
-                say(_reload(command, load))
+                say(*_reload(command, load))
                 daemon.systemd.ready()
 
         async with group:
@@ -224,11 +225,13 @@ async def run_watches(
     return command.status
 
 
-def _reload(command: _Command, reload: Callable[[], Sequence[WatchPlan]]) -> str:
-    """Reload the watches and return a message that describes the outcome."""
+def _reload(
+    command: _Command, reload: Callable[[], Sequence[WatchPlan]]
+) -> tuple[str, int]:
+    """Reload the watches and return the outcome as a message and its priority."""
     try:
         plans = reload()
     except ClientError as error:
-        return f"Error reloading, keeping the previous watches: {error}"
+        return f"Error reloading, keeping the previous watches: {error}", journal.ERROR
     command.configure(plans)
-    return f"Reloaded: {len(plans)} watches"
+    return f"Reloaded: {len(plans)} watches", journal.INFO
