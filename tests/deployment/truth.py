@@ -41,6 +41,8 @@ def doctor(d):
         failure.append("the rollout has halted")
     # Suspicions are reported for ten minutes, and the limits include the host's disk.
     words = [*printed("pyconsul doctor -skip=backup"), "-skip=suspicion,limits"]
+    if any(node.log.count("Started pyconsul") > 3 for node in agents):
+        words.append("-skip=crash-loop")  # The faults can have killed one repeatedly.
     if sum(node.log.count("raft: elected") for node in d.cluster.servers) > 4:
         words.append("-skip=elections")  # The faults have caused frequent elections.
     agent = [node for node in agents if node.running][-1]

@@ -61,12 +61,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("agent")
 LEAVE_RESPONSE_S = 0.05
 """Seconds allowed for the response to a leave request to be sent before exit."""
-START_S = 45.0
-"""Seconds after which systemd is told "ready" even if no join has succeeded.
-
-systemd kills a starting service after 90 s, and a cluster's first server might wait
-longer for its peers.
-"""
 QUIET_S = 1.0
 """Configuration file changes within this many seconds trigger only one reload."""
 
@@ -95,13 +89,14 @@ class Components:
         systemd: Notifier,
         end: Shutdown,
         clock: SystemClock | None = None,
+        crashes: Callable[[], int] = int,
     ) -> None:
         """Create the agent's components, but do not start them.
 
         ``output`` manages the agent's log. The function ``load_config`` reads the
         configuration again for a reload. ``systemd`` sends status notifications, and
-        ``end`` is used to request shutdown. Raises ``StartError`` if a part cannot be
-        created.
+        ``end`` is used to request shutdown. ``crashes`` counts the recent crashes.
+        Raises ``StartError`` if a part cannot be created.
         """
         self._reloads = Operation(
             "config-reload",
@@ -183,6 +178,7 @@ class Components:
             self._self_test,
             server and server.clock,
         )
+        diagnostics.crashes = crashes
         self._collectors.collectors.append(diagnostics.set_gauges)
         tls.on_change.append(self._certificate_reloads.succeeded)
         agent.collect_reports, pools.on_query = diagnostics.collect, diagnostics.respond
@@ -300,8 +296,6 @@ class Components:
             self._rejoin_age.run(),
             self._self_test.run_periodically(self._pools.alive),
         ]
-        if self._systemd.active:
-            work.append(self._systemd.send_heartbeats(self._status_line, START_S))
         reap_orphans()
         if self._pools.wan is not None:
             work.append(self._pools.flood())
@@ -357,8 +351,11 @@ class Components:
         if self._is_serving and self._delegate.is_leader():
             self._systemd.ready()
 
-    def _status_line(self) -> str:
+    def status_line(self) -> str:
         """Return the status line for ``systemctl status``."""
+        if not self._is_serving:
+            waits = self._certificate is not None and not self._certificate.expires_at
+            return "waiting for a certificate from the servers" if waits else "starting"
         kind = "server" if self._config.server else "client"
         kind = "leader" if self._delegate.is_leader() else kind
         soon = self._cert_expiry.expiry_warning()

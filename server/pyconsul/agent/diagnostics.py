@@ -107,6 +107,8 @@ class Diagnostics:
         self._paths = PathTest(config().datacenter, pools.lan, tls)
         self.server_errors: Callable[[], tuple[FailingOperation, ...]] = tuple
         """Returns the HTTP routes that often fail."""
+        self.crashes: Callable[[], int] = int
+        """Returns the number of this agent's recent crashes."""
         self._responding = Tasks()
         self._running = 0
         self._usage: dict[str, tuple[int, int]] = {}
@@ -207,6 +209,7 @@ class Diagnostics:
             paths=tuple(paths),
             server_errors=self.server_errors(),
             elections=self._delegate.recent_elections(ELECTIONS_WINDOW_S),
+            crashes=self.crashes(),
             tcp_only=tuple(dict.fromkeys(tcp_only)),
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",

@@ -18,6 +18,7 @@ from typing import Any
 
 from pyconsul import __version__
 from pyconsul.agent.components import Components, Shutdown
+from pyconsul.agent.crash_history import CrashHistory
 from pyconsul.agent.data_dir import lock_data_dir, read_node_id
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
@@ -27,6 +28,7 @@ from pyconsul.lib.garbage import collection_paused
 from pyconsul.lib.operations import Registry
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
+from pyconsul.lib.tasks import Tasks
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_support.platform import signals
 from pyconsul_support.platform.permissions import make_directories
@@ -35,6 +37,12 @@ from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("agent")
 GRACEFUL_S = 15.0
+START_S = 40.0
+"""Seconds after which the agent reports readiness even if it still waits for servers.
+
+systemd kills a starting service after 90 s. The manual promises 45 s, which includes
+the start of the interpreter.
+"""
 LoadConfig = Callable[[Mapping[str, Any]], AgentConfig]
 """A function that builds the agent configuration again from its flags and files.
 
@@ -91,6 +99,9 @@ class Lifecycle:
         self._shutdown = Shutdown()
         self._leaving: asyncio.Task[None] | None = None
         self._systemd = for_this_process() if signals else Notifier({})
+        self._parts: Components | None = None
+        self._crashes = CrashHistory(config.data_dir)
+        self._is_signalled = False
 
     async def run(self) -> int:
         """Run the agent until it shuts down, and return the exit status.
@@ -101,6 +112,10 @@ class Lifecycle:
         Registry().install()
         self._output.report_failures()
         async with contextlib.AsyncExitStack() as closing:
+            if self._systemd.active:
+                tasks = Tasks()
+                closing.push_async_callback(tasks.stop)
+                tasks.start(self._systemd.send_heartbeats(self._status_line, START_S))
             try:
                 parts = await self._started(closing)
             except ConsulError as error:
@@ -114,6 +129,18 @@ class Lifecycle:
                 self._systemd.stopping()
         log.info("Exit code: code=%d", self._shutdown.status)
         return self._shutdown.status
+
+    def _status_line(self) -> str:
+        return self._parts.status_line() if self._parts else "starting"
+
+    def _record_exit(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Count a fatal error as a crash, unless it has only prevented the start.
+
+        Starts also fail on a healthy host, for example until it has its address.
+        """
+        has_failed = self._shutdown.status != 0 and not self._is_signalled
+        if kind in (None, StartError, asyncio.CancelledError) and not has_failed:
+            self._crashes.record_stop()
 
     async def _started(self, closing: contextlib.AsyncExitStack) -> Components | None:
         """Start the agent and return its components.
@@ -144,6 +171,8 @@ class Lifecycle:
 
             mark_unversioned_log(config.data_dir)
         await lock_data_dir(config.data_dir, closing)
+        self._crashes.record_start()
+        closing.push(self._record_exit)
         auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
             from pyconsul.agent.cluster.auto_config import fetch_auto_config
@@ -151,13 +180,14 @@ class Lifecycle:
             auto_config = await fetch_auto_config(config)
             config = replace(self._load_config(auto_config), node_id=config.node_id)
         with collection_paused():
-            parts = Components(
+            parts = self._parts = Components(
                 config,
                 self._output,
                 lambda: self._load_config(auto_config),
                 self._systemd,
                 self._shutdown,
                 self._clock,
+                self._crashes.recent,
             )
         await parts.start(watches, closing)
         if config.pid_file:
@@ -197,6 +227,7 @@ class Lifecycle:
         self, starting: asyncio.Task[Components], name: str, graceful: bool
     ) -> None:
         log.info("Caught: signal=%s", name)
+        self._is_signalled = True
         if not _has_started(starting):
             starting.cancel()
             self._shutdown.status = _stop_exit_code()

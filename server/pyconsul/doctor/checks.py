@@ -30,8 +30,9 @@ from pyconsul.doctor.findings import (
     on_nodes,
 )
 from pyconsul.serf.consul import PYCONSUL_TAG
-from pyconsul.serf.diagnostics import AgentReport
+from pyconsul.serf.diagnostics import CRASHES_WINDOW_S, AgentReport
 
+_CRASH_LOOP = 3
 _NEARLY_FULL = 0.8
 _DISK = "raft_disk_bytes"
 _DISK_FULL = 0.99
@@ -73,6 +74,17 @@ def _expiry(left_s: float) -> str:
     if left_s <= 0:
         return f"expired {duration(-left_s)} ago"
     return f"expires in {duration(left_s)}"
+
+
+def _crash_loop(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
+    yield from on_nodes(
+        "warning",
+        [node for node, one in cluster.reports.items() if one.crashes >= _CRASH_LOOP],
+        f"Agents have crashed and restarted at least {_CRASH_LOOP} times in the last "
+        + duration(CRASHES_WINDOW_S),
+        "Look for errors and out-of-memory kills in 'journalctl -u pyconsul' on the "
+        "node. After the repair, restart the agent to clear this finding.",
+    )
 
 
 def _versions(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
@@ -220,7 +232,7 @@ _wan_join = _precautions(
         "Servers without retry_join_wan cannot find the other datacenters if this "
         "datacenter is rebuilt from a snapshot",
         "Set retry_join_wan to servers of the other datacenters, which 'pyconsul "
-        "members -wan' lists, and run 'pyconsul reload' on each server. Before a "
+        "members -wan' lists, and reload each server. Before a "
         "rebuild, read 'Rebuild a lost primary datacenter' in the manual.",
     ),
 )
@@ -253,9 +265,13 @@ def _backup(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
             if check.status == "critical" and check.service_id in (
                 s.id for s in agents
             ):
-                output = check.output.partition("\n")[0]
+                output = check.output.partition("\n")[0] or "TTL expired"
                 message = f"A snapshot agent on {node.node} is failing: {output}"
-                yield Finding("warning", message, "Read its log.", (node.node,))
+                repair = (
+                    "Read its log. If it was killed, as in a power cut, deregister the "
+                    f"service {check.service_id} on that node."
+                )
+                yield Finding("warning", message, repair, (node.node,))
     if not times:
         if cluster.hides_entries:
             raise UnavailableError("the token needs node:read and service:read")
@@ -294,6 +310,7 @@ CHECKS: dict[str, Check] = {
     "elections": servers.elections,
     "lost-servers": servers.lost_servers,
     "members": network.members,
+    "crash-loop": _crash_loop,
     "suspicion": network.suspicion,
     "gossip": network.gossip,
     "rpc": self_tests.rpc,

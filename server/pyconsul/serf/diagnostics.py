@@ -18,6 +18,7 @@ REPORT_BYTES = 840
 includes a node name of up to 128 bytes.
 """
 ELECTIONS_WINDOW_S = 1800
+CRASHES_WINDOW_S = 1800
 _DETAIL_CHARS = 200
 _NAMES_KEPT = 3
 _SHORT_ERROR_CHARS = 120
@@ -95,6 +96,8 @@ class AgentReport(
     """The HTTP routes that often return status 500. Successes can lie between."""
     elections: int = 0
     """The unplanned leader elections that a voter saw in ``ELECTIONS_WINDOW_S``."""
+    crashes: int = 0
+    """How often the agent has restarted after a crash in ``CRASHES_WINDOW_S``."""
     tcp_only: tuple[str, ...] = msgspec.field(name="TCPOnly", default=())
     """The members that responded to this agent's latest probe only over TCP."""
     applied_index: int = 0

@@ -267,3 +267,10 @@ def test_a_timeout_is_attributed_to_load_if_either_end_has_stalled(kind, stalled
     del reports["s1"]
     (finding,) = findings("connections", responses)
     assert finding.fix.partition(".")[0].endswith("s1")
+
+
+def test_three_recent_crashes_are_a_crash_loop():
+    reports = {"c1": report(crashes=2), "c2": report(crashes=3), "c3": report()}
+    responses = {"status/leader": "", "operator/diagnostics": reports}
+    (finding,) = findings("crash-loop", responses)
+    assert (finding.severity, finding.nodes) == ("warning", ("c2",))
