@@ -8,9 +8,11 @@ import gc
 import logging
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyconsul import __version__
+from pyconsul.agent.default_data_dir import must_stay, record_choice
 from pyconsul.agent.host import host_facts, private_ipv4
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
@@ -25,6 +27,7 @@ from pyconsul.lib.garbage import CollectionPacer
 from pyconsul.types.errors import ConfigError, ConsulError, format_os_error
 from pyconsul_support.platform import event_loop
 from pyconsul_support.platform import host as platform_host
+from pyconsul_support.system.journal import print_error
 from pyconsul_support.system.terminal import hint
 
 if TYPE_CHECKING:
@@ -46,7 +49,18 @@ def agent_main(flags: ParsedFlags) -> int:
                 "-data-dir=DIRECTORY to store data on disk."
             )
         return status
-    return _run(config, lambda auto_config: build(flags, host, auto_config))
+    default = flags.options.get("default_data_dir", "")
+    if config.dev_mode or "data_dir" in flags.scalars:
+        default = ""
+    if default and must_stay(default, config.data_dir):
+        warning = (
+            f'data_dir "{config.data_dir}" is not used, because the agent\'s state is '
+            f'in "{default}". To change that, stop the agent and move all those files. '
+            'See "Move the data to another disk" in the manual.'
+        )
+        config = replace(config, data_dir=default, warnings=(*config.warnings, warning))
+        flags.scalars["data_dir"] = default
+    return _run(config, lambda auto_config: build(flags, host, auto_config), default)
 
 
 GC_THRESHOLDS = (4000, 1, 6000)
@@ -85,9 +99,7 @@ def raise_open_files_limit() -> None:
     platform_host.raise_open_files_limit(OPEN_FILES)
 
 
-def _run(config: AgentConfig, load_config: LoadConfig) -> int:
-    from dataclasses import replace
-
+def _run(config: AgentConfig, load_config: LoadConfig, default_data_dir: str) -> int:
     from pyconsul.agent.lifecycle import Lifecycle, node_id
     from pyconsul.agent.logs.output import open_logs
     from pyconsul.agent.preflight import validate_platform
@@ -100,6 +112,8 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
         config = replace(config, node_id=node_id(config))
     except ConsulError as error:
         return _fail(f"==> {error}")
+    if default_data_dir:
+        record_choice(default_data_dir, config.data_dir)
     stdout = StandardStream(1)
     if not config.log_json:
         stdout.write(banner(config))
@@ -200,24 +214,26 @@ def validate_main(flags: ParsedFlags) -> int:
 
 def validated_config(flags: ParsedFlags) -> tuple[AgentConfig, list[str]]:
     """Return a configuration and its warnings; raises ``ConsulError`` if invalid."""
-    from dataclasses import replace
-
     from pyconsul.agent.preflight import validate_config, validate_join_entries
 
-    # Flags of the real agent might set the address and enable scripts, so be lenient.
-    facts = host_facts()
-    facts = HostFacts(
-        facts.hostname,
-        lambda: private_ipv4()[:1] or ["127.0.0.1"],
-        lambda: ["::1"],
-        facts.interfaces,
-    )
-    config = build(flags, facts)
+    # Flags of the real agent might enable scripts, so be lenient.
+    config = build(flags, lenient_host_facts())
     warning_texts = list(config.warnings)
     validate_config(replace(config, enable_local_script_checks=True), warning_texts)
     return config, warning_texts + validate_join_entries(config)
 
 
+def lenient_host_facts() -> HostFacts:
+    """Return facts with exactly one address, because the agent's flags might set it."""
+    facts = host_facts()
+    return HostFacts(
+        facts.hostname,
+        lambda: private_ipv4()[:1] or ["127.0.0.1"],
+        lambda: ["::1"],
+        facts.interfaces,
+    )
+
+
 def _fail(text: str) -> int:
-    print(text, file=sys.stderr)
+    print_error(text)
     return 1

@@ -100,6 +100,8 @@ def build(
     for text in flags.hcl:
         form = "json" if text.lstrip().startswith("{") else "hcl"
         merge(merged, parse_text(text, form, "flag.hcl", messages.append))
+    if default := flags.options.get("default_data_dir"):
+        merged["data_dir"] = merged.get("data_dir") or default
     result_fields = _Builder(merged, dev, host, messages).finish()
     result_fields["config_sources"] = tuple(flags.sources)
     return AgentConfig(**result_fields)

@@ -32,7 +32,7 @@ def _meta(text: str) -> tuple[str, str]:
 _META = Kind("value", _meta)
 _FORMAT = Kind("value", zero="", offers=("hcl", "json"))
 _LEVEL = Kind("value", zero="", offers=("trace", "debug", "info", "warn", "error"))
-_OPTIONS = frozenset(("config_format", "dev", "quiet"))
+_OPTIONS = frozenset(("config_format", "default_data_dir", "dev", "quiet"))
 """Flags that control parsing or output and set no configuration key."""
 
 
@@ -142,6 +142,12 @@ AGENT_FLAGS = _by_name(
     ),
     Setting("data-dir", "Path to a data directory to store agent state.", DIRECTORY),
     Setting("datacenter", "Datacenter of the agent."),
+    Setting(
+        "default-data-dir",
+        "Data directory to use if the configuration has no data_dir, or if the agent's "
+        "state is still in this directory. The systemd unit sets it.",
+        DIRECTORY,
+    ),
     Setting(
         "default-query-time",
         "How long a blocking query waits if it has no 'wait' parameter.",
