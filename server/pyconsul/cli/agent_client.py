@@ -14,6 +14,7 @@ from pyconsul_client.commandline import Flags
 from pyconsul_client.errors import OptionsError, TransportError
 from pyconsul_client.oneshot import Chunks, request, stream
 from pyconsul_client.options import from_flags
+from pyconsul_support.formats.host_port import join_host_port
 
 from .errors import CommandError
 
@@ -109,9 +110,9 @@ class AgentClient:
       Consul does for KV reads.
     """
 
-    def __init__(self, flags: Flags) -> None:
+    def __init__(self, flags: Flags, environ: Mapping[str, str] | None = None) -> None:
         try:
-            self._options = options = from_flags(flags, os.environ)
+            self._options = options = from_flags(flags, environ)
             given = (options.ca_file, options.ca_path, options.client_cert)
             if any(given) or options.client_key:
                 # Reject invalid TLS files even if the connection does not use TLS.
@@ -120,6 +121,17 @@ class AgentClient:
             raise CommandError(f"Error connecting to Consul agent: {error}") from None
         namespaced = flags.text("namespace") if "namespace" in flags else ""
         self._namespace = namespaced or os.environ.get("CONSUL_NAMESPACE", "")
+
+    @property
+    def host(self) -> str:
+        """The agent's host name or IP address."""
+        return self._options.host
+
+    @property
+    def address(self) -> str:
+        """The agent's host and port, or the path of its socket."""
+        options = self._options
+        return options.socket_path or join_host_port(options.host, options.port)
 
     def get(
         self,

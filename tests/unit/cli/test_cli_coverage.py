@@ -229,6 +229,8 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
     }:
         # What Consul does not have, or no case shows, is tested by tests of their own.
         missing -= flags_in_tests_of(tool)
+    if tool in {"leave", "maint", "reload"}:
+        missing -= flags_in_tests_of("target_agent")
     if tool == "snapshot":
         missing -= flags_in_tests_of("backup")
     assert not missing, f"nothing compares what these do: {sorted(missing)}"

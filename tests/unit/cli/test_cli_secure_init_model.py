@@ -147,7 +147,8 @@ class Model:
 
     def do_edit_script(self, dc):
         url = self.own_urls[dc] = f"https://lb{next(self.numbers)}:8501"
-        text = re.sub("ADDR=.*", f'ADDR="{url}" # ours', self.script(dc).read_text())
+        text = self.script(dc).read_text()
+        text = re.sub("HTTP_ADDR=.*", f'HTTP_ADDR="{url}" # ours', text)
         self.script(dc).write_text(text)
 
     def check(self):
@@ -173,6 +174,7 @@ class Model:
             urls = [f"https://{server}:8501" for server in servers]
             url = re.sub(r"[][]", "", exports.pop("CONSUL_HTTP_ADDR"))
             assert url in ([self.own_urls[dc]] if dc in self.own_urls else urls)
+            assert exports.pop("PYCONSUL_CLUSTER_ADDR") == "$CONSUL_HTTP_ADDR"
             assert [Path(path).is_file() for path in exports.values()] == [True] * 4
 
 

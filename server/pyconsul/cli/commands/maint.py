@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import cast
 
-from pyconsul.cli.agent_client import AgentClient, Record
+from pyconsul.cli.agent_client import Record
 from pyconsul.cli.base import command, query_of, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
+from pyconsul.cli.target_agent import CONFIG_DIR, TargetAgent
 from pyconsul_client.commandline import BOOL, SERVICE, Flag, Flags
 from pyconsul_support.system.terminal import hint
 
 _NODE = "_node_maintenance"
 _SERVICE = "_service_maintenance:"
+_NODE_TOKENS = ("agent", "default")
+_SERVICE_TOKENS = ("config_file_service_registration", "default", "agent")
 
 
 @command(
@@ -20,6 +23,7 @@ _SERVICE = "_service_maintenance:"
     "  Enables or disables maintenance mode for the agent's node or one of its\n"
     "  services. Without -enable or -disable, it lists what is in maintenance mode.\n\n"
     '      $ pyconsul maint -enable -service=web -reason="new disk"',
+    CONFIG_DIR,
     Flag("disable", "Disable maintenance mode.", BOOL),
     Flag("enable", "Enable maintenance mode.", BOOL),
     Flag(
@@ -43,26 +47,29 @@ def _maint(flags: Flags) -> int:
         raise CommandError("Reason may only be provided with -enable")
     if service and not enable and not disable:
         raise CommandError("Service requires either -enable or -disable")
-    client = AgentClient(flags)
+    agent = TargetAgent(flags)
     if not enable and not disable:
-        return _show(client, flags)
+        return _show(agent, flags)
     query = {"enable": "true" if enable else "false"} | query_of(flags, "reason")
     what = "service" if service else "node"
     path = f"/v1/agent/service/maintenance/{service}"
-    client.put(
+    agent.put(
         path if service else "/v1/agent/maintenance",
         query,
         failing=f"Error {'enabling' if enable else 'disabling'} {what} maintenance",
+        tokens=_SERVICE_TOKENS if service else _NODE_TOKENS,
     )
     state = "enabled" if enable else "disabled"
     of = f' for "{service}"' if service else ""
     line(f"{what.capitalize()} maintenance is now {state}{of}")
+    agent.report_node()
     return 0
 
 
-def _show(client: AgentClient, flags: Flags) -> int:
+def _show(agent: TargetAgent, flags: Flags) -> int:
     failing = "Error querying Consul agent"
-    own = client.get("/v1/agent/self", failing=failing).record() or {}
+    own = agent.client().get("/v1/agent/self", failing=failing).record() or {}
+    client = agent.client(_NODE_TOKENS)
     by_id = client.get("/v1/agent/checks", failing=failing).record() or {}
     checks = {
         identity: check

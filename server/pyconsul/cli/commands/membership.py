@@ -15,6 +15,7 @@ from pyconsul.cli.base import command, query_of, wants_json
 from pyconsul.cli.errors import CommandError, NothingFoundError, WrongUsageError
 from pyconsul.cli.output import STATES, line, pairs, print_json, table
 from pyconsul.cli.output_files import create_file
+from pyconsul.cli.target_agent import CONFIG_DIR, TargetAgent
 from pyconsul_client.commandline import BOOL, FILE, NODE, Flag, Flags
 from pyconsul_support.formats.host_port import join_host_port
 
@@ -173,13 +174,17 @@ def _join(flags: Flags) -> int:
 @command(
     "Usage: pyconsul leave [options]\n\n"
     "  Makes the agent leave the cluster gracefully and exit.",
+    CONFIG_DIR,
 )
 def _leave(flags: Flags) -> int:
     if flags.operands:
         print(flags.get_help())
         raise CommandError(f"Error found unexpected args: [{' '.join(flags.operands)}]")
-    AgentClient(flags).put("/v1/agent/leave", {}, failing="Error leaving")
+    agent = TargetAgent(flags)
+    agent.reject_arbitrary_server("Error leaving")
+    agent.put("/v1/agent/leave", {}, failing="Error leaving")
     line("Graceful leave complete")
+    agent.report_node()
     return 0
 
 
@@ -202,10 +207,13 @@ def _force_leave(flags: Flags) -> int:
 
 @command(
     "Usage: pyconsul reload [options]\n\n  Reloads the agent's configuration files.",
+    CONFIG_DIR,
 )
 def _reload(flags: Flags) -> int:
-    AgentClient(flags).put("/v1/agent/reload", {}, failing="Error reloading")
+    agent = TargetAgent(flags)
+    agent.put("/v1/agent/reload", {}, failing="Error reloading")
     line("Configuration reload triggered")
+    agent.report_node()
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hmac
 import ipaddress
 import json
 import os
@@ -16,6 +17,8 @@ from typing import Any
 
 from cryptography import x509
 
+from pyconsul.cli import ports
+from pyconsul.cli.target_agent import CLUSTER_ADDRESS
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
@@ -35,8 +38,8 @@ CREDENTIALS = {
     "CONSUL_HTTP_TOKEN_FILE": "management.token",
 }
 """The files in ``keep`` that ``env.sh`` exports."""
-HTTPS_PORT = 8501
-GRPC_TLS_PORT = 8503
+HTTPS_PORT = int(ports.HTTPS.number)
+GRPC_TLS_PORT = int(ports.GRPC_TLS.number)
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 _AGENTS = 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }'
@@ -213,7 +216,7 @@ def certificate(
 def server_config(cluster: Cluster, address: str, replication: str = "") -> bytes:
     """Return the HCL configuration file for the server at ``address``."""
     bootstraps = address in cluster.founders
-    tokens = list(_agent_tokens(cluster))
+    tokens = list(_agent_tokens(cluster, cluster.server_folder(address)))
     if replication:
         tokens.append(f"    replication = {_text(replication)}")
     lines = [
@@ -269,7 +272,8 @@ def client_tokens(cluster: Cluster) -> bytes:
     It is a separate file so that each machine can be given different tokens.
     """
     head = "# Agent tokens. To restrict a machine, give it a separate token here."
-    return _joined([head, "acl {", "  tokens {", *_agent_tokens(cluster), "  }", "}"])
+    tokens = _agent_tokens(cluster, cluster.client_folder)
+    return _joined([head, "acl {", "  tokens {", *tokens, "  }", "}"])
 
 
 def _common(cluster: Cluster, address: str) -> Iterator[str]:
@@ -303,10 +307,16 @@ def _certificates(cluster: Cluster, *, server: bool) -> Iterator[str]:
         yield f"auto_encrypt {{ {'allow_tls' if server else 'tls'} = true }}"
 
 
-def _agent_tokens(cluster: Cluster) -> Iterator[str]:
+def _agent_tokens(cluster: Cluster, folder: str) -> Iterator[str]:
     yield f"    agent = {_text(cluster.agents)}"
     yield "    # Registers the services and checks defined in this directory."
     yield f"    config_file_service_registration = {_text(cluster.agents)}"
+    # It is derived, so that repeating an interrupted run writes the same file. Client
+    # agents lack the first secret, and a rotation replaces the second.
+    key = (cluster.management + cluster.agents).encode()
+    recovery = uuid.UUID(bytes=hmac.digest(key, folder.encode(), "sha256")[:16])
+    yield "    # The commands leave and reload use it with -config-dir."
+    yield f"    agent_recovery = {_text(str(recovery))}"
 
 
 def _acl(cluster: Cluster, tokens: Iterable[str], *, bootstraps: bool) -> Iterator[str]:
@@ -347,9 +357,16 @@ def environment(cluster: Cluster, directory: str) -> bytes:
     values |= {
         name: os.path.join(directory, file) for name, file in CREDENTIALS.items()
     }
-    return _joined(
-        f"export {name}={shlex.quote(value)}" for name, value in values.items()
-    )
+    exports = (f"export {name}={shlex.quote(value)}" for name, value in values.items())
+    return with_cluster_address(_joined(exports))
+
+
+def with_cluster_address(script: bytes) -> bytes:
+    """Mark the address in ``env.sh``, so that ``leave`` does not stop that server."""
+    if CLUSTER_ADDRESS.encode() in script:
+        return script
+    mark = f'\nexport {CLUSTER_ADDRESS}="$CONSUL_HTTP_ADDR"\n'
+    return script.removesuffix(b"\n") + mark.encode()
 
 
 def https_url(address: str) -> str:

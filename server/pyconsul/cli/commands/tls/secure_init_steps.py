@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from pyconsul.cli import ports
+
 from . import secure_init_edits as edits
 from . import secure_init_files as files
 from .certificates import CertificateAuthority, create_ca, load_ca
@@ -14,6 +16,7 @@ from .secure_init_directory import Directory
 from .secure_init_files import CA, KEEP, Cluster
 
 _CONFIG = "pyconsul.hcl"
+_INSTALLED = "/etc/pyconsul"
 _CA_KEY = "tls/ca-key.pem"
 _CA_DAYS = 3650
 _REPLICATION_RULES = (
@@ -110,10 +113,13 @@ class Steps:
         self._update_wan_joins(cluster, added, removed)
         for address in removed:
             when = "Once the new servers are voters, run" if added else "Run"
+            folder = f"{path}/{cluster.server_folder(address)}"
+            installed = folder if files.is_loopback(address) else _INSTALLED
             say(
-                f"Removed {address}. {when} pyconsul leave on it, or pyconsul "
-                "force-leave -prune NODE if it has failed. Then delete "
-                f"{path}/{cluster.server_folder(address)}."
+                f"Removed {address}. {when} this on {address}, and disable its unit:",
+                f"  pyconsul leave -config-dir={installed}",
+                "If it has failed, run pyconsul force-leave -prune NODE instead. Then "
+                f"delete {folder}.",
             )
 
     def open_grpc_port(self) -> None:
@@ -127,7 +133,7 @@ class Steps:
             f"Added grpc.hcl to each server's directory in {self.directory.path}. Copy "
             "it to that server, and restart the servers one at a time."
         )
-        self._say_grpc_port(self.primary)
+        self._say_ports(self.primary)
 
     def renew(self) -> None:
         """Issue new certificates in all datacenters."""
@@ -187,11 +193,17 @@ class Steps:
             self._issue(cluster, cluster.client_folder, "client")
         script = files.environment(cluster, directory.absolute(KEEP))
         directory.create(KEEP, {cluster.script: script})
+        first = f"{directory.path}/{cluster.server_folder(cluster.servers[0])}"
+        installed = first if cluster.is_local_trial else _INSTALLED
         directory.say(
             "",
             "Then load the admin credentials into this shell:",
             f"  . {directory.path}/{KEEP}/{cluster.script}",
             "  pyconsul members",
+            "",
+            "The commands leave, reload and maint act on one agent. Run them on its "
+            "host, with its directory:",
+            f"  pyconsul reload -config-dir={installed}",
         )
 
     def _create_servers(self, cluster: Cluster, addresses: Sequence[str]) -> None:
@@ -212,6 +224,7 @@ class Steps:
         if not cluster.is_local_trial:
             say("  and on each machine:")
             say("  chown -R pyconsul: /etc/pyconsul && systemctl restart pyconsul")
+            say("  systemctl enable pyconsul")
 
     def _replication_token(self) -> str:
         # Only the running cluster can create it, and this command works offline.
@@ -287,6 +300,8 @@ class Steps:
             return value
 
         script = self.directory.read(f"{KEEP}/{cluster.script}")
+        if script and removed:  # A script of an earlier release lacks the mark.
+            script = files.with_cluster_address(script)
         self._replace_script(cluster, edits.with_exports(script, change))
 
     def _update_paths(self, cluster: Cluster) -> None:
@@ -314,22 +329,13 @@ class Steps:
             directory.say(f"Updated {directory.path}/{name}. Load it again.")
 
     def _say_ports(self, cluster: Cluster) -> None:
-        if not cluster.is_local_trial:
-            self.directory.say(
-                "",
-                "Open ports 8300/tcp, 8301/tcp and 8301/udp between the machines, and "
-                "8501/tcp from this machine to the servers.",
-            )
-            if cluster.primary:
-                self.directory.say(
-                    "Open ports 8300/tcp, 8302/tcp and 8302/udp between all servers of "
-                    "all datacenters."
-                )
-        self._say_grpc_port(cluster)
-
-    def _say_grpc_port(self, cluster: Cluster) -> None:
-        if cluster.grpc_tls and not cluster.is_local_trial:
-            self.directory.say(
-                f"Open port {files.GRPC_TLS_PORT}/tcp from the gRPC clients to the "
-                "servers."
-            )
+        if cluster.is_local_trial:
+            return
+        say = self.directory.say
+        grpc = [ports.GRPC_TLS] if cluster.grpc_tls else []
+        say("", "Open these ports:")
+        for port in (ports.RPC, ports.LAN, ports.WAN, ports.HTTPS, *grpc):
+            say(f"  {port.label:<20}from {port.source} to {port.destination}")
+        if cluster.primary:
+            both = f"{ports.RPC.label}, {ports.WAN.label}"
+            say(f"Also open {both} between all servers of all datacenters.")
