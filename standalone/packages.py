@@ -94,17 +94,23 @@ def _staged(tree: Path, unit_directory: str) -> Generator[Path]:
         run("cp", "-al", tree, home)
         (home / "runtimes/current").unlink()
         (home / "runtimes").rename(home / "packaged")
-        copy(tree / "share/systemd", root / unit_directory)
+        for unit in tree.glob("share/units/*.service"):
+            copy(unit, root / unit_directory / unit.name)
         yield root
 
 
 def _scripts(tree: Path) -> dict[str, str]:
     """Return the maintainer scripts, which understand the arguments of dpkg and RPM."""
-    runtime = (tree / "runtimes/current").readlink()
-    units = " ".join(path.name for path in regular_files(tree / "share/systemd"))
+    units = sorted(tree.glob("share/units/*.service"))
+    values = {
+        "runtime": (tree / "runtimes/current").readlink(),
+        "sandbox": (tree / "share/units/sandbox.conf").read_text(),
+        "templates": " ".join(unit.stem for unit in units if "@" in unit.name),
+        "units": " ".join(unit.name for unit in units if "@" not in unit.name),
+    }
     return {
-        name: _render(f"{name}.sh", runtime=runtime, units=units)
-        for name in ("postinst", "prerm", "postrm")
+        name: _render(f"{name}.sh", **values)
+        for name in ("preinst", "postinst", "prerm", "postrm")
     }
 
 

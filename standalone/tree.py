@@ -60,10 +60,10 @@ def build(variant: str, tree: Path) -> None:
     for name in _LINKED_FROM_MANUAL:
         copy(ROOT / name, tree / "share/doc" / name)
     (tree / "share/doc/docs").symlink_to("pyconsul")
-    copy(ROOT / "contrib/systemd", tree / "share/systemd")
+    _add_units(tree)
     copy(ROOT / "LICENSE", tree / "LICENSE")
     copy(FILES / "README.txt", tree / "README.txt")
-    for name in ("create-users", "prune-runtimes"):
+    for name in ("create-users", "install-units", "prune-runtimes"):
         write(tree / "libexec" / name, (FILES / f"{name}.sh").read_text(), 0o755)
     run("chmod", "-R", "u+w,go-w,a+rX", tree)
 
@@ -75,6 +75,18 @@ def make_current(runtime: Path) -> None:
     link = runtime.with_name("current")
     link.unlink(missing_ok=True)
     link.symlink_to(name)
+
+
+def _add_units(tree: Path) -> None:
+    units = ROOT / "contrib/systemd"
+    copy(units, tree / "share/units")
+    # Existing upgrade scripts copy share/systemd/*.service. They must neither lose the
+    # agent's sandbox nor overwrite a host's own envconsul@.service.
+    for unit in units.glob("*[!@].service"):
+        text = unit.read_text()
+        if unit.stem == "pyconsul":
+            text += "\n" + (units / "sandbox.conf").read_text()
+        write(tree / "share/systemd" / unit.name, text)
 
 
 def _add_project(build_tools: Path, runtime: Path, tree: Path) -> None:

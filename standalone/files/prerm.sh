@@ -2,7 +2,15 @@
 # Undoes postinst when the package is removed. Users, configuration and data remain.
 set -eu
 case $1 in remove | 0) ;; *) exit 0 ;; esac
-if [ -d /run/systemd/system ]; then systemctl disable --now @@units || true; fi
+if [ -d /run/systemd/system ]; then
+    for name in @@templates; do
+        # The administrator's template of the same name can run another program.
+        if [ -e "/etc/systemd/system/$name.service" ]; then continue; fi
+        systemctl stop "$name*.service" || true
+        systemctl disable "$name.service" || true
+    done
+    systemctl disable --now @@units || true
+fi
 for name in @@commands; do
     if [ "$(readlink "/usr/bin/$name")" = "@@prefix/bin/$name" ]; then rm "/usr/bin/$name"; fi
 done

@@ -10,6 +10,7 @@ Summary: Consul-compatible agent and tools
 License: Apache-2.0
 AutoReqProv: no
 Requires: glibc >= @@glibc
+Requires(pre): coreutils, grep
 Requires(post): coreutils, /usr/sbin/useradd
 
 %description
@@ -19,6 +20,9 @@ The licences of the included components are in @@prefix/share/licenses.
 %install
 mkdir -p "%{buildroot}"
 cp -alT "@@root" "%{buildroot}"
+
+%pre
+@@preinst
 
 %post
 @@postinst

@@ -54,7 +54,7 @@ def test_no_file_names_the_build_directory(tree):
 
 def test_the_files_that_the_units_and_the_guides_name_exist(tree):
     pages = (tree / "share/doc/pyconsul").rglob("*.md")
-    text = "".join(p.read_text() for p in (*pages, *tree.glob("share/systemd/*")))
+    text = "".join(p.read_text() for p in (*pages, *tree.glob("share/units/*")))
     names = set(re.findall(r"/opt/pyconsul/([\w./-]*\w)", text)) - {"bin/pip"}
     names |= set(re.findall(r"share/\S+", (tree / "README.txt").read_text()))
     assert [name for name in names if not (tree / name).exists()] == []
