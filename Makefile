@@ -18,6 +18,7 @@
 #   make test-image builds the container image and runs clusters from it (as root)
 #   make dist       self-contained archives, a .deb and an .rpm, in dist/
 #   make test-dist  tests that build in a root without Python
+#   make test-hosts runs the guides on five hosts with systemd (as root)
 #   make lint       ruff, and pyright for Linux and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
@@ -49,7 +50,7 @@ BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-windows test-image dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows test-image test-hosts dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-mesh soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -132,6 +133,10 @@ test-dist: $(VENV)/.dev
 test-dist-full: $(VENV)/.dev
 	$(BIN)/python -m standalone
 	$(BIN)/python -m pytest -q --scale=full $(ARGS) tests/distribution/check_*.py
+
+# It needs root, mmdebstrap, iproute2 and nftables. ARGS=--short runs CI's part.
+test-hosts: $(VENV)/.dev
+	PYTHONPATH=tests $(BIN)/python -m hosts $(ARGS)
 
 # The tests of code that calls a dependency, with its lowest allowed version.
 lowest: $(LOWEST)/.dev

@@ -16,6 +16,7 @@ from generators import (
     cli,
     config_entries,
     http_api,
+    ports,
     python_client,
     sync_client,
 )
@@ -223,6 +224,7 @@ def _flag_rows() -> Iterator[str]:
 PAGES = {
     "../client/pyconsul_client/sync/generated.py": sync_client.module,
     "design/rpc-methods.md": rpc_methods,
+    ports.PAGE: ports.page,
     "reference/agent-tokens.md": agent_tokens.reference,
     "reference/config-entry-fields.md": config_entries.reference,
     "reference/configuration-keys.md": key_table.table,

@@ -72,7 +72,7 @@ def sections_run_by(source: str) -> list[tuple[str, str]]:
 RUN = {
     *(
         found
-        for suite in ("e2e", "interop", "support")
+        for suite in ("e2e", "hosts", "interop", "support")
         for path in (ROOT / "tests" / suite).rglob("*.py")
         for found in sections_run_by(path.read_text("utf-8"))
     ),

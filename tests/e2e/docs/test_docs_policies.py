@@ -17,6 +17,7 @@ TESTS = {
     "docs/how-to/mesh/consul-k8s.md": ["interop/test_consul_k8s.py"] * 2,
     "docs/how-to/operate/automated-backups.md": ["e2e/backup/test_backup_daemon.py"],
     "docs/how-to/operate/doctor.md": ["e2e/cli/test_cli_doctor.py"],
+    "docs/how-to/operate/hosts.md": ["hosts/manual.py"],
     "docs/how-to/secure/acls.md": [
         "e2e/docs/test_docs_typed.py",
         "e2e/federation/test_datacenters_secured.py",

@@ -1,0 +1,94 @@
+"""Builds the hosts' root file system and the packages, and caches them in build/."""
+
+import subprocess
+import sys
+import tempfile
+import zlib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+CACHE = ROOT / "build/hosts"
+PREVIOUS = "1ea88dd4"
+"""The last release whose unit had a fixed data directory and a built-in sandbox."""
+_PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
+_CLUSTER_PACKAGES = """
+    apt bind9-dnsutils curl haproxy jq nftables openssh-client openssh-server openssl
+    systemd-sysv xz-utils
+"""
+# These units would configure the kernel or the devices that all hosts share.
+_MASKED = """
+    systemd-sysctl.service systemd-binfmt.service systemd-modules-load.service
+    systemd-pstore.service systemd-random-seed.service systemd-repart.service
+    systemd-remount-fs.service systemd-firstboot.service systemd-udevd.service
+    systemd-timesyncd.service systemd-logind.service systemd-journald-audit.socket
+    proc-sys-fs-binfmt_misc.automount proc-sys-fs-binfmt_misc.mount dev-hugepages.mount
+    sys-fs-fuse-connections.mount sys-kernel-config.mount sys-kernel-debug.mount
+    sys-kernel-tracing.mount getty.target timers.target console-getty.service
+    modprobe@.service e2scrub_reap.service
+"""
+_PACK = """
+import sys
+from pathlib import Path
+from standalone.packages import deb
+deb(Path("dist/basic/pyconsul").resolve(), Path(sys.argv[1]), 1, compress=False)
+"""
+
+
+def debian_root(*, is_short=False):
+    """Return the root. That of the short run has fewer packages, to build faster."""
+    packages = _PACKAGES if is_short else _PACKAGES + _CLUSTER_PACKAGES
+    name = f"debian-{zlib.crc32((packages + _MASKED).encode()):x}"
+    return _cached(name, lambda root: _bootstrap(root, packages.split()))
+
+
+def previous_package():
+    return next(_cached(PREVIOUS, _build_previous).glob("*.deb"))
+
+
+def package(output, checkout=ROOT):
+    """Pack the tree that a checkout has built as an uncompressed .deb."""
+    _run(sys.executable, "-c", _PACK, output, cwd=checkout)
+    return next(output.glob("*.deb"))
+
+
+def build_tree(checkout=ROOT):
+    options = ("--variant=basic", "--formats=tree")
+    _run(sys.executable, "-m", "standalone", *options, cwd=checkout)
+
+
+def _cached(name, build):
+    if not (CACHE / name).exists():
+        print(f"Building {CACHE / name}", flush=True)
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
+            Path(scratch).chmod(0o755)
+            result = Path(scratch, name)
+            result.mkdir()
+            build(result)
+            result.rename(CACHE / name)
+    return CACHE / name
+
+
+def _bootstrap(root, packages):
+    options = ["--mode=root", "--variant=essential", f"--include={','.join(packages)}"]
+    options += ["--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Languages "none"']
+    options += [f"--dpkgopt=path-exclude=/usr/share/*.{kind}" for kind in ("gz", "mo")]
+    _run("unshare", "--mount", "mmdebstrap", *options, "bookworm", root)
+    for unit in _MASKED.split():
+        link = root / "etc/systemd/system" / unit
+        link.unlink(missing_ok=True)
+        link.symlink_to("/dev/null")
+    (root / "etc/machine-id").write_text("")
+    (root / "etc/resolv.conf").write_text("")
+
+
+def _build_previous(output):
+    with tempfile.TemporaryDirectory() as checkout:
+        _run("git", "archive", "-o", f"{checkout}/source.tar", PREVIOUS)
+        _run("tar", "-xf", "source.tar", cwd=checkout)
+        build_tree(checkout)
+        package(output, checkout)
+
+
+def _run(*words, cwd=ROOT):
+    subprocess.run(words, cwd=cwd, check=True)
