@@ -27,7 +27,6 @@ import os
 import random
 import re
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -83,8 +82,8 @@ def measure(program, rounds, options, logs):
 
 
 def slowest(rounds, phase, *, of_tools=False):
-    """Return the slowest reader's lag in the median round."""
-    return statistics.median(
+    """Return the slowest reader's lag in the worst round."""
+    return max(
         max(lag for lag, group, _ in result[phase] if (group == "tools") == of_tools)
         for result in rounds
     )
@@ -125,7 +124,7 @@ def parse_options():
     add("faults", nargs="*", default=NAMES, help=", ".join(NAMES))
     add("--program", default=str(Path(sys.executable).with_name("pyconsul")))
     add("--jobs", type=int, default=3, help="concurrent clusters of each program")
-    add("--rounds", type=int, default=1, help="rounds per fault; cells are medians")
+    add("--rounds", type=int, default=1, help="rounds per fault; a cell is the worst")
     add("--seed", type=int, default=1, help="determines the pauses and the writer")
     add("--limit", type=int, default=60, help="seconds to wait for a reader")
     add("--hold", type=int, default=0, help="minimum seconds until each repair")
