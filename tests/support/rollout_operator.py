@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from pyconsul_client.rollout import control
+from pyconsul_client.rollout.keys import ClientBackend
 from pyconsul_client.rollout.releases import Release
 from pyconsul_client.rollout.revert import plan_revert
 
@@ -15,7 +16,7 @@ def _run(fleet, command):
         fleet.run(seconds)
 
     def call(client):
-        backend = control.ClientBackend(client)
+        backend = ClientBackend(client)
         return command(control.Control(backend, fleet.overview), backend)
 
     clock = SimpleNamespace(sleep=sleep, current_time=lambda: fleet.now)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 from msgspec import Struct
 
-from .keys import Keys
+from .keys import Backend
 from .stamps import KeySource, Mark, key_source
 
 
@@ -24,14 +24,11 @@ class ChangedKey(Struct, frozen=True, rename="pascal"):
 
 
 async def changed_keys(
-    keys: Keys,
-    prefix: str,
-    sources: Mapping[str, Mark | None],
-    denied: Callable[[Exception], bool],
+    keys: Backend, prefix: str, sources: Mapping[str, Mark | None]
 ) -> list[ChangedKey]:
     """Return the keys that have changed since each source's mark, sorted by name.
 
-    ``denied`` recognizes an ACL denial, after which only the source is named.
+    After an ACL denial, only the source is named.
     """
     found: dict[str, ChangedKey] = {}
     for name, before in sources.items():
@@ -40,7 +37,7 @@ async def changed_keys(
             try:
                 changes = await _since(keys, prefix, source, before.index)
             except Exception as error:
-                if not denied(error):
+                if not keys.is_denial(error):
                     raise
         for change in changes or [ChangedKey(name)]:
             found.setdefault(change.key, change)
@@ -48,7 +45,7 @@ async def changed_keys(
 
 
 async def _since(
-    keys: Keys, prefix: str, source: KeySource, index: int
+    keys: Backend, prefix: str, source: KeySource, index: int
 ) -> list[ChangedKey]:
     """Return the changes of a source after ``index``, newest first."""
     changes = [

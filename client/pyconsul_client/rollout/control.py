@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from typing import Protocol, TypeVar
 
 import anyio
 from msgspec.structs import replace
 
-from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
 
-from .keys import ClientKeys, Keys, read_source
+from .keys import Backend, read_source
 from .ledger import Failure, Shared, shared_keys
 from .next_step import command_line
 from .overview import Overview, UnchangedError
@@ -21,8 +19,6 @@ from .releases import Release
 from .revert import Revert, differences
 from .stamps import KeySource, Mark
 from .sync_watches import lagging_watch
-
-T = TypeVar("T")
 
 ATTEMPTS = 200
 """How often a command repeats a write that has lost to a host's."""
@@ -41,54 +37,6 @@ class ControlError(ClientError):
 
 class PauseDeniedError(ApiError):
     """ACLs have denied the first write of a revert, so that nothing has changed."""
-
-
-class Backend(Keys, Protocol):
-    """The KV store, as the operator's token can use it."""
-
-    async def store(self, prefix: str, shared: Shared) -> bool:
-        """Write the shared keys; return ``False`` if another write came first."""
-        ...
-
-    async def sessions(self) -> list[tuple[str, str]]:
-        """Return the name and the node of each session that the token can read."""
-        ...
-
-    async def compute(self, job: Callable[[], T]) -> T:
-        """Run a function whose time grows with the fleet or its keys."""
-        ...
-
-    def is_denial(self, error: Exception) -> bool:
-        """Return whether ACLs have denied a read."""
-        ...
-
-
-class ClientBackend(ClientKeys):
-    """Implements ``Backend`` with the HTTP API. Raises ClientError."""
-
-    def __init__(self, client: Client) -> None:
-        super().__init__(client)
-        self._txn, self._session = client.txn, client.session
-
-    async def store(self, prefix: str, shared: Shared) -> bool:
-        """Write the shared keys; return ``False`` if another write came first."""
-        errors = (await self._txn.apply(shared.operations(prefix))).errors
-        for error in errors or ():
-            if "denied" in error.what.lower():
-                raise ApiError(403, error.what)
-        return not errors
-
-    async def sessions(self) -> list[tuple[str, str]]:
-        """Return the name and the node of each session that the token can read."""
-        return [(each.name, each.node) for each in (await self._session.list()).value]
-
-    async def compute(self, job: Callable[[], T]) -> T:
-        """Run the function directly, because a command has no other work."""
-        return job()
-
-    def is_denial(self, error: Exception) -> bool:
-        """Return whether ACLs have denied a read."""
-        return isinstance(error, ApiError) and error.status == 403
 
 
 def check_version(seen: str, label: str) -> None:
@@ -131,7 +79,7 @@ class Control:
     async def plan_release(self) -> ReleasePlan:
         """Return what a release would do now."""
         backend, prefix, overview = self._backend, self._prefix, self._overview
-        present = await read_present(backend, overview, backend.is_denial)
+        present = await read_present(backend, overview)
         plan = await backend.compute(lambda: plan_release(overview, present))
         deadline = anyio.current_time() + SETTLE_S
         while plan.unconfirmed and anyio.current_time() < deadline:

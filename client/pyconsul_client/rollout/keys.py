@@ -1,8 +1,9 @@
-"""Read the present and earlier keys of a KV source."""
+"""Read the present and earlier keys of KV sources, and write the shared keys."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Protocol, TypeVar
 
 from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found, Read
@@ -10,11 +11,14 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError
 from pyconsul_client.records import KVPair
 
+from .ledger import Shared
 from .stamps import KeySource, Mark, stamp_of_pairs
 
+T = TypeVar("T")
 
-class Keys(Protocol):
-    """Reads of the KV store and its history. The web UI has its own implementation."""
+
+class Backend(Protocol):
+    """The KV store and its history. The web UI has its own implementation."""
 
     async def current(self, source: KeySource) -> Found[list[KVPair]]:
         """Return the source's keys."""
@@ -28,12 +32,28 @@ class Keys(Protocol):
         """Return the keys at an index, or ``None`` if the history lacks them."""
         ...
 
+    async def store(self, prefix: str, shared: Shared) -> bool:
+        """Write the shared keys; return ``False`` if another write came first."""
+        ...
 
-class ClientKeys:
-    """Implements ``Keys`` with the HTTP API. Raises ClientError."""
+    async def sessions(self) -> list[tuple[str, str]]:
+        """Return the name and the node of each session that the token can read."""
+        ...
+
+    async def compute(self, job: Callable[[], T]) -> T:
+        """Run a function whose time grows with the fleet or its keys."""
+        ...
+
+    def is_denial(self, error: Exception) -> bool:
+        """Return whether ACLs have denied a read."""
+        ...
+
+
+class ClientBackend:
+    """Implements ``Backend`` with the HTTP API. Raises ClientError."""
 
     def __init__(self, client: Client) -> None:
-        self._kv = client.kv
+        self._kv, self._txn, self._session = client.kv, client.txn, client.session
 
     async def current(self, source: KeySource) -> Found[list[KVPair]]:
         """Return the source's keys."""
@@ -70,9 +90,29 @@ class ClientKeys:
                 raise
             return None
 
+    async def store(self, prefix: str, shared: Shared) -> bool:
+        """Write the shared keys; return ``False`` if another write came first."""
+        errors = (await self._txn.apply(shared.operations(prefix))).errors
+        for error in errors or ():
+            if "denied" in error.what.lower():
+                raise ApiError(403, error.what)
+        return not errors
+
+    async def sessions(self) -> list[tuple[str, str]]:
+        """Return the name and the node of each session that the token can read."""
+        return [(each.name, each.node) for each in (await self._session.list()).value]
+
+    async def compute(self, job: Callable[[], T]) -> T:
+        """Run the function directly, because a command has no other work."""
+        return job()
+
+    def is_denial(self, error: Exception) -> bool:
+        """Return whether ACLs have denied a read."""
+        return isinstance(error, ApiError) and error.status == 403
+
 
 async def read_source(
-    keys: Keys, prefix: str, source: KeySource
+    keys: Backend, prefix: str, source: KeySource
 ) -> tuple[Mark, list[KVPair]]:
     """Return a source's mark and keys, as a host of the rollout would read them."""
     found = await keys.current(source)
@@ -82,7 +122,7 @@ async def read_source(
 
 
 async def earlier_keys(
-    keys: Keys, prefix: str, source: KeySource, index: int
+    keys: Backend, prefix: str, source: KeySource, index: int
 ) -> list[KVPair] | None:
     """Return the keys that a source had at ``index``, if KV history has them.
 

@@ -82,6 +82,8 @@ def next_step(overview: Overview) -> NextStep:
         return step(
             "Repair those hosts, and let them try again", overview.retry_command
         )
+    if any(overview.failure_among(host.next_sources) for host in overview.hosts):
+        return step("A failed change gets another trial. To undo it", "revert")
     if overview.phase == "running" and overview.unavailable and overview.unreleased:
         return step(
             "Hosts are unhealthy. If this version is the fix, release it", "release"

@@ -10,10 +10,10 @@ from msgspec import Struct
 
 from pyconsul_client.records import KVPair
 
-from .ledger import Failure, Shared, Trial, text_of
+from .ledger import Failure, Shared, Trial, differ, text_of
 from .records import HostRecord, State, decode_host
 from .releases import tag_of
-from .stamps import TEMPLATES, Mark, key_source, secrets_among
+from .stamps import TEMPLATES, Mark, Marks, key_source, secrets_among
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
@@ -80,6 +80,14 @@ class Overview(Struct, frozen=True):
                 continue
             if failure := self.failure_holding(host):
                 return failure
+        return None
+
+    def failure_among(self, marks: Marks) -> Failure | None:
+        """Return a failed change that is part of ``marks``, even during its retry."""
+        for each in reversed(self.shared.ledger.failures):
+            is_part = each.changed and each.changed.keys() <= marks.keys()
+            if is_part and not differ(each.changed, marks):
+                return each
         return None
 
     def failure_holding(self, host: HostRecord) -> Failure | None:
@@ -220,8 +228,9 @@ class Overview(Struct, frozen=True):
         """A clause that says what keeps the rollout from advancing, or ``""``."""
         if self.state.paused:
             return "the rollout is paused"
+        names = {host.host for host in self.hosts}
         for member in self.trial.members.values() if self.trial else ():
-            if member.is_interrupted:
+            if member.host not in names:
                 return f"the trial waits for {member.host}, which has stopped"
         if not self.hosts:
             return "no host is running"

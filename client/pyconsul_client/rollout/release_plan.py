@@ -7,14 +7,13 @@ still report the version that it replaces. Only the hosts know secrets and templ
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from msgspec import Struct
 
 from .groups import is_group
-from .keys import Keys, read_source
-from .overview import Overview
-from .releases import tag_of
+from .keys import Backend, read_source
+from .overview import Overview, explanation_of
 from .stamps import TEMPLATES, Mark, key_source, secrets_among
 
 Present = Mapping[str, Mark | None]
@@ -62,18 +61,13 @@ class ReleasePlan(Struct, frozen=True):
     @property
     def warnings(self) -> list[str]:
         """The sentences that an operator should read before the release."""
-        tags = {tag_of(name, mark) for name in self.marks for mark in self.marks[name]}
-        failure = self.overview.failure
-        changed = failure.changed if failure else {}
-        is_failed = bool(changed) and all(
-            tag_of(*each) in tags for each in changed.items()
-        )
+        failure = self.overview.failure_among({n: m[-1] for n, m in self.marks.items()})
         unread = ", ".join(
             [name for name in self.unconfirmed if name in self.marks][:5]
         )
         secrets = secrets_among(_reported(self.overview)).keys() - self.marks.keys()
         texts = (
-            f"This includes the failed change. {self.overview.explanation}" * is_failed,
+            failure and f"This includes the failed change. {explanation_of(failure)}",
             f"The hosts do not report the keys that your token reads in {unread}."
             * bool(unread),
             f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. Hosts "
@@ -84,9 +78,7 @@ class ReleasePlan(Struct, frozen=True):
         return [*filter(None, texts)]
 
 
-async def read_present(
-    keys: Keys, overview: Overview, denied: Callable[[Exception], bool]
-) -> Present:
+async def read_present(keys: Backend, overview: Overview) -> Present:
     """Read the hosts' KV sources, or the ledger's if no host is running."""
     names = {
         *(_reported(overview) or overview.shared.ledger.released),
@@ -102,7 +94,7 @@ async def read_present(
             present[source.name] = mark
         except Exception as error:
             # An unreachable datacenter must not prevent the repair of this one.
-            if not (denied(error) or source.datacenter):
+            if not (keys.is_denial(error) or source.datacenter):
                 raise
             present[source.name] = None
     return present

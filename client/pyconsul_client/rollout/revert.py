@@ -16,7 +16,7 @@ from pyconsul_client.errors import ClientError
 from pyconsul_client.records import KVPair
 from pyconsul_support.formats.durations import parse_seconds
 
-from .keys import Keys, earlier_keys
+from .keys import Backend, earlier_keys
 from .overview import Overview
 from .stamps import KeySource, Mark, key_source, stamp_of_pairs
 
@@ -75,7 +75,7 @@ def revert_command(*, previous: bool, to: int = 0) -> str:
 
 
 async def plan_revert(
-    keys: Keys,
+    keys: Backend,
     overview: Overview,
     *,
     previous: bool = False,
@@ -114,7 +114,7 @@ async def plan_revert(
 
 
 async def _find(
-    keys: Keys,
+    keys: Backend,
     prefix: str,
     source: KeySource,
     marks: Sequence[Mark],

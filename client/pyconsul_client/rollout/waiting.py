@@ -15,7 +15,7 @@ from pyconsul_client.errors import ClientError, TransportError, ends_single_read
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
 
-from .keys import ClientKeys, read_source
+from .keys import ClientBackend, read_source
 from .overview import Overview, explanation_of
 from .stamps import KeySource, Mark, key_source
 from .verdict import Verdict, judge
@@ -101,7 +101,7 @@ class _Watch:
         self, client: Client, prefix: str, paths: Collection[str], written: Values
     ) -> None:
         self._client = client
-        self._keys = ClientKeys(client)
+        self._keys = ClientBackend(client)
         self._prefix = prefix
         self._paths = sorted(written or paths)
         self._trees = tuple(filter(_is_prefix, self._paths or [""]))

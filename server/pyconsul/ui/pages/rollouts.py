@@ -74,7 +74,9 @@ async def show_all(request: PageRequest) -> Outcome:
 
     def make() -> Mapping[str, Any]:
         overviews = filter(None, (overview_of(prefix, rows[prefix]) for prefix in rows))
-        worst_first = sorted(overviews, key=lambda o: (not o.halt, not o.state.paused))
+        worst_first = sorted(
+            overviews, key=lambda o: (not o.alarm, not o.halt, not o.state.paused)
+        )
         return {"rollouts": worst_first, "others": prefixes[LISTED:]}
 
     return TemplateResponse("rollouts.html", make)
@@ -131,8 +133,7 @@ async def _changes(
     request: PageRequest, overview: Overview, sources: Mapping[str, Mark | None]
 ) -> dict[str, Any]:
     """Return the variables of the table of changed keys."""
-    backend = PageBackend(request)
-    changes = await changed_keys(backend, overview.prefix, sources, backend.is_denial)
+    changes = await changed_keys(PageBackend(request), overview.prefix, sources)
     shown = changes[:KEYS_SHOWN]
     return {
         "changes": [

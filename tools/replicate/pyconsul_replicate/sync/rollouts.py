@@ -8,22 +8,23 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
 
-from pyconsul_client.api.txn import kv_op
-from pyconsul_client.client import Client
+from pyconsul_client.advice import CLI_SETTINGS
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
 from pyconsul_client.rollout.revert import Recorded, Restore
 from pyconsul_client.rollout.stamps import KeySource
 from pyconsul_client.rollout.waiting import Outcome
-from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.system.terminal import printable
 
+from ..agent_client import Agent
 from ..batches import Operation, batches, too_large
 from ..plan import Delete, Write
+from ..store import Store
 from . import undo
 
-_CONFLICT = "another client has changed the key"
+Transaction = tuple[str, list[Operation]]
+"""A datacenter, and the operations of one atomic write."""
 
 
 def report(outcome: Outcome) -> int:
@@ -85,64 +86,43 @@ class _RejectedError(ClientError):
     """The servers have applied no part of a write."""
 
 
-def transactions(restores: Sequence[Restore]) -> Iterator[list[Restore]]:
+def transactions(restores: Sequence[Restore]) -> Iterator[Transaction]:
     """Split a revert into as few atomic writes as possible."""
-    for _, group in groupby(restores, lambda each: each.datacenter):
-        by_key = {restore.key: restore for restore in group}
-        operations = [*map(_operation, by_key.values())]
-        yield from ([by_key[write.key]] for write in filter(too_large, operations))
+    for datacenter, group in groupby(restores, lambda each: each.datacenter):
+        operations = [*map(_operation, group)]
+        yield from ((datacenter, [write]) for write in filter(too_large, operations))
         for batch in batches(each for each in operations if not too_large(each)):
-            yield [by_key[each.key] for each in batch]
+            yield datacenter, batch
 
 
-async def apply_revert(client: Client, writes: Sequence[list[Restore]]) -> None:
+async def apply_revert(options: Options, writes: Sequence[Transaction]) -> None:
     """Make the ``transactions`` with check-and-set; raise IncompleteRevertError."""
-    done = 0
-    for batch in writes:
+    done, total = 0, sum(len(batch) for _, batch in writes)
+    for datacenter, batch in writes:
+        agent = Agent(options, datacenter or options.datacenter, settings=CLI_SETTINGS)
         try:
-            if too_large(_operation(batch[0])):
-                await _put(client, batch[0])
-            else:
-                await _commit(client, batch)
+            await _commit(Store(agent), batch)
         except ClientError as error:
-            raise IncompleteRevertError(error, done, sum(map(len, writes))) from error
+            raise IncompleteRevertError(error, done, total) from error
+        finally:
+            await agent.aclose()
         done += len(batch)
 
 
 def _operation(restore: Restore) -> Operation:
     if (pair := restore.released) is None:
         return Delete(restore.key, restore.index)
-    return Write(restore.key, b64encode(pair.raw).decode(), pair.flags, restore.index)
+    value = b64encode(pair.raw).decode()
+    return Write(restore.key, value, pair.flags, restore.index, pair.ttl)
 
 
-async def _put(client: Client, restore: Restore) -> None:
-    pair = restore.released
-    assert pair is not None
-    if not await client.kv.put(
-        pair.key,
-        pair.raw,
-        flags=pair.flags,
-        cas=restore.index,
-        ttl=parse_seconds(pair.ttl) if pair.ttl else None,
-        dc=restore.datacenter,
-    ):
-        raise _RejectedError(f'{_CONFLICT} "{pair.key}"')
-
-
-async def _commit(client: Client, batch: list[Restore]) -> None:
-    operations: list[dict[str, object]] = []
-    for restore in batch:
-        key, index = restore.key, restore.index
-        if (pair := restore.released) is None:
-            operations.append(kv_op("delete-cas", key, Index=index))
-        else:
-            ttl = {"TTL": pair.ttl} if pair.ttl else {}
-            operations.append(
-                kv_op("cas", key, pair.raw, Index=index, Flags=pair.flags, **ttl)
-            )
-    for error in (await client.txn.apply(operations, batch[0].datacenter)).errors or ():
-        key = batch[error.op_index].key
-        is_stale = "index is stale" in error.what
-        raise _RejectedError(
-            f'{_CONFLICT} "{key}"' if is_stale else f"{key}: {error.what}"
-        )
+async def _commit(store: Store, batch: list[Operation]) -> None:
+    if isinstance(first := batch[0], Write) and too_large(first):
+        failed = {} if await store.write_large(first) else {0: "index is stale"}
+    else:
+        _, failed = await store.commit(batch)
+    for at, reason in failed.items():
+        key = batch[at].key
+        if "index is stale" in reason:
+            raise _RejectedError(f'another client has changed the key "{key}"')
+        raise _RejectedError(f"{key}: {reason}")

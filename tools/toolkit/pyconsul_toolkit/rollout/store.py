@@ -13,7 +13,7 @@ from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
 from pyconsul_client.rollout.groups import overlaps
-from pyconsul_client.rollout.keys import ClientKeys, earlier_keys
+from pyconsul_client.rollout.keys import ClientBackend, earlier_keys
 from pyconsul_client.rollout.ledger import Ledger, Shared, shared_keys
 from pyconsul_client.rollout.records import HostRecord, decode_host, state_key
 from pyconsul_client.rollout.stamps import Inputs, KeySource, key_source, stamp_of_pairs
@@ -58,11 +58,7 @@ class Store:
 
     async def write(self, shared: Shared) -> bool:
         """Store the shared keys; return ``False`` if another write came first."""
-        response = await self._link.client.txn.apply(shared.operations(self._prefix))
-        for error in response.errors or ():
-            if "denied" in error.what.lower():
-                raise ApiError(403, error.what)
-        return not response.errors
+        return await ClientBackend(self._link.client).store(self._prefix, shared)
 
     async def sessions(self) -> set[str]:
         """Return the live sessions."""
@@ -115,7 +111,7 @@ class Store:
         return True
 
     async def _current(self, source: KeySource) -> list[KVPair]:
-        pairs = (await ClientKeys(self._link.client).current(source)).value
+        pairs = (await ClientBackend(self._link.client).current(source)).value
         return source.without_records(pairs, self._prefix)
 
     async def recall(self, request: Recall) -> Mapping[str, list[KVPair]] | None:
@@ -127,7 +123,7 @@ class Store:
         for name, mark in request.marks.items():
             if (source := key_source(name)) is None:
                 continue
-            keys = ClientKeys(self._link.client)
+            keys = ClientBackend(self._link.client)
             try:
                 pairs = await earlier_keys(keys, self._prefix, source, mark.index)
             except ApiError:  # The host can start without the history.

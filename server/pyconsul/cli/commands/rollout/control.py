@@ -36,13 +36,12 @@ from pyconsul_client.commandline import (
     WrongUsageError,
 )
 from pyconsul_client.rollout.control import (
-    ClientBackend,
     Control,
     ControlError,
     PauseDeniedError,
     check_version,
 )
-from pyconsul_client.rollout.keys import ClientKeys
+from pyconsul_client.rollout.keys import ClientBackend
 from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.next_step import command_line
 from pyconsul_client.rollout.overview import Overview, UnchangedError
@@ -252,7 +251,7 @@ def _plan_revert(flags: Flags, overview: Overview, to: int) -> Revert:
     async def plan(client: Client) -> Revert:
         recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
         return await plan_revert(
-            ClientKeys(client), overview, previous=previous, to=to, recorded=recorded
+            ClientBackend(client), overview, previous=previous, to=to, recorded=recorded
         )
 
     try:
@@ -275,12 +274,12 @@ def _write_revert(flags: Flags, overview: Overview, revert: Revert) -> None:
     async def write(control: Control, client: Client) -> None:
         try:
             await control.revert(
-                revert, by, lambda: apply_revert(client, writes), is_unchanged
+                revert, by, lambda: apply_revert(client.options, writes), is_unchanged
             )
         except PauseDeniedError:
             if len(writes) != 1:  # Hosts could run a part of the revert.
                 raise
-            await apply_revert(client, writes)
+            await apply_revert(client.options, writes)
             warn(
                 f"Without key:write on {overview.prefix}/, the keys get a normal trial."
             )

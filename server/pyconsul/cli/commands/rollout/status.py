@@ -38,7 +38,7 @@ from pyconsul_client.errors import LockConflictError
 from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
 from pyconsul_client.rollout.changed_keys import ChangedKey, changed_keys
-from pyconsul_client.rollout.control import ClientBackend
+from pyconsul_client.rollout.keys import ClientBackend
 from pyconsul_client.rollout.next_step import next_step
 from pyconsul_client.rollout.overview import Overview
 from pyconsul_client.rollout.records import prefixes_of
@@ -168,8 +168,7 @@ def read_changes(
     """Return the keys that have changed since each source's mark."""
 
     async def read(client: Client) -> list[ChangedKey]:
-        backend = ClientBackend(client)
-        return await changed_keys(backend, prefix, sources, backend.is_denial)
+        return await changed_keys(ClientBackend(client), prefix, sources)
 
     return run_with_client(flags, read) if sources else []
 
@@ -216,6 +215,9 @@ def _list(client: AgentClient, *, as_json: bool) -> int:
     if not overviews:
         line("No rollouts have hosts, or the token lacks session:read or key:read.")
         return 0
+    for each in overviews:
+        if each.alarm:
+            warn(f"{each.prefix}: {each.alarm}")
     rows = [("Rollout", "Status", "Version", "Updated hosts")]
     rows += [
         (row.prefix, row.word, str(row.version), f"{row.current} of {row.total}")
