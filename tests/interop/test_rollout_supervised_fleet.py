@@ -51,7 +51,7 @@ def test_a_good_change_arrives_and_a_bad_one_stops_at_the_first_step(tmp_path, k
 
         bad = sync("bad", *wait)
         assert bad.returncode == 2, bad
-        assert "stopped twice during its trial" in bad.stderr
+        assert "repeatedly stopped during its trial" in bad.stderr
 
         reverted = pyconsul("rollout", "revert", PREFIX)
         assert reverted.returncode == 0, reverted

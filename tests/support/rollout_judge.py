@@ -29,9 +29,9 @@ class Attempt:
 
     - A key is written, or an operator resumes the failed rollout.
     - The trial has lost a host before any verdict, a bounded number of times.
-    - A secret that was part of the failed change is written.
+    - A secret that was part of the failed change is written, or another is released.
     - A host has an untried edit of the template that the failed host had accepted.
-    - The failed host undoes the template edit that was part of the change.
+    - A host lacks the template edit that was part of the change.
     """
 
     def __init__(self, host, accepted_text):
@@ -53,8 +53,7 @@ class Attempt:
         if None in (text, self.text) or text == self.text:
             return True
         is_edited = text != accepted_text == self.accepted_text
-        is_undone = any(h.text == self.accepted_text == text for h in self.hosts)
-        return not (is_edited or is_undone)
+        return not (is_edited or text == self.accepted_text)
 
 
 class Judge:
@@ -82,6 +81,7 @@ class Judge:
         self._healthy_s = defaultdict(float, dict.fromkeys(self._current, math.inf))
         """For how long any host has been healthy with each source's content."""
         self._attempts = []
+        self._stops = 0
         self._accepted_texts = {}
         self._suspects = set()
         rules = fleet.rules
@@ -124,9 +124,12 @@ class Judge:
                     and self._replaced_at[each] < self._ledger_at
                 ):
                     raise Violation(3, name, each)
-        if trial and before and trial.lost > before.lost:
+        is_passed = before and before.id == fleet.shared.ledger.passed
+        if is_passed and any(name.startswith("secret") for name in before.changed):
             self.allow_retry()
-        self._ledger_at = fleet.now
+        if self._stops < (stops := fleet.shared.ledger.stops):
+            self.allow_retry()
+        self._ledger_at, self._stops = fleet.now, stops
 
     def began(self, host, before):
         self._suspects.add(host)

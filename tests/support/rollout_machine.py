@@ -198,7 +198,7 @@ class Host:
 
     def offered_files(self, may_use):
         self.uses_files = may_use and bool(self.files)
-        is_excused = self.is_exempt or self._has_early_files
+        is_excused = self.is_exempt or self._has_early_files or not self.disk
         if self.uses_files and is_bad(self.files) and not is_excused:
             self.fleet.errors.append(
                 Violation(1, self.name, "uses its files", self.files)

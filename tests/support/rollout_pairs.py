@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+from msgspec.structs import replace
 from rollout_fleet import Fleet
 from rollout_judge import Judge
 from rollout_tools import COUNTED, SEALED, VERSIONED, EnvconsulProcess, TemplateProcess
@@ -37,6 +38,7 @@ class World:
         bake_s = given.pop("bake_s", random.choice([15, 3600, 3600]))
         steps = (Step(1, bake_s=bake_s), Step(50, True, bake_s))[: 2 - seed % 5 // 2]
         rules = Rules(limit=random.randint(1, 2), steps=steps, timeout_s=10, stable_s=2)
+        rules = replace(rules, starts_early=given.pop("starts_early", True))
         self.secret = random.choice([VERSIONED, VERSIONED, COUNTED])
         options = {
             "has_history": random.random() < 0.5,

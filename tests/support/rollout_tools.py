@@ -431,8 +431,8 @@ class ObservedAdapter(adapter.Adapter):
         host = self._process.host
         if on_trial:
             host.trying(self._process.values_of(candidate))
-        has_effect = await super().apply(candidate, on_trial=on_trial)
-        return has_effect and not host.ignores_changes
+        result = await super().apply(candidate, on_trial=on_trial)
+        return result._replace(has_effect=False) if host.ignores_changes else result
 
     def accept(self, candidate):
         super().accept(candidate)
@@ -469,7 +469,7 @@ _OUTSIDE = [
     (health, "probe", lambda _: _process().host.probe()),
     (registration, "probe", lambda _: _process().host.probe()),
     (driver, "fleet_problem", _fleet_problem),
-    (driver, "make_rules", lambda *_, **__: _process().fleet.rules),
+    (adapter, "make_rules", lambda *_, **__: _process().fleet.rules),
     (cache, "write_private", _write_file),
     *((m, "read_trusted", _read_file) for m in (cache, coordination, restart_cache)),
     *((m, "replace_file", _write_file) for m in (coordination, restart_cache)),

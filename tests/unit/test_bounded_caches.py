@@ -50,7 +50,6 @@ pyconsul_support/outbound.py _lasting_file
 pyconsul_support/system/file_watcher.py _known
 pyconsul_support/system/secret_sources.py _memory_file
 pyconsul_toolkit/logins.py _active
-pyconsul_toolkit/rollout/versions.py _queries
 pyconsul_toolkit/vault/credentials.py _removed_files
 
 # Both the number of entries and the size of each entry are limited.

@@ -45,8 +45,6 @@ VARIANTS = 4
 """Released stamps of a source at one index. Hosts can differ in ACLs and templates."""
 RELEASES = 100
 """How many earlier releases a revert can choose from."""
-UNRESTORED = 256
-"""How many hosts with unproven files are remembered. Many of them never return."""
 
 
 class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
@@ -56,13 +54,12 @@ class Member(Struct, frozen=True, rename="pascal", omit_defaults=True):
     session: str
     has_passed: bool = False
     """Whether the host has become healthy."""
-    is_interrupted: bool = False
-    """Whether the host has stopped or lost its session."""
-    is_retry: bool = False
     is_unmeasured: bool = False
     """Whether the host was stopped while its child might still have been starting."""
+    # Only hosts of 0.3 and 0.4 use these fields.
+    is_interrupted: bool = False
+    is_retry: bool = False
     was_unhealthy: bool = False
-    """Whether a host of 0.4 was already failing, so that it cannot fail the change."""
 
 
 class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -92,8 +89,6 @@ class Trial(Struct, frozen=True, rename="pascal", kw_only=True):
     """The number of hosts on which the change had no effect."""
     inconclusive: tuple[str, ...] = ()
     """Only hosts of 0.4 use it, to list those that stayed unhealthy."""
-    lost: int = 0
-    """How often the trial has had to replace a member."""
     probe_was_failing: bool = False
     """Whether the fleet-wide probe was already failing, so that it can only hold."""
     skips_probe: bool = False
@@ -119,12 +114,7 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
     text: str = ""
     """The stamp of the host's accepted templates, until a failed edit is repaired."""
     is_edit_undone: bool = False
-    """Whether the host has since returned to its released templates."""
-
-    def lacks_edit(self, unproven: Marks) -> bool:
-        """Return whether a failed template edit might yet reach a host."""
-        is_pending = TEMPLATES in self.changed and not self.is_edit_undone
-        return is_pending and TEMPLATES not in unproven
+    """Only hosts of 0.4 use it."""
 
     def covers(
         self, unproven: Marks, marks: Marks, version: int, text: str = ""
@@ -135,21 +125,18 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
         """
         own = self.text or text_of(self.context)
         is_same_text = bool(text) and text == own
-        if (text and own and not is_same_text) or self.lacks_edit(unproven):
+        if text and own and not is_same_text:
             # Each host can have its own text, so a different one is not a fix.
             marks = {name: mark for name, mark in marks.items() if name != TEMPLATES}
         if version == self.version:
             # A group's stamp also differs if it includes a key of only this host.
             groups = "keys:", "prefixes:"
             marks = {n: mark for n, mark in marks.items() if not n.startswith(groups)}
-        # A state that was released before the failure is not a fix either. Nor is a
-        # secret outside the failed change, because secrets rotate unattended.
         later = {
             name: mark
             for name, mark in marks.items()
-            if not name.startswith(SECRETS)
-            if name in unproven
-            or (is_same_text if name == TEMPLATES else self._predates(name, mark))
+            if self._might_fix(name, mark, is_proven=name not in unproven)
+            or (name == TEMPLATES and is_same_text)
         }
         return not (
             self.changed.keys().isdisjoint(unproven)
@@ -157,8 +144,12 @@ class Failure(Struct, frozen=True, rename="pascal", kw_only=True):
             or differ(self.context, later)
         )
 
-    def _predates(self, name: str, mark: Mark) -> bool:
-        return mark.index > max(self.context.get(name, mark).index, self.version)
+    def _might_fix(self, name: str, mark: Mark, *, is_proven: bool) -> bool:
+        is_newer = mark.index > self.context.get(name, mark).index
+        if name.startswith(SECRETS):  # A secret first has its own trial.
+            return is_proven and is_newer and not self.is_aborted
+        # A state that was released before the failure is not a fix.
+        return not is_proven or (is_newer and mark.index > self.version)
 
 
 class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
@@ -183,9 +174,9 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     numbers: dict[str, int] = {}
     """The number of the newest value of each secret without a version."""
     stops: int = 0
-    """How many hosts were stopped while the released change made them unhealthy."""
+    """The hosts that the trial has lost, by weight, or else the released change."""
     unrestored: tuple[str, ...] = ()
-    """The hosts outside the trial that have not been seen to finish their rollback."""
+    """Only hosts of 0.3 and 0.4 use it, to list those with unproven files."""
     is_truncated: bool = False
     """Whether sources were dropped, so that an unknown source might not be new."""
     cache_key: bytes = b""
@@ -347,23 +338,11 @@ class Shared(Struct, frozen=True):
             members[key] = member
         return self.with_trial(members=members)
 
-    def with_unrestored(self, host: str, *, is_unrestored: bool = True) -> Shared:
-        """Return the record that says whether a host's files might be unproven."""
-        hosts = self.ledger.unrestored
-        if is_unrestored == (host in hosts):
-            return self
-        hosts = (*hosts, host) if is_unrestored else (*(h for h in hosts if h != host),)
-        return self.with_ledger(unrestored=hosts[-UNRESTORED:])
-
-    def abandoned(self, key: str) -> Shared:
-        """Return the record in which a host has left the trial without a rollback."""
-        assert self.ledger.trial is not None
-        host = self.ledger.trial.members[key].host
-        return self.with_unrestored(host).with_member(key, None)
-
     def begun(self, trial: Trial) -> Shared:
         """Return the record at the start of a trial, which ends any halt."""
-        begun = self.with_ledger(trial=trial, stops=0)
+        last = self.ledger.trial
+        is_same = last and not last.is_over and not differ(last.changed, trial.changed)
+        begun = self.with_ledger(trial=trial, stops=self.ledger.stops if is_same else 0)
         return begun.with_state(self.state.started(trial.version))
 
     def released(self, marks: Marks, *, is_change: bool = True) -> Shared:
@@ -396,7 +375,8 @@ class Shared(Struct, frozen=True):
         """Return the record in which the trial has passed."""
         trial = self.ledger.trial
         assert trial is not None
-        shared = self.released(trial.changed).with_ledger(trial=None, passed=trial.id)
+        shared = self.with_ledger(trial=None, passed=trial.id, stops=0)
+        shared = shared.released(trial.changed)
         shared = shared._listed(self.ledger, trial.changed)._repaired()
         if trial.replaces_unused:
             shared = shared.skipping(self.ledger)
@@ -479,14 +459,10 @@ class Shared(Struct, frozen=True):
                 for name, m in changed.items()
             ]
             if not (changed and (all if failure.is_aborted else any)(are_replaced)):
-                kept.append(replace(failure, changed=changed))
+                passed = {n: m for n, m in failure.changed.items() if n not in changed}
+                context = failure.context | passed
+                kept.append(replace(failure, changed=changed, context=context))
         return self.with_ledger(failures=tuple(kept))
-
-    def edit_undone(self, failure: Failure) -> Shared:
-        """Return the record in which the rest of a failed change can be tried alone."""
-        undone = replace(failure, is_edit_undone=True)
-        failures = (undone if f == failure else f for f in self.ledger.failures)
-        return self.with_ledger(failures=tuple(failures))
 
     def failed(self, failure: Failure) -> Shared:
         """Return the record in which ``failure`` has halted the rollout."""

@@ -53,6 +53,8 @@ class Input(Struct, frozen=True, array_like=True):
     digest: str
     keys: dict[str, int] = {}
     """The modify index of each key of a KV source. It stays on the host."""
+    version: int = 0
+    """The Raft index of the last change to keys of the rollout's datacenter."""
 
     @property
     def is_counted(self) -> bool:
@@ -188,6 +190,25 @@ class Memory(Struct):
         encoded = msgspec.msgpack.encode(content)
         return blake2b(encoded, digest_size=16, key=self.key).hexdigest()
 
+    def key_input(
+        self,
+        source: KeySource,
+        indexes: dict[str, int],
+        read_index: int,
+        content: Iterable[object],
+        known: Input | None,
+    ) -> Input:
+        """Return the input for keys and their modify indexes; it can be ``known``."""
+        stamp = stamp_of_keys(indexes.items())
+        if known is not None and known.mark and known.mark.stamp == stamp:
+            return known
+        index = source.index_of([*indexes.values()], read_index)
+        # An empty result has the index of the last write to any key, which counts only
+        # after a deletion. The indexes of another datacenter are not comparable.
+        has_version = (indexes or known) and not source.datacenter
+        digest = self.digest([*content])
+        return Input(Mark(stamp, index), digest, indexes, index if has_version else 0)
+
 
 class KeySource(NamedTuple):
     """A key or a prefix; ``datacenter`` is ``""`` for the rollout's own."""
@@ -306,6 +327,11 @@ def secret_source(target: str, taken: Iterable[str] = ()) -> str:
     while name in others:
         name = f"{first}#{(count := count + 1)}"
     return name
+
+
+def version_of(reads: Inputs) -> int:
+    """Return the index of the last change to a host's keys."""
+    return max((each.version for each in reads.values()), default=0)
 
 
 def secret_input(fields: Mapping[str, Any] | None, memory: Memory) -> Input:

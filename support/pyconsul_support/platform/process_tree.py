@@ -147,14 +147,25 @@ def in_group(leader: int = 0) -> list[Member]:
     return found
 
 
-def named(pid: int, name: str) -> set[int]:
-    """Return the PIDs of a program among a process and its descendants."""
+def masters(name: str, pid: int = 0) -> dict[Member, str]:
+    """Return the command line of each process of a program that has forked itself.
+
+    With ``pid``, only that process and its descendants count.
+    """
+    found: dict[Member, str] = {}
+    for each in filter(None, map(find, psutil.pids())):
+        with suppress(psutil.Error):
+            parent = each.name() == name and find(each.ppid())
+            is_worker = parent and parent.name() == name
+            if parent and is_worker and pid in (0, *(p.pid for p in each.parents())):
+                found[parent] = " ".join(parent.cmdline())
+    return found
+
+
+def children_of(parents: list[Member]) -> set[int]:
+    """Return the PIDs of the processes' children."""
     found: set[int] = set()
-    with suppress(psutil.Error):
-        for each in (
-            (root, *root.children(recursive=True)) if (root := find(pid)) else ()
-        ):
-            with suppress(psutil.Error):
-                if each.name() == name:
-                    found.add(each.pid)
+    for parent in parents:
+        with suppress(psutil.Error):
+            found.update(each.pid for each in parent.children())
     return found

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 import signal
+import subprocess
 
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, app, needs_haproxy, rollout, until_statuses
+from rollout_hosts import PREFIX, app, rollout, until_statuses
 from running_agent import free_port
-from scale import scaled
+from scale import scaled, soak_only
 from template_process import PROGRAM, Process, until
 
 TEMPLATE = '{{ key "app/mode" }}{{ range service "db" }} {{ .Port }}{{ end }}'
@@ -172,24 +173,67 @@ def test_thousands_of_separately_read_keys_roll_out(agent, start):
     assert (runs(tool), runs(new)) == (["one", "two", "bad", "two"], ["two"])
 
 
-@needs_haproxy
-def test_a_reload_that_haproxy_rejects_fails_the_change(agent, start):
-    port = free_port()
-    contents = (
-        "defaults\nmode http\ntimeout client 5s\nfrontend web\n"
-        f"bind 127.0.0.1:{port}\nhttp-request return status 200\n"
-        'bind 127.0.0.1:{{ key "app/mode" }}\n'
-    )
-    haproxy = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin:/usr/bin")
-    child = {"command": [haproxy, "-W", "-db", "-f", "out"], "reload_signal": "SIGUSR2"}
-    put(agent, app__mode=str(free_port()))
+HAPROXY = """defaults
+mode http
+timeout client 5s
+frontend web
+bind 127.0.0.1:%d
+http-request return status 200
+bind 127.0.0.1:{{ key "app/mode" }}
+"""
+NGINX = """daemon off; pid pid; events {}
+http {
+  access_log off; client_body_temp_path tmp; proxy_temp_path tmp;
+  fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+  server { listen 127.0.0.1:%d; listen 127.0.0.1:{{ key "app/mode" }}; return 200; }
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "reload"),
+    [
+        ("haproxy", "reload_signal"),
+        ("nginx", "command"),
+        pytest.param("haproxy", "command", marks=soak_only()),
+        pytest.param("nginx", "reload_signal", marks=soak_only()),
+        pytest.param("nginx", "reload_command", marks=soak_only()),
+    ],
+)
+def test_a_rejected_reload_fails_the_change(
+    agent, start, tmp_path, request, name, reload
+):
+    if not (program := shutil.which(name) or shutil.which(name, path="/usr/sbin")):
+        pytest.skip(f"needs {name}")
+    (folder := tmp_path / "a").mkdir()
+    port, first, out = free_port(), str(free_port()), folder / "out"
+    if name == "nginx":
+        argv = [program, "-e", "stderr", "-p", str(folder), "-c", str(out)]
+        contents, number, command = NGINX % port, "SIGHUP", [*argv, "-s", "reload"]
+    else:
+        argv = [program, "-W", "-db", "-p", "pid", "-f", str(out)]
+        contents, number = HAPROXY % port, "SIGUSR2"
+        # HAProxy's systemd unit sends the same signal.
+        (folder / "systemctl").write_text("#!/bin/sh\nkill -USR2 $(cat pid)\n")
+        (folder / "systemctl").chmod(0o755)
+        command = "./systemctl reload-or-restart haproxy"
+    settings = {"template": {"contents": contents, "destination": str(out)}}
+    if reload == "command":
+        settings["template"]["command"] = command
+        out.write_text(contents.replace('{{ key "app/mode" }}', first))
+        proxy = subprocess.Popen(argv, cwd=folder)
+        request.addfinalizer(proxy.wait)
+        request.addfinalizer(proxy.terminate)
+    else:
+        how = number if reload == "reload_signal" else command
+        settings["exec"] = {"command": argv, reload: how}
+    put(agent, app__mode=first)
     block = rollout(port, "a", healthy={"timeout": "15s"})
-    tool = start("a", template={"contents": contents}, exec=child, rollout=block)
+    request.addfinalizer(start("a", rollout=block, **settings).end)
     until_statuses(agent, "current")
     for value, status in ((free_port(), 0), (agent.ports["http"], 2)):
         put(agent, app__mode=str(value))
         done = agent.run("rollout", "wait", PREFIX)
         assert done.returncode == status, done
     state, _ = until_statuses(agent, "failed")
-    assert state["Reason"] == "haproxy has rejected the reload"
-    tool.end()
+    assert state["Reason"] == f"{name} has rejected the reload"

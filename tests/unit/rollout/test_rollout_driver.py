@@ -2,47 +2,47 @@
 
 import asyncio
 import itertools
+from random import Random
+from types import SimpleNamespace
 
 from pyconsul.testing import run_agent
 from pyconsul_client.options import resolve
 from pyconsul_client.rollout.stamps import Candidate, Input, Mark, Memory
 from pyconsul_support.runtime.daemon import background
 from pyconsul_toolkit.agent_link import AgentLink
-from pyconsul_toolkit.rollout.driver import Rollout, make_host
+from pyconsul_toolkit.rollout.core import Host
+from pyconsul_toolkit.rollout.driver import Rollout, make_rules
+from pyconsul_toolkit.rollout.messages import Apply
 from pyconsul_toolkit.workload_settings import RolloutBlock
-
-
-class Target:
-    tool = None
-
-    def __init__(self):
-        self.accepted = asyncio.Event()
-
-    async def apply(self, data, *, on_trial):
-        return False
-
-    def accept(self, data):
-        self.accepted.set()
 
 
 def test_a_timer_that_expires_during_a_step_is_not_lost():
     async def roll_out(url):
-        block, target = RolloutBlock({"lock": "r"}), Target()
+        block, accepted = RolloutBlock({"lock": "r"}), asyncio.Event()
         link = AgentLink(resolve({}, address=url), lambda *_: None)
         old, new = (
             Candidate(text, {"templates": Input(Mark(text), text)})
             for text in ("old", "new")
         )
-        host = make_host(block, None, old, Memory(), splay_s=0, is_brief=False)
+        held = SimpleNamespace(memory=Memory(), with_secrets=None)
+        tool = SimpleNamespace(held=held, problem_of=None)
+        host = Host("a", make_rules(block, 0), old, tool, Random())
         host.adopt(old)
-        rollout = Rollout(block, host, target, link, None)
+
+        def perform(action):
+            if isinstance(action, Apply):
+                host.applied(changed=False)
+            else:
+                accepted.set()
+
+        rollout = Rollout(block, host, tool, link, None, Random(), perform, None)
         # Each reading is later than the random delay before a claim.
         rollout._now = itertools.count(0, 0.02).__next__
         # A session's requests would wake the driver, and hide a lost timer.
         rollout._keep_session, host.session = asyncio.Event().wait, "session"
         async with link.client, background(rollout.run()), asyncio.timeout(60):
-            rollout.propose(new)
-            await target.accepted.wait()
+            host.propose(new)
+            await accepted.wait()
         return host.accepted.data
 
     with run_agent() as agent:

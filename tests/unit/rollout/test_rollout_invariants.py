@@ -193,8 +193,8 @@ def ignore_other_trials(patch):
 def forget_interruptions(patch):
     def parting(host, shared):
         trial = shared.ledger.trial
-        if trial is not None and host._own.key in trial.members:
-            shared = shared.with_member(host._own.key, None)
+        if trial is not None and host.own.key in trial.members:
+            shared = shared.with_member(host.own.key, None)
         return shared.with_state(shared.state.without([host.session]))
 
     patch.setattr(core.Host, "parting", parting)

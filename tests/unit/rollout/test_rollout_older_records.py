@@ -15,7 +15,7 @@ from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_client.rollout.ledger import Failure, Shared, Trial
 from pyconsul_client.rollout.overview import Overview
 from pyconsul_client.rollout.records import state_key
-from pyconsul_client.rollout.stamps import Mark
+from pyconsul_client.rollout.stamps import Candidate, Input, Mark
 from pyconsul_envconsul.cache import Cache
 from pyconsul_template.data.held import HeldViews
 from pyconsul_toolkit.rollout.decision import decide
@@ -27,6 +27,10 @@ SAMPLE = json.loads(
 PAIRS = msgspec.convert(SAMPLE["keys"], list[KVPair])
 BAD = next(pair for pair in PAIRS if pair.key == "app/MODE")
 MARKS = {"prefix:app/": Mark("new", BAD.modify_index)}
+
+
+def read_at(version):
+    return Candidate(None, {n: Input(m, "") for n, m in MARKS.items()}, version)
 
 
 def written(shared, older=lambda state: state):
@@ -56,10 +60,13 @@ def test_the_halt_holds_until_a_later_change_or_a_resume(is_start):
     overview, version = Overview.of(PREFIX, PAIRS), BAD.modify_index
     for shared in (overview.shared, written(overview.shared)):
         assert (
-            decide(shared, MARKS, {}, version, is_start=is_start).waits_for == "failure"
+            decide(shared, read_at(version), {}, is_start=is_start).waits_for
+            == "failure"
         )
-        assert decide(shared, MARKS, {}, version + 9, is_start=is_start).action == "try"
-    assert decide(written(overview.resumed()), MARKS, {}, version).action == "try"
+        assert (
+            decide(shared, read_at(version + 9), {}, is_start=is_start).action == "try"
+        )
+    assert decide(written(overview.resumed()), read_at(version), {}).action == "try"
 
 
 def test_the_lock_keeps_its_format():
@@ -70,16 +77,16 @@ def test_the_lock_keeps_its_format():
 def test_an_older_command_resumes_a_failure_of_the_ledger():
     failed = Shared().failed(Failure(version=15, changed=MARKS))
     assert written(failed).state.blocks(15)
-    assert decide(written(failed), MARKS, {}, 15).waits_for == "failure"
+    assert decide(written(failed), read_at(15), {}).waits_for == "failure"
     resumed = written(failed, lambda s: replace(s.started(15), failed_versions=()))
-    assert decide(resumed, MARKS, {}, 15).action == "try"
+    assert decide(resumed, read_at(15), {}).action == "try"
 
 
 def test_an_older_command_aborts_a_trial():
     begun = Shared().begun(Trial(id=1, version=15, changed=MARKS))
     aborted = written(begun, lambda s: replace(s.with_failed(15), halt="aborted"))
     assert aborted.ledger.trial is None
-    assert decide(aborted, MARKS, {}, 15).failure.is_aborted
+    assert decide(aborted, read_at(15), {}).failure.is_aborted
 
 
 def test_the_caches_open(tmp_path):

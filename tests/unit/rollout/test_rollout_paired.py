@@ -1,7 +1,7 @@
 """A host that is healthy without a rollout is also healthy with one."""
 
 import pytest
-from rollout_pairs import compare, random_events
+from rollout_pairs import OutageError, compare, random_events
 from scale import scaled
 
 pytestmark = pytest.mark.long
@@ -29,3 +29,10 @@ def test_a_failed_key_does_not_lock_the_hosts_out_after_a_rotation(seed):
 def test_a_new_host_reads_nested_keys_at_the_released_version():
     fleet = compare(1, ["nested_key", 10, "deploy"], has_history=True, bake_s=3600)
     assert [host.values.get("port") for host in fleet.hosts[3:]].count("80") == 2
+
+
+def test_new_hosts_must_try_a_failed_version_if_they_have_no_other():
+    events = ["good_key", 10, "database_outage", 30, "deploy"]
+    compare(0, events, has_history=False, bake_s=3600)
+    with pytest.raises(OutageError):
+        compare(0, events, has_history=False, bake_s=3600, starts_early=False)

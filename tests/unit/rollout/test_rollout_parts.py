@@ -9,13 +9,11 @@ from pyconsul_client.errors import LockConflictError, SettingsError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_client.rollout.ledger import Failure, Shared
 from pyconsul_client.rollout.records import decode_state
-from pyconsul_client.rollout.stamps import Mark
+from pyconsul_client.rollout.stamps import KeySource, Mark, Memory
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_support.settings import schema
 from pyconsul_toolkit import common
-from pyconsul_toolkit.rollout.decision import decide
 from pyconsul_toolkit.rollout.driver import make_rules
-from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.supervisor_rules import (
     DRAIN,
     EXIT,
@@ -105,17 +103,20 @@ def test_keys_of_single_hosts_do_not_give_each_host_an_attempt():
     bad = {"prefix:app/": Mark("bad")}
     failure = Failure(version=0, changed=bad | {"key:a": Mark("new")})
     marks = bad | {"key:b": Mark("new")}
-    assert decide(Shared().failed(failure), marks, {}, 0).waits_for == "failure"
+    assert Shared().failed(failure).failure_of(marks, marks, 0) == failure
 
 
 def test_a_version_changes_only_with_the_keys():
-    versions = Versions()
-    versions.update("absent", 0, 0, index=90)
-    versions.update("keys", 2, 10, index=10)
-    assert versions.of(["absent", "keys"]) == 10
-    versions.update("keys", 1, 5, index=20)  # A deletion.
-    versions.update("keys", 1, 5, index=5)  # Its tombstone is discarded.
-    assert versions.of(["absent", "keys"]) == 20
+    known = None
+    for indexes, read_index, version in [
+        ({}, 7, 0),
+        ({"a": 5, "b": 10}, 10, 10),
+        ({"a": 5}, 20, 20),  # A deletion.
+        ({"a": 5}, 5, 20),  # Its tombstone is discarded.
+        ({}, 30, 30),
+    ]:
+        known = Memory().key_input(KeySource("", True), indexes, read_index, (), known)
+        assert known.version == version
 
 
 def test_the_state_of_another_cluster_blocks_nothing():

@@ -18,6 +18,7 @@ from fleet_probes import outcome
 from pyconsul_client.records import AgentService
 from pyconsul_toolkit.registration import Registration
 from pyconsul_toolkit.rollout.health import AgentCheck, AgentChecks, Health
+from pyconsul_toolkit.rollout.workers import proxy_of
 from pyconsul_toolkit.workload_settings import RegisterBlock, RolloutHealthBlock
 
 INCOMPLETE = "holds: Prometheus warns that the result is incomplete"
@@ -150,7 +151,25 @@ def test_the_registrations_result_from_before_a_reload_does_not_count(tmp_path):
         assert await registration.measure() == ""
         (tmp_path / "broken").touch()
         return await Health(
-            RolloutHealthBlock({}), None, registration, time.time
+            RolloutHealthBlock({}), None, registration, time.time, time.time()
         ).measure()
 
     assert asyncio.run(measure()) is False
+
+
+@pytest.mark.parametrize(
+    ("command", "proxy"),
+    [
+        ("sudo -n /bin/systemctl reload haproxy.service", "haproxy"),
+        ("kill -USR2 $(cat /run/haproxy.pid)", "haproxy"),
+        ("nginx -t && service nginx reload || true", "nginx"),
+        ("kill -s HUP $CHILD_PID", "nginx"),
+        ("systemctl reload haproxy-exporter", ""),
+        ("kill -HUP $(cat /run/haproxy.pid)", ""),
+        ("kill -HUP $(cat /run/nginx-exporter.pid)", ""),
+        ("ssh edge systemctl reload nginx", ""),
+        ("update-haproxy-maps", ""),
+    ],
+)
+def test_only_the_reload_of_a_local_proxy_needs_a_new_worker(command, proxy):
+    assert proxy_of(command) == proxy

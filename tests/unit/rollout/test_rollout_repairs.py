@@ -236,7 +236,7 @@ def test_a_bad_edit_of_each_hosts_own_template_is_tried_once():
 
 
 @pytest.mark.parametrize("text", ["first", "fixed"], ids=["undone", "corrected"])
-def test_a_key_that_failed_with_an_edit_waits_for_that_edit_to_change(text):
+def test_a_key_that_failed_with_an_edit_gets_a_trial_without_it(text):
     fleet = Fleet(3, CANARY, tools=(TemplateProcess,), has_templates=True)
     canary = fleet.hosts[0]
     fleet.operate("paused")
@@ -249,8 +249,7 @@ def test_a_key_that_failed_with_an_edit_waits_for_that_edit_to_change(text):
     assert fleet.run(60, lambda: fleet.shared.state.halt)
     for host in fleet.hosts:
         host.read_data()
-    fleet.run(60)
-    assert (tried(fleet, "new"), fleet.overview.word) == ({canary.name}, "failed")
+    assert fleet.run(60, lambda: runners(fleet, "new") == fleet.hosts[1:])
     canary.text = text
     canary.reload()
     assert reaches_all(fleet, "new")
@@ -264,8 +263,9 @@ def test_a_rotated_secret_arrives_without_the_failed_key(source, command):
     fleet.put("new")
     fleet.run(40)
     fleet.put_secret(source, "rotated")
-    fleet.run(40)
-    assert [values for *_, values in fleet.tried] == [("new",), *[("good 0",)] * 2]
+    fleet.run(80)
+    values = [value for *_, (value,) in fleet.tried]
+    assert values == ["new", "good 0", "good 0", "new"]
     assert {host.running[source] for host in fleet.hosts} == {("rotated",)}
     assert fleet.overview.word == "failed"
     if command == "revert":

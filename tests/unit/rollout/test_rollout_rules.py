@@ -1,9 +1,11 @@
 """The four rules of the reference, in chosen situations."""
 
 import pytest
+from msgspec.structs import replace
 from rollout_fleet import Fleet
 from rollout_operator import revert
 from rollout_tools import APP, COUNTED, EXTRA, VERSIONED, TemplateProcess
+from scale import scaled
 
 from pyconsul_client.rollout.next_step import next_step
 from pyconsul_toolkit.rollout.host.members import REPLACEMENTS
@@ -82,11 +84,11 @@ def test_a_key_and_a_secret_that_only_work_together_are_released(source, order):
 def test_a_secret_that_failed_with_a_key_is_tried_alone():
     fleet = Fleet(2, QUICK, secrets=(VERSIONED,), wait_s=2)
     fleet.put("bad 1")
-    for value in ("first", "second"):
+    for count, value in enumerate(("first", "second"), 1):
         fleet.put_secret(VERSIONED, value)
         fleet.run(50)
         assert {host.running[VERSIONED] for host in fleet.hosts} == {(value,)}
-    assert [values for *_, values in fleet.tried].count(("bad 1",)) == 1
+        assert [values for *_, values in fleet.tried].count(("bad 1",)) == count
 
 
 def test_a_deletion_that_failed_and_was_undone_gets_another_trial():
@@ -143,14 +145,82 @@ def test_keys_are_shown_as_failed_during_the_trial_of_a_secret(is_revoked):
     )
 
 
-@pytest.mark.parametrize(("seconds", "word"), [(0, "running"), (15, "failed")])
-def test_a_stopped_canary_fails_a_change_only_if_it_was_measured(seconds, word):
-    fleet = Fleet(2, Rules(timeout_s=20, steps=SLOW.steps))
+def stop_canaries(fleet, count, seconds=0, *, is_graceful=False):
+    for _ in range(count):
+        assert fleet.run(90, lambda: ("new",) in fleet.running())
+        fleet.run(seconds)
+        canary = next(host for host in fleet.hosts if host.core and host.core.turn)
+        canary.stop(is_graceful=is_graceful)
+
+
+@pytest.mark.parametrize(
+    ("count", "seconds", "is_graceful", "word"),
+    [
+        (1, 0, False, "running"),
+        (2, 0, False, "failed"),
+        (2, 0, True, "running"),
+        (2, 15, True, "failed"),
+    ],
+)
+def test_a_canary_that_stops_before_its_verdict_is_replaced_unless_that_recurs(
+    count, seconds, is_graceful, word
+):
+    fleet = Fleet(3, Rules(timeout_s=20, steps=SLOW.steps))
     fleet.broken = {"new"}
     fleet.put("new")
-    assert fleet.run(10, lambda: ("new",) in fleet.running())
-    fleet.run(seconds)
-    next(host for host in fleet.hosts if host.core.turn).stop(is_graceful=True)
+    stop_canaries(fleet, count, seconds, is_graceful=is_graceful)
     fleet.broken = set()
     fleet.run(60)
-    assert (fleet.overview.word, bool(fleet.overview.trial)) == (word, not seconds)
+    assert fleet.overview.word == word
+    assert fleet.running().count(("new",)) == (word == "running")
+
+
+@pytest.mark.parametrize("source", [VERSIONED, COUNTED])
+def test_a_secret_that_passes_alone_gives_the_failed_key_another_trial(source):
+    fleet = Fleet(3, QUICK, secrets=(source,))
+    fleet.broken = {"new"}
+    fleet.put("new")
+    fleet.run(30)
+    fleet.put_secret(source, "unrelated")
+    fleet.run(60)
+    assert fleet.overview.word == "failed"
+    fleet.broken = set()
+    fleet.put_secret(source, "needed")
+    assert settles(fleet)
+    assert fleet.all_run("new")
+
+
+@pytest.mark.long
+def test_the_retry_of_a_key_holds_back_no_secret_and_invites_no_release():
+    rules = replace(SLOW, steps=(Step(1),), needs_promotion=True)
+    fleet = Fleet(4, rules, secrets=(VERSIONED,))
+    fleet.broken = {"new"}
+    fleet.put("new")
+    fleet.run(30)
+    fleet.broken = set()
+    fleet.put_secret(VERSIONED, "rotated", lag=1e9)
+    fleet.hosts[0].read_data()
+    assert fleet.run(30, lambda: fleet.operate("promoted"))
+    assert fleet.run(30, lambda: ("new",) in fleet.running())
+    assert next_step(fleet.overview).action == "revert"
+    for host in fleet.hosts:
+        host.read_data()
+    fleet.run(30)
+    assert {host.running[VERSIONED] for host in fleet.hosts} == {("rotated",)}
+    assert fleet.running().count(("new",)) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_failed_key", [False, True])
+@pytest.mark.parametrize("bake_s", [15, 86400])
+def test_hosts_recover_from_a_rotation_without_overlap_in_any_bake_time(
+    bake_s, has_failed_key
+):
+    rules = replace(SLOW, steps=(Step(1, bake_s=bake_s),))
+    fleet = Fleet(scaled(6, 40), rules, secrets=(VERSIONED,))
+    if has_failed_key:
+        fleet.put("bad 1")
+        fleet.run(20)
+    fleet.put_secret(VERSIONED, "rotated")
+    fleet.broken = {"0"}
+    assert fleet.run(30, lambda: all(host.is_healthy for host in fleet.hosts))

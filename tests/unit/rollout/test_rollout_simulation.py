@@ -8,7 +8,15 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet, OlderHost
-from rollout_tools import APP, COUNTED, EXTRA, ROTATED, VERSIONED
+from rollout_tools import (
+    APP,
+    COUNTED,
+    EXTRA,
+    ROTATED,
+    SEALED,
+    VERSIONED,
+    TemplateProcess,
+)
 from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
@@ -112,8 +120,8 @@ def test_a_canary_that_becomes_unhealthy_halts_the_rollout():
 
 
 @pytest.mark.parametrize("is_graceful", [True, False], ids=["stopped", "killed"])
-@pytest.mark.parametrize("has_caches", [True, False], ids=["cache", "no cache"])
-def test_a_restarted_canary_retries_once(is_graceful, has_caches):
+@pytest.mark.parametrize("has_caches", [True, SEALED], ids=["cache", "no cache"])
+def test_a_restarted_canary_replaces_itself_once(is_graceful, has_caches):
     fleet = Fleet(4, replace(CANARY, timeout_s=60), has_caches=has_caches)
     host = canary(fleet, "bad 1")
     for count in (1, 2):
@@ -122,7 +130,14 @@ def test_a_restarted_canary_retries_once(is_graceful, has_caches):
         host.stop(is_graceful=is_graceful, back_in=1)
     fleet.run(300)
     assert tries(fleet, "bad 1") == [host.name] * 2
-    assert fleet.overview.explanation.endswith("stopped twice during its trial.")
+    assert fleet.overview.explanation.endswith("repeatedly stopped during its trial.")
+
+
+def test_a_killed_canary_that_has_lost_its_state_is_replaced_by_one_host():
+    fleet = Fleet(4, replace(CANARY, timeout_s=20))
+    canary(fleet, "bad 1").stop(is_graceful=False, back_in=1)
+    fleet.run(120)
+    assert (len(tries(fleet, "bad 1")), fleet.overview.word) == (2, "failed")
 
 
 def test_a_good_change_survives_one_restart_of_its_canary():
@@ -136,15 +151,6 @@ def test_a_fix_does_not_wait_for_a_killed_canary_that_has_returned():
     canary(fleet, "bad 1").stop(is_graceful=False, back_in=1)
     fleet.put("good 2")
     assert fleet.run(2 * SESSION_TTL + 10, lambda: tries(fleet, "good 2"))
-
-
-def test_a_canary_that_never_was_healthy_and_does_not_return_fails_the_change():
-    fleet = Fleet(3, CANARY)
-    canary(fleet, "good 1").stop(is_graceful=False)
-    assert fleet.run(60, lambda: "which has stopped" in fleet.overview.stage)
-    fleet.run(300)
-    assert fleet.running() == [("good 0",)] * 2
-    assert "did not return" in fleet.overview.explanation
 
 
 def test_a_host_that_is_cut_off_keeps_its_slot_until_its_verdict():
@@ -165,7 +171,7 @@ def test_hosts_that_are_stopped_while_unhealthy_halt_a_released_change():
 
     def supervise():
         for host in [*fleet.applying]:
-            if host.core.turn.failed_probes > 3:
+            if host.core.turn.failing_s > 10:
                 host.stop(is_graceful=True, back_in=1)
 
     fleet.run(200, supervise)
@@ -346,14 +352,14 @@ def test_a_fleet_that_starts_with_a_change_proves_it_on_one_host(value):
 
 @pytest.mark.parametrize("has_rolled_back", [True, False])
 def test_a_waiting_host_uses_its_files_unless_a_trial_has_left_them(has_rolled_back):
-    fleet = Fleet(3, WAITING)
-    host = canary(fleet, "bad 1")
-    fleet.run(60 * has_rolled_back)
-    host.stop(is_graceful=False)
-    fleet.run(200)
+    options = {"secrets": (COUNTED,), "has_caches": SEALED, "tools": [TemplateProcess]}
+    fleet = Fleet(1, WAITING, **options)
+    (host,) = fleet.hosts
+    fleet.put_secret(COUNTED, "bad 1")
+    fleet.run(60 if has_rolled_back else 5)
+    host.stop(is_graceful=False, back_in=60)
     fleet.operate("paused")
-    host.start()
-    fleet.run(5)
+    fleet.run(65)
     assert (host.running, host.uses_files) == (None, has_rolled_back)
 
 
@@ -505,6 +511,6 @@ def test_unknown_health_is_no_reason_for_a_rollback():
     core = canary(fleet, "bad 1").core
     fleet.run(4)
     for now in range(math.ceil(fleet.now), 100):
-        core.probed(now, None)
+        core.measured(now, None)
         core.tick(now)
     assert not core.actions

@@ -14,7 +14,7 @@ from pyconsul_client.rollout.overview import Overview
 from pyconsul_client.rollout.records import PROTOCOL, HostRecord
 from pyconsul_client.rollout.stamps import Candidate, Input, Mark, stamp_of_keys
 from pyconsul_client.rollout.verdict import judge
-from pyconsul_toolkit.rollout.decision import decide_about, vouched
+from pyconsul_toolkit.rollout.decision import decide, vouched
 from pyconsul_toolkit.rollout.host.admission import Admission
 from pyconsul_toolkit.rollout.host.numbering import Numbering
 from pyconsul_toolkit.rollout.messages import Start
@@ -34,7 +34,7 @@ def reading(indexes):
 
 
 def at_start(shared, candidate, accepted=None):
-    return decide_about(shared, candidate, accepted, is_start=True)
+    return decide(shared, candidate, accepted, is_start=True)
 
 
 @pytest.mark.parametrize("seed", range(6))

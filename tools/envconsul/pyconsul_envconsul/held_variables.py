@@ -17,14 +17,12 @@ from pyconsul_client.rollout.stamps import (
     Input,
     Inputs,
     KeySource,
-    Mark,
     Memory,
     key_source,
     secret_input,
     secret_source,
-    stamp_of_keys,
+    version_of,
 )
-from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
 from .environment import collect
@@ -73,7 +71,6 @@ class HeldVariables:
         self._config = config
         self._results: Results = {}
         self._inputs: Inputs = {}
-        self._versions = Versions()
         self._cached: tuple[Variables, Mapping[str, str]] = {}, {}
         self._has_cache = False
         self.has_inputs = False
@@ -111,12 +108,7 @@ class HeldVariables:
                 name = secret_source(source.request.target, requests)
                 requests[name] = source.request
         self.requests = requests
-        for query, keys in results.items():
-            # The indexes of another datacenter are not comparable.
-            if isinstance(keys, KeyValues) and "dc" not in dict(query[1]):
-                newest = max(keys.indexes, default=0)
-                self._versions.update(query, len(keys), newest, keys.read_index)
-        candidate = self._candidate(from_consul, results, self._versions.of(results))
+        candidate = self._candidate(from_consul, results)
         if (candidate.data, candidate.reads) != (self.newest.data, self._inputs):
             self.newest, self._inputs = candidate, dict(candidate.reads)
 
@@ -155,9 +147,7 @@ class HeldVariables:
         """
         if not (self._has_cache or self._is_offline):
             return None
-        return self._candidate(
-            self._cached[0], self._with_cached(), self.memory.version
-        )
+        return self._candidate(self._cached[0], self._with_cached())
 
     def cached_inputs(self) -> Inputs | None:
         """Return the inputs that the host had accepted when it wrote its cache."""
@@ -183,7 +173,8 @@ class HeldVariables:
         for query, name in self._secret_sources().items():
             if query[0] in secrets:
                 secret = Secret(data=msgspec.Raw(secrets[query[0]].encode()))
-                if name in accepted and accepted[name].digest == self.digest(secret):
+                digest = secret_input(secret.fields(str), self.memory).digest
+                if name in accepted and accepted[name].digest == digest:
                     results[query] = secret
         return results
 
@@ -199,26 +190,19 @@ class HeldVariables:
             if name in found.secrets:
                 results[query] = found.secrets[name]
         if uses_cache:
-            return self._candidate(self._cached[0], results, self.memory.version)
+            return self._candidate(self._cached[0], results)
         for query in results:
             if (source := _key_source(query)) and source.name in found.keys:
                 pairs = found.keys[source.name]
                 keys = KeyValues((pair.key, pair.raw) for pair in pairs)
                 keys.indexes = [pair.modify_index for pair in pairs]
                 results[query] = keys
-        read = (keys for keys in results.values() if isinstance(keys, KeyValues))
-        version = max((max(keys.indexes, default=0) for keys in read), default=0)
-        from_consul = self._collect(self._config.sources, results)
-        return self._candidate(from_consul, results, version)
+        return self._candidate(self._collect(self._config.sources, results), results)
 
     def with_secrets(self, data: Held, newest: Held) -> Held:
         """Return ``data``, but with the static secrets of ``newest``."""
         keys = data.variables if data.keys is None else data.keys
         return newest._replace(variables={**keys, **newest.from_vault}, keys=data.keys)
-
-    def digest(self, secret: Secret | None) -> str:
-        """Return the digest of a static secret."""
-        return secret_input(secret and secret.fields(str), self.memory).digest
 
     def cache_content(self) -> tuple[Variables, Mapping[str, str]] | None:
         """Return the accepted variables from Consul and the secrets, if any."""
@@ -240,9 +224,7 @@ class HeldVariables:
         """Return what the cache must keep in addition to the data."""
         return msgspec.json.encode(self.memory)
 
-    def _candidate(
-        self, from_consul: Variables, results: Results, version: int | None
-    ) -> Candidate[Held]:
+    def _candidate(self, from_consul: Variables, results: Results) -> Candidate[Held]:
         config, inputs, secrets = self._config, Inputs(), dict[str, str]()
         for query in dict.fromkeys(source.query for source in config.sources):
             if (source := _key_source(query)) is None:
@@ -251,27 +233,23 @@ class HeldVariables:
                 inputs[source.name] = self._input(source, results[query])
             elif source.name in self.memory.accepted:  # The variables are the cache's.
                 inputs[source.name] = self.memory.accepted[source.name]
-        names = {request: name for name, request in self.requests.items()}
-        for each in config.secrets:
-            if each.request in names and each.query in results:
-                secret: Secret | None = results[each.query]
-                fields = secret and secret.fields(str)
-                inputs[names[each.request]] = secret_input(fields, self.memory)
+        for query, name in self._secret_sources().items():
+            if query in results:
+                secret: Secret | None = results[query]
+                inputs[name] = secret_input(secret and secret.fields(str), self.memory)
                 if secret is not None:
-                    secrets[each.query[0]] = bytes(secret.data).decode()
+                    secrets[query[0]] = bytes(secret.data).decode()
         keys = {k: v for k, v in from_consul.items() if k not in self.live}
         from_vault = self._collect(config.secrets, results)
         held = {k: v for k, v in from_vault.items() if k not in self.live}
+        is_read = all(source.query in results for source in config.sources)
+        version = version_of(inputs) if is_read else self.memory.version
         return Candidate(Held(keys | held, keys, secrets, held), inputs, version)
 
     def _input(self, source: KeySource, keys: KeyValues) -> Input:
         indexes = dict(zip((key for key, _ in keys), keys.indexes, strict=True))
-        stamp = stamp_of_keys(indexes.items())
         known = self._inputs.get(source.name)
-        if known is not None and known.mark and known.mark.stamp == stamp:
-            return known
-        index = source.index_of(keys.indexes, keys.read_index)
-        return Input(Mark(stamp, index), self.memory.digest([*keys]), indexes)
+        return self.memory.key_input(source, indexes, keys.read_index, keys, known)
 
     def _collect(self, sources: Sequence[Source], results: Results) -> Variables:
         return collect(

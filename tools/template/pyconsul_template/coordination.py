@@ -128,6 +128,7 @@ class Coordination:
         # A key that the newest version lacks must not end the tool before its choice.
         if self._is_on_trial or (runner.is_held and not self._settings.once):
             runner.on_error = self._trial.note_error
+        runner.delivery.commands.on_reload = self.adapter.children.reloading
         runner.on_template_reload = self._reloaded.set
         if is_reload:
             self._reloaded.set()

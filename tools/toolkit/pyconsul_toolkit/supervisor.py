@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 from pyconsul_support.platform import signals
@@ -54,8 +54,8 @@ class Supervisor:
         """Why the child has not been notified of the last change, if that failed."""
         self.on_running: Callable[[bool], None] = lambda _: None
         """Called with ``True`` when a child starts, and ``False`` when it exits."""
-        self.on_reload: Callable[[int, int], None] = lambda _pid, _number: None
-        """Called before the child is sent its reload signal."""
+        self.on_reload: Callable[[str, int], Awaitable[None]] | None = None
+        """Called before a reload, with its signal's name or command, and the PID."""
         self.on_drain: Callable[[], None] = self.drained
         """Called to start a drain, if the rules ask for one."""
         self.on_kill: Callable[[], None] = lambda: None
@@ -210,9 +210,10 @@ class Supervisor:
         now = self._loop.time
         while not self._pacing.is_ready(now(), handling := process.handling(number)):  # noqa: ASYNC110
             await asyncio.sleep(RELOAD_POLL_S)
+        if self.on_reload is not None:
+            await self.on_reload(signals.name_of(number), process.pid)
         if not self.core.is_ending:
             self._say(f"sending the child {signals.name_of(number)}")
-            self.on_reload(process.pid, number)
             process.send(number)
             self._pacing = ReloadPacing(now(), handling)
 

@@ -123,6 +123,8 @@ class Child(Supervisor):
         command, failures = self.plan.reload_command, 0
         while command is not None and (failures or self._must_reload.is_set()):
             self._must_reload.clear()
+            if self.on_reload is not None and self.pid:
+                await self.on_reload(str(command), self.pid)
             try:
                 await run_command(command, {**self._consul, "CHILD_PID": str(self.pid)})
             except CommandError as error:

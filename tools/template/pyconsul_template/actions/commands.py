@@ -12,7 +12,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -98,6 +98,8 @@ class Commands:
         self._haproxies: dict[str, Haproxy] = {}
         self.errors: dict[Command, str] = {}
         """The error of each command whose last run failed."""
+        self.on_reload: Callable[[str, int, list[str]], Awaitable[None]] | None = None
+        """Gets a command, the PID 0 and the changed files before each run."""
         self.has_delayed_reload = False
         self.failures = 0
         """The number of failed runs."""
@@ -250,6 +252,8 @@ class Commands:
         async with AsyncExitStack() as reloads:
             for address in {c.plan.haproxy for c in due.files.values()} - {""}:
                 await reloads.enter_async_context(self.haproxy(address).reload())
+            if self.on_reload is not None:
+                await self.on_reload(str(command), 0, [*map(str, due.files)])
             await run_command(command, environment)
 
     async def _roll_back(self, command: Command, due: _ScheduledCommand) -> None:

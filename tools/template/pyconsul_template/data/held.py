@@ -24,14 +24,13 @@ from pyconsul_client.rollout.stamps import (
     Memory,
     secret_input,
     secret_source,
-    stamp_of_pairs,
     stamp_of_templates,
+    version_of,
 )
 from pyconsul_template.data.source import QueryResult, ViewsLike
 from pyconsul_template.data.template_texts import Texts
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_toolkit.rollout.messages import Recalled
-from pyconsul_toolkit.rollout.versions import Versions
 from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
 Results = dict[Query, Any]
@@ -105,7 +104,6 @@ class HeldViews:
         self._recalled: list[Snapshot] = []
         self._asked: dict[Query, bool] = {}
         """Whether each call of ``on_missing`` has had its result."""
-        self._versions = Versions()
 
     @property
     def texts(self) -> Texts:
@@ -171,7 +169,6 @@ class HeldViews:
             del self._results[query]
             self._credentials.pop(query, None)
             self._forget(query)
-        self._versions.keep(self._newest)
 
     def changed(self, query: Query) -> None:
         """Handle a new result of a live query."""
@@ -187,7 +184,7 @@ class HeldViews:
     def snapshot(self) -> Snapshot:
         """Return the newest results, as the same object until they change."""
         if not self._is_proposed:
-            version = self._versions.of(self._newest)
+            version = version_of(self._inputs)
             self._proposed = Candidate(dict(self._newest), dict(self._inputs), version)
             self._is_proposed = True
         return self._proposed
@@ -228,10 +225,6 @@ class HeldViews:
         """Return ``data``, but with the static secrets of ``newest``."""
         return data | {q: d for q, d in newest.items() if isinstance(q, VaultQuery)}
 
-    def digest(self, secret: Secret | None) -> str:
-        """Return the digest of a static secret."""
-        return secret_input(secret and secret.fields(str), self.memory).digest
-
     # Earlier data
 
     def dump(self) -> bytes | None:
@@ -261,11 +254,7 @@ class HeldViews:
         """Return the newest results, but with the cached ones where there are any."""
         if self._cached is None:
             return None
-        known = self._fallback = Candidate({}, {}, self.memory.version)
-        for query in self._results | self._newest:
-            if not self._restore(query, known) and query in self._newest:
-                self._add(known, query, self._newest[query])
-        return known
+        return self.recalled(Recalled({}, {}), uses_cache=True)
 
     def cached_inputs(self) -> Inputs | None:
         """Return the inputs that the host had accepted when it wrote its cache."""
@@ -278,20 +267,19 @@ class HeldViews:
 
     def recalled(self, found: Recalled, *, uses_cache: bool) -> Snapshot:
         """Return the cached or the newest results, but with those in ``found``."""
-        known: Snapshot = Candidate({}, {}, self.memory.version if uses_cache else 0)
+        known: Snapshot = Candidate({}, {}, self.memory.version)
         if uses_cache:
             self._fallback = known
         else:
             self._recalled = [*self._recalled[-1:], known]
-        for query, data in self._newest.items():
-            if uses_cache and self._restore(query, known):
+        for query in self._results | self._newest:
+            if (uses_cache and self._restore(query, known)) or not self.holds(query):
                 continue
+            data = self._newest[query]
             if (pairs := found.keys.get(name := self._name(query))) is not None:
                 data = _result(query, pairs)
             self._add(known, query, found.secrets.get(name, data))
-            if query.kind in _TYPES:
-                indexes = (pair.modify_index for pair in _pairs(data))
-                known.version = max(known.version or 0, *indexes, 0)
+        known.version = known.version if uses_cache else version_of(known.reads)
         return known
 
     def _awaits_history(self, query: Query) -> bool:
@@ -345,8 +333,9 @@ class HeldViews:
 
     def _hold(self, query: Query, data: Any, index: int) -> Any:
         """Record the newest value of a held query; return the one to show."""
-        if query.kind in _TYPES:
-            data, index = self._without_records(query, data, index)
+        source = self._source(query) if query.kind is Kind.KV_PAIRS else None
+        if source and source.covers(f"{self._prefix}/"):
+            data, index = source.without_records(_pairs(data), self._prefix), 0
         name, is_first = self._name(query), query not in self._newest
         newest = self._input(query, data, index)
         is_changed = newest is not self._inputs.get(name)
@@ -420,25 +409,11 @@ class HeldViews:
             stamp = stamp_of_templates(sorted(data.values()), self._prefix)
             return Input(Mark(stamp), digest)
         pairs = _pairs(data)
-        stamp = stamp_of_pairs(pairs)
-        if known is not None and known.mark and known.mark.stamp == stamp:
-            return known
-        index = self._source(query).index_of([p.modify_index for p in pairs], index)
-        content = [(p.key, p.value, p.flags, p.session) for p in pairs]
         indexes = {pair.key: pair.modify_index for pair in pairs}
-        return Input(Mark(stamp, index), self.memory.digest(content), indexes)
-
-    def _without_records(self, query: Query, data: Any, index: int) -> tuple[Any, int]:
-        """Record the version of a KV result; return it without the rollout's keys."""
-        source, pairs = self._source(query), _pairs(data)
-        if source.is_prefix and source.covers(f"{self._prefix}/"):
-            data = pairs = source.without_records(pairs, self._prefix)
-            index = 0
-        newest = max((pair.modify_index for pair in pairs), default=0)
-        # The indexes of another datacenter are not comparable.
-        if not source.datacenter:
-            self._versions.update(query, len(pairs), newest, max(index, newest))
-        return data, index
+        content = ((p.key, p.value, p.flags, p.session) for p in pairs)
+        return self.memory.key_input(
+            self._source(query), indexes, index, content, known
+        )
 
 
 def _result(query: Query, pairs: list[KVPair]) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -21,13 +22,15 @@ from pyconsul_client.rollout.stamps import Candidate, key_source
 from pyconsul_client.watches.debounce import Burst
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
-from ..registration import Registration
+from ..registration import Registration, instance_id
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .children import Children
-from .driver import PROBE_S, RETRY_MAX_S, RETRY_S, ApplyError, Rollout, make_host
+from .core import Host
+from .driver import PROBE_S, RETRY_MAX_S, RETRY_S, Rollout, make_rules
+from .messages import Accept, Action, Apply, Remember, Start, Stop
 from .restart_cache import RestartCache
 from .status import RolloutStatus
-from .tool import Tool
+from .tool import Progress, Tool
 
 T = TypeVar("T")
 
@@ -41,6 +44,8 @@ OFFLINE_S = 3.0
 EARLY_S = 1.0
 """How long a host with nothing to run tries to join the trial before it starts."""
 KEY_CHECK_S = 10.0
+LEASE_SHARE = 0.05
+"""The share of its lease for which a new credential can wait for a slot."""
 
 
 class Plan(NamedTuple):
@@ -85,6 +90,8 @@ class Adapter(Generic[T]):
         self._is_offline = self._must_reload = False
         self._must_save, self._saving = asyncio.Event(), asyncio.Lock()
         self._is_saved = True
+        self._applying: asyncio.Task[None] | None = None
+        self._warned = ""
 
     # The tool's events
 
@@ -97,13 +104,14 @@ class Adapter(Generic[T]):
 
     def refresh(self) -> None:
         """Request or withdraw a refresh, according to the tool's ``pending_lease``."""
-        if self.rollout is None:
+        if self.rollout is None or self._plan.rollout is None:
             return
+        host, delay = self.rollout.host, self._plan.rollout.max_delay
         if (lease_s := self.tool.pending_lease()) is None:
-            self.rollout.host.cancel_refresh()
-            self.rollout.wake()
+            host.own.refresh_by = None
         else:
-            self.rollout.refresh(lease_s)
+            host.refresh(self._now() + min(delay, lease_s * LEASE_SHARE or delay))
+        self.rollout.wake()
 
     def reload(self) -> None:
         """Choose the data for reloaded settings, and then call the tool's ``begin``."""
@@ -147,24 +155,22 @@ class Adapter(Generic[T]):
 
     async def _roll_out(self, block: RolloutBlock) -> None:
         plan, tool, held = self._plan, self.tool, self.tool.held
-        self._tasks.create_task(
-            self.children.follow_fallback(self._has_next, self._warn, self._crashed)
-        )
-        wanted = await self._first_inputs()
-        host = make_host(
+        wanted, register = await self._first_inputs(), plan.register
+        delay_s = plan.splay_s + (register.drain if register else 0)
+        rules = make_rules(block, delay_s, is_brief=plan.is_brief)
+        name = socket.gethostname() + (f"/{instance_id(register)}" if register else "")
+        host = Host(block.host or name, rules, wanted, tool, self._random)
+        self.rollout = rollout = Rollout(
             block,
-            plan.register,
-            wanted,
-            held.memory,
-            splay_s=plan.splay_s,
-            is_brief=plan.is_brief,
-            random=self._random,
+            host,
+            tool,
+            self.link,
+            self._registration,
+            self._random,
+            self._perform,
+            self._problem,
         )
-        host.connect(tool.problem_of, held.with_secrets)
-        rollout = Rollout(
-            block, host, self, self.link, self._registration, self._random
-        )
-        self.rollout = rollout
+        self._tasks.create_task(self.children.follow_fallback(rollout, self._warn))
         if held.accepted is not None:
             host.adopt(held.accepted)
         elif self._is_offline:
@@ -191,7 +197,7 @@ class Adapter(Generic[T]):
             if cached is not None and not tool.has_secrets:
                 # A secret that arrived after the start would be used without a trial.
                 if not is_waiting:
-                    self._wait_to_start(was_on_trial=False)
+                    self._wait_to_start()
                 is_waiting = True
             elif cached is not None and not tool.problem_of(cached):
                 self._is_offline = True
@@ -207,28 +213,31 @@ class Adapter(Generic[T]):
     async def _await_admission(self, rollout: Rollout[T]) -> None:
         tool, host, is_waiting = self.tool, rollout.host, False
         proposed: object = None
-        early_at, has_output = math.inf, False
+        early_at = math.inf
         while not self.is_admitted:
             if (newest := tool.newest()) is not None and host.accepted is None:
                 state = newest, tool.problem_of(newest)
                 if proposed != (proposed := state):
                     # A host without output would only exit after such a trial.
                     is_usable = not tool.problem_of(newest)
-                    rollout.propose(newest, tool.held.fallback(), is_quiet=is_usable)
-            if host.is_waiting and not is_waiting:
-                is_waiting = True
-                has_output = self._wait_to_start(was_on_trial=host.was_on_trial)
+                    host.propose(newest, tool.held.fallback(), is_quiet=is_usable)
+                    rollout.wake()
+            start = host.own.start
+            if start and start.is_waiting and not is_waiting:
+                is_waiting, start.has_output = True, self._wait_to_start()
+                host.own.condition.reset("unknown", is_start=True)
                 early_at = self._now() + EARLY_S
-            if self._now() >= early_at:
-                early_at, is_due = math.inf, tool.has_live_data or not has_output
-                host.waiting(has_output=has_output, is_due=is_due)
+            if start and self._now() >= early_at:
+                early_at = math.inf
+                start.is_due = tool.has_live_data or not start.has_output
                 rollout.wake()
             await wait_for(self._changed, WAIT_POLL_S if is_waiting else POLL_S)
 
-    def _wait_to_start(self, *, was_on_trial: bool) -> bool:
+    def _wait_to_start(self) -> bool:
         """Return whether the tool can use its earlier output for now."""
-        is_proven = not (was_on_trial or self.tool.held.memory.is_on_trial)
-        if has_output := self.tool.wait_to_start(may_use_output=is_proven):
+        is_proven = not self.tool.held.memory.is_on_trial
+        has_output = self.tool.wait_to_start(may_use_output=is_proven)
+        if has_output and self.rollout:
             self.children.begin_fallback()
         return has_output
 
@@ -238,7 +247,7 @@ class Adapter(Generic[T]):
         while not tool.is_complete:
             if self._is_offline and tool.outage and not is_waiting:
                 is_waiting = True
-                self._wait_to_start(was_on_trial=False)
+                self._wait_to_start()
             await asyncio.sleep(WAIT_POLL_S)
         if tool.held.memory.is_on_trial and not self.children.is_on_trial:
             tool.held.memory.is_on_trial = False
@@ -251,22 +260,16 @@ class Adapter(Generic[T]):
             newest = tool.newest() or held.accepted
             if tool.is_complete:
                 held.accepted.is_incomplete = newest.is_incomplete = False
-                rollout.propose(newest, is_quiet=False)
+                rollout.host.propose(newest, is_quiet=False)
                 self.remember()
             elif newest is not held.accepted and not rollout.host.is_deciding:
                 newest.is_incomplete = True
-                rollout.reload(newest)
+                rollout.host.propose(newest)
+                rollout.host.reload()
+                rollout.wake()
                 await wait_for(self._changed, WAIT_POLL_S)
             else:
                 await asyncio.sleep(POLL_S)
-
-    def _has_next(self, is_start: bool) -> bool:
-        return bool(self.rollout and self.rollout.host.has_next(is_start=is_start))
-
-    def _crashed(self, crashes: int) -> None:
-        if self.rollout is not None:
-            self.rollout.host.set_crashes(crashes)
-            self.rollout.wake()
 
     def _warn(self, text: str) -> None:
         assert self._plan.rollout is not None
@@ -298,11 +301,12 @@ class Adapter(Generic[T]):
             self._must_reload |= not any(map(key_source, accepted.reads))
         if self._burst is None or self._must_reload:
             self._quiet = newest
+        if self._must_reload or not self._plan.is_brief:
+            rollout.host.propose(newest, is_quiet=newest is self._quiet)
         if self._must_reload:
             self._must_reload = False
-            rollout.reload(newest)
-        elif not self._plan.is_brief:
-            rollout.propose(newest, is_quiet=newest is self._quiet)
+            rollout.host.reload()
+        rollout.wake()
 
     # The cache
 
@@ -333,7 +337,38 @@ class Adapter(Generic[T]):
         self._is_saved = False
         self._must_save.set()
 
-    # The target of the driver
+    # The host's actions
+
+    def _perform(self, action: Action[T]) -> None:
+        assert self.rollout is not None
+        if self._applying is not None and isinstance(action, Apply | Stop):
+            self._applying.cancel()
+        match action:
+            case Start(candidate, warning):
+                if warning and warning != self._warned:
+                    self._warned = warning
+                    self._warn(warning)
+                self.begin(candidate)
+            case Accept(candidate):
+                self.accept(candidate)
+            case Remember():
+                self.remember()
+            case Stop(reason):
+                if not self.failure.done():
+                    self.failure.set_result(f"rollout {self.rollout.prefix}: {reason}")
+            case Apply():
+                self._applying = self._tasks.create_task(
+                    self._run(self.rollout, action)
+                )
+
+    async def _run(self, rollout: Rollout[T], action: Apply[T]) -> None:
+        host, turn = rollout.host, rollout.host.turn
+        result = await self.apply(action.candidate, on_trial=action.on_trial)
+        if host.turn is turn and result.problem:
+            host.failed(self._now(), result.problem)
+        elif host.turn is turn:
+            host.applied(changed=result.has_effect)
+        rollout.wake()
 
     def begin(self, candidate: Candidate[T]) -> None:
         """Let a start or a reload proceed."""
@@ -346,15 +381,16 @@ class Adapter(Generic[T]):
         self.tool.begin()
         self._changed.set()
 
-    async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> bool:
-        """Put a candidate into effect; return whether that changed anything."""
+    async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> Progress:
+        """Put a candidate into effect, unless it fails its trial first."""
         tool, children = self.tool, self.children
         turn = self.rollout and self.rollout.host.turn
         if on_trial and (problem := tool.problem_of(candidate)):
-            raise ApplyError(problem)
+            return Progress(True, False, problem)
         if on_trial and not tool.held.memory.is_on_trial:
-            # A start without the cluster must know that the files are unproven.
+            # The next start must know that the files are unproven.
             tool.held.memory.is_on_trial = True
+            self.remember()
             async with self._saving:
                 await tool.save()
         is_rollback = children.is_on_trial and not on_trial
@@ -370,9 +406,9 @@ class Adapter(Generic[T]):
             self.begin(candidate)
         while True:
             progress = tool.progress()
-            if on_trial:
-                await self.verify()
-            elif progress.is_over:
+            if on_trial and (problem := await self._problem()):
+                return progress._replace(problem=problem)
+            if not on_trial and progress.is_over:
                 children.revive()
             if progress.is_over and children.are_settled:
                 if turn and on_trial:
@@ -386,22 +422,21 @@ class Adapter(Generic[T]):
             self._end_trial()
             if turn is not None and turn.was_unhealthy:
                 children.begin_fallback()
-        return has_effect or progress.has_effect
+        return Progress(True, has_effect or progress.has_effect)
 
-    async def verify(self) -> None:
-        """Raise ApplyError if the output or a child has failed its trial."""
+    async def _problem(self) -> str:
+        """Return how the output or a child has failed its trial, or ``""``."""
         if not self.children.is_on_trial:
-            return
+            return ""
         progress = self.tool.progress()
         problem = progress.problem or self.children.failure(
             is_notified=progress.is_over
         )
         if not (problem or self.children.is_applying):
             problem = await self.children.rejection()  # A new worker can exit again.
-        if problem:
-            raise ApplyError(problem)
-        if progress.is_over:
+        if progress.is_over and not problem:
             self.children.revive(only_inherited=True)
+        return problem
 
     def accept(self, candidate: Candidate[T]) -> None:
         """Keep data that has passed its trial, or needs none."""
@@ -416,8 +451,3 @@ class Adapter(Generic[T]):
         self.tool.end_trial()
         self.children.release()
         self.remember()
-
-    def give_up(self, reason: str) -> None:
-        """End the tool with an error."""
-        if not self.failure.done():
-            self.failure.set_result(reason)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from pyconsul_client.backoff import backoff_delay
 
@@ -12,6 +13,7 @@ from ..agent_link import wait_for
 from ..registration import Registration
 from ..supervisor import Supervisor
 from ..supervisor_rules import RESTART_MAX_S, RESTART_S, STEADY_S
+from .driver import Rollout
 from .workers import Workers
 
 
@@ -29,7 +31,7 @@ class Children:
         self._inherited: dict[Supervisor, int] = {}
         """The restart counts of the processes whose exit is the fallback's fault."""
         self.is_applying = False
-        self._workers: dict[int, Workers] = {}
+        self._workers: dict[tuple[str, int], Workers] = {}
         self._exited = asyncio.Event()
 
     def supervise(self, children: Sequence[Supervisor]) -> None:
@@ -40,7 +42,7 @@ class Children:
                 self._attach(child)
 
     def _attach(self, child: Supervisor) -> None:
-        child.on_running, child.on_reload = self._running, self._reloading
+        child.on_running, child.on_reload = self._running, self.reloading
         if self.is_on_trial or self._fallback_at is not None:
             child.core.begin_trial()
         if (registration := self._registration) is not None:
@@ -55,12 +57,14 @@ class Children:
         if not is_running:
             self._exited.set()
 
-    def _reloading(self, pid: int, signal: int) -> None:
+    async def reloading(self, reload: str, pid: int, files: Sequence[str] = ()) -> None:
+        """Note a proxy's workers before a signal or a command; see ``Workers``."""
         if self.is_on_trial and self.is_applying:
-            self._workers[pid] = Workers(pid, signal)
+            workers = await asyncio.to_thread(Workers, reload, pid, files)
+            self._workers[reload, pid] = workers
 
     async def rejection(self) -> str:
-        """Return an error if a child has only workers from before the change."""
+        """Return an error if a proxy has only workers from before the change."""
         for workers in [*self._workers.values()]:
             if problem := await asyncio.to_thread(workers.problem):
                 return problem
@@ -129,10 +133,7 @@ class Children:
         return ""
 
     async def follow_fallback(
-        self,
-        has_next: Callable[[bool], bool],
-        warn: Callable[[str], None],
-        set_crashes: Callable[[int], None],
+        self, rollout: Rollout[Any], warn: Callable[[str], None]
     ) -> None:
         """Restart a fallback that crashes, for as long as a newer version is pending.
 
@@ -145,14 +146,15 @@ class Children:
                 continue
             is_young = self._now() - self._fallback_at < STEADY_S
             has_failed = any(child.core.trial_exit for child in self._children)
-            if not (has_failed and has_next(is_young)):
+            if not (has_failed and rollout.host.has_next(is_start=is_young)):
                 self.release()
                 continue
             crashes = crashes + 1 if is_young else 1
             warn("the child fails with the previous version; waiting for the next one")
-            set_crashes(crashes)
+            rollout.host.own.set_crashes(crashes)
+            rollout.wake()
             await asyncio.sleep(backoff_delay(crashes, RESTART_S, RESTART_MAX_S))
-            set_crashes(0)
+            rollout.host.own.set_crashes(0)
             self._restart_fallback()
 
     def _restart_fallback(self) -> None:

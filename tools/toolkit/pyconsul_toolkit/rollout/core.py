@@ -18,13 +18,13 @@ to the KV store. Times are seconds on a monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Mapping, Set
 from random import Random
 from typing import Generic, TypeVar
 
 from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.records import HostRecord
-from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks, Memory, grouped
+from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks, grouped
 
 from .host.admission import Admission
 from .host.numbering import Numbering
@@ -38,6 +38,7 @@ from .host.view import View
 from .host.workload import Workload
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
 from .rules import GRANT_S, Rules
+from .tool import Tool
 
 T = TypeVar("T")
 
@@ -50,7 +51,7 @@ class Host(Generic[T]):
         name: str,
         rules: Rules,
         wanted: Candidate[T],
-        memory: Memory,
+        tool: Tool[T],
         random: Random,
     ) -> None:
         """Create a host; call ``start`` or ``adopt`` before anything else."""
@@ -60,13 +61,13 @@ class Host(Generic[T]):
         self._pacing = Pacing(random)
         self._view = View(name)
         key = f"{random.getrandbits(48):012x}"
-        self._own = Workload(name, key, rules, wanted, self._pacing)
-        self._recovery = Recovery(self._own)
-        self.actions = self._own.actions
+        self.own = Workload(name, key, rules, wanted, self._pacing, tool)
+        self._recovery = Recovery(self.own)
+        self.actions = self.own.actions
         """The caller removes the actions that it performs."""
         self._steps = Steps(rules)
-        self._planner = Planner(self._own, self._view, self._steps, random)
-        self._numbering = Numbering(memory.numbers)
+        self._planner = Planner(self.own, self._view, self._steps, random)
+        self._numbering = Numbering(tool.held.memory.numbers)
         self._numbering.track(wanted.inputs)
         self._holding: set[str] = set()
         """The sessions with which this host might hold a slot."""
@@ -86,17 +87,17 @@ class Host(Generic[T]):
     @property
     def wanted(self) -> Candidate[T]:
         """The newest data."""
-        return self._own.backlog.newest
+        return self.own.backlog.newest
 
     @property
     def accepted(self) -> Candidate[T] | None:
         """The data to which a rollback returns."""
-        return self._own.accepted
+        return self.own.accepted
 
     @property
     def turn(self) -> Turn[T] | None:
         """What the host is applying."""
-        return self._own.turn
+        return self.own.turn
 
     @property
     def shared(self) -> Shared:
@@ -106,13 +107,15 @@ class Host(Generic[T]):
     @property
     def is_leading(self) -> bool:
         """Whether the host is healthy, and the first member of a trial with steps."""
-        return self._own.is_leading(self.shared)
+        return self.own.is_leading(self.shared)
 
     @property
     def needs_health(self) -> bool:
         """Whether the caller must keep reporting the host's health to ``measured``."""
-        runs = self.accepted or (self._own.start and self._own.start.has_output)
-        return bool(runs) and not (self.turn or self.rules.is_brief)
+        if self.turn is not None:
+            return self.turn.is_applied
+        runs = self.accepted or (self.own.start and self.own.start.has_output)
+        return bool(runs) and not self.rules.is_brief
 
     @property
     def needs_fleet_probe(self) -> bool:
@@ -122,22 +125,11 @@ class Host(Generic[T]):
     @property
     def is_deciding(self) -> bool:
         """Whether a start or a reload might still proceed without a wait."""
-        return self._own.start is not None and not self._own.start.is_waiting
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether a start or a reload has found nothing to run, except for a trial."""
-        return self._own.start is not None and self._own.start.is_waiting
-
-    @property
-    def was_on_trial(self) -> bool:
-        """Whether an earlier process of this host might have left unproven output."""
-        is_unrestored = self._own.name in self.shared.ledger.unrestored
-        return is_unrestored or bool(self._view.predecessors)
+        return self.own.start is not None and not self.own.start.is_waiting
 
     def record(self) -> HostRecord:
         """Return what the host publishes about itself."""
-        return self._own.record(self.shared, is_outdated=self._view.is_outdated)
+        return self.own.record(self.shared, is_outdated=self._view.is_outdated)
 
     def has_next(self, *, is_start: bool) -> bool:
         """Return whether a crashed child is worth a wait for another version."""
@@ -146,14 +138,6 @@ class Host(Generic[T]):
 
     # The host's data and health
 
-    def connect(
-        self,
-        problem_of: Callable[[Candidate[T]], str],
-        with_secrets: Callable[[T, T], T],
-    ) -> None:
-        """Supply the functions of ``tool.py`` that look at the data."""
-        self._own.problem_of, self._own.with_secrets = problem_of, with_secrets
-
     def start(self, fallback: Candidate[T] | None, accepted: Inputs | None) -> None:
         """Ask for a ``Start``, or for a trial with which the host starts.
 
@@ -161,23 +145,17 @@ class Host(Generic[T]):
         ``accepted`` are the reads that it accepted before it was restarted.
         """
         is_reload, accepted = self.accepted is not None, accepted and grouped(accepted)
-        self._own.start = Admission(
+        self.own.start = Admission(
             self.rules,
             self._numbering,
             accepted,
             fallback,
             is_reload=is_reload,
-            problem_of=self._own.problem_of,
+            problem_of=self.own.problem_of,
         )
-        self._own.choose(self.shared)
+        self.own.choose(self.shared)
         self._pacing.is_fresh = False
         self._pacing.wake()
-
-    def waiting(self, *, has_output: bool, is_due: bool) -> None:
-        """Report the state of a tool that waits to start; see ``Admission``."""
-        if (start := self._own.start) is not None:
-            start.has_output, start.is_due = has_output, is_due
-            self._own.condition.reset("unknown", is_start=True)
 
     def reload(self) -> None:
         """Ask for the ``Start`` of a reload, after the proposal of its data."""
@@ -188,7 +166,7 @@ class Host(Generic[T]):
 
     def adopt(self, candidate: Candidate[T]) -> None:
         """Report the data that the tool is already running."""
-        self._own.accepted, self._pacing.must_read = candidate, bool(candidate.inputs)
+        self.own.accepted, self._pacing.must_read = candidate, bool(candidate.inputs)
 
     def propose(
         self,
@@ -198,7 +176,7 @@ class Host(Generic[T]):
         is_quiet: bool = True,
     ) -> None:
         """Report the newest data. It is only published until its changes are quiet."""
-        own = self._own
+        own = self.own
         if candidate is not self.wanted or is_quiet != own.is_quiet:
             trial, own.is_quiet = self.shared.ledger.trial, is_quiet
             self._steps.baseline_until = -math.inf  # It can be a response to errors.
@@ -216,13 +194,9 @@ class Host(Generic[T]):
 
     def refresh(self, deadline: float) -> None:
         """Request a refresh, which is applied without a slot at ``deadline``."""
-        if (pending := self._own.refresh_by) is None:
+        if (pending := self.own.refresh_by) is None:
             pending, self._pacing.is_fresh = deadline, False
-        self._own.refresh_by = min(deadline, pending)
-
-    def cancel_refresh(self) -> None:
-        """Withdraw the pending refresh, because its data has changed back."""
-        self._own.refresh_by = None
+        self.own.refresh_by = min(deadline, pending)
 
     def applied(self, *, changed: bool) -> None:
         """Report that an ``Apply`` is in effect, and whether it changed anything."""
@@ -231,25 +205,18 @@ class Host(Generic[T]):
         turn.has_effect |= changed
         turn.is_applied = True
         if not turn.has_effect:
-            self._own.finish(turn)
+            self.own.finish(turn)
 
     def measured(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health between its turns; ``None`` if it is unknown."""
-        if self.needs_health:
-            self._own.condition.measured(now, is_healthy)
-
-    def set_crashes(self, crashes: int) -> None:
-        """Report how often in a row the fallback has crashed, or 0 at its restart."""
-        self._own.set_crashes(crashes)
-
-    def probed(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health since ``applied``; ``None`` if it is unknown."""
-        if (turn := self.turn) is None or not turn.is_applied:
+        """Report the host's health; ``None`` if it is unknown."""
+        if not self.needs_health:
             return
-        if turn.probed(now, is_healthy, self.rules):
-            self._own.fail(now, "it became unhealthy during the canary period")
+        if (turn := self.turn) is None:
+            self.own.condition.measured(now, is_healthy)
+        elif turn.probed(now, is_healthy, self.rules):
+            self.own.fail(now, "it became unhealthy during the canary period")
         elif turn.has_passed and not (turn.trial or turn.is_over):
-            self._own.finish(turn)
+            self.own.finish(turn)
 
     def fleet_probed(self, now: float, started_at: float, problem: str | None) -> None:
         """Report the fleet-wide probe: ``""``, its failure, or ``None`` if unknown."""
@@ -261,7 +228,7 @@ class Host(Generic[T]):
                 self._awaits_probe = False
             return
         if problem and not (trial.probe_was_failing or trial.skips_probe):
-            self._own.fail_trial(now, problem)
+            self.own.fail_trial(now, problem)
             self._pacing.wake()
         self._steps.probed(started_at, None if problem is None else not problem)
 
@@ -269,11 +236,11 @@ class Host(Generic[T]):
         """Report a failure of the turn. ``reason`` is published, so it has no data."""
         if self.turn is not None:
             self.turn.is_applied = False
-        self._own.fail(now, reason)
+        self.own.fail(now, reason)
 
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
-        own, self._attempt = self._own, None
+        own, self._attempt = self.own, None
         own.tick(now)
         own.follow(now, self.shared)
         if self._pacing.is_fresh and self._claim is None and not own.has_stopped:
@@ -283,27 +250,20 @@ class Host(Generic[T]):
             else:
                 self._attempt = turn
         if self.needs_baseline != own.needs_baseline(self.shared):
-            self.needs_baseline, own.condition.is_failing = (
-                not self.needs_baseline,
-                None,
-            )
+            self.needs_baseline = not self.needs_baseline
+            own.condition.is_failing = None
 
     def _begin(self, now: float, turn: Turn[T]) -> None:
         if turn.was_unhealthy and turn.kind == "change":
             self._recovery.begun(now, self.shared, turn)
-        self._own.begin(now, turn)
+        self.own.begin(now, turn)
 
     def deadline(self, now: float) -> float:
         """Return when ``tick`` and ``request`` are due, after a call at ``now``."""
-        own, pacing = self._own, self._pacing
+        own, pacing = self.own, self._pacing
         refresh_by = math.inf if own.refresh_by is None else own.refresh_by
         timeout_at = math.inf if own.turn is None else own.turn.timeout_at
-        timers = (
-            pacing.sleep_until,
-            pacing.recount_at,
-            self._steps.due_at,
-            self._planner.deferred_until,
-        )
+        timers = pacing.sleep_until, pacing.recount_at, self._steps.due_at
         return min(timeout_at, refresh_by, *(at for at in timers if at > now))
 
     # The results of requests
@@ -316,7 +276,7 @@ class Host(Generic[T]):
         records: Mapping[str, HostRecord] | None = None,
     ) -> None:
         """Report the result of a read, with the live sessions and their records."""
-        own, is_new = self._own, shared.index != self.shared.index
+        own, is_new = self.own, shared.index != self.shared.index
         self._view.observed(now, shared, live, records)
         self._pacing.is_fresh = True
         if live is not None:
@@ -331,7 +291,7 @@ class Host(Generic[T]):
 
     def written(self, now: float, request: Write, *, is_stored: bool) -> None:
         """Report the result of a ``Write``; an unknown result counts as not stored."""
-        own, claim, self._claim = self._own, self._claim, None
+        own, claim, self._claim = self.own, self._claim, None
         holders = len(self.shared.state.holders)
         self._pacing.after_write(now, holders, is_stored=is_stored)
         if not is_stored:
@@ -361,17 +321,17 @@ class Host(Generic[T]):
 
     def recalled(self, request: Recall, candidate: Candidate[T] | None) -> None:
         """Report the data that a ``Recall`` has found, if any."""
-        if self._own.start is not None:
-            self._own.start.recalled(request, candidate)
+        if self.own.start is not None:
+            self.own.start.recalled(request, candidate)
             return
-        self._missed = self._own.missed_release(self.shared)
+        self._missed = self.own.missed_release(self.shared)
         if candidate is not None and self._missed:
             self._numbering.label(candidate.inputs)
-            self._own.add_missed(candidate)
+            self.own.add_missed(candidate)
 
     def unreachable(self, problem: str, *, is_write: bool = False) -> None:
         """Report that a request has failed, which must not block a start for long."""
-        own = self._own
+        own = self.own
         if own.start is None:
             return
         is_usable = not own.problem_of(own.wanted)
@@ -383,7 +343,7 @@ class Host(Generic[T]):
     def parting(self, shared: Shared) -> Shared:
         """Return ``shared`` as this host leaves it when the tool stops."""
         self._view.shared = shared
-        return after_stop(shared, self._own, self.session, self._holding)
+        return after_stop(shared, self.own, self.session, self._holding)
 
     # The next request
 
@@ -393,7 +353,7 @@ class Host(Generic[T]):
         The caller must report the outcome of each request before it asks again. It can
         abandon a ``Watch``.
         """
-        own = self._own
+        own = self.own
         if own.has_stopped or now < self._pacing.sleep_until:
             return None
         if not (self._is_involved and (self.session or own.start)):
@@ -417,11 +377,11 @@ class Host(Generic[T]):
     def _is_involved(self) -> bool:
         # A secret without a version must be read as soon as another host numbers it.
         is_watching = bool(self._holding or self._numbering.sources)
-        return self._own.has_work or is_watching or self._pacing.must_read
+        return self.own.has_work or is_watching or self._pacing.must_read
 
     def _number(self) -> Verify | Write | None:
         """Agree with the other hosts on the stamps of secrets without a version."""
-        inputs, shared, start = self.wanted.inputs, self.shared, self._own.start
+        inputs, shared, start = self.wanted.inputs, self.shared, self.own.start
         is_first_read = start is not None and not start.has_read
         if not (numbers := self._numbering.outdated(inputs, shared.ledger)):
             return None
@@ -445,11 +405,11 @@ class Host(Generic[T]):
 
     def _admit(self) -> Request | None:
         """Decide a start or a reload, unless the host must wait or needs a trial."""
-        start, view = self._own.start, self._view
+        start, view = self.own.start, self._view
         result = start and start.next(self.shared, self.wanted, view.live)
         if isinstance(result, Write | Fetch | Recall):
             return result
-        self._own.conclude(result)
+        self.own.conclude(result)
         return None
 
     def _pursue(self, now: float, plan: Plan[T]) -> Request | None:
@@ -478,16 +438,15 @@ class Host(Generic[T]):
         return Write(plan.goal)
 
     def _verify(self, inputs: Inputs) -> Verify:
-        return Verify(inputs, self._own.wanted.members(inputs))
+        return Verify(inputs, self.own.wanted.members(inputs))
 
     def _wait(self, now: float) -> Fetch | Watch | None:
         """Watch the shared keys, and sometimes look for hosts that have died."""
         view, pacing, trial = self._view, self._pacing, self.shared.ledger.trial
         pacing.has_waited = pacing.must_read = False
-        members = trial.members.keys() - {self._own.key} if trial else set[str]()
-        # A starting host that has left the trial to a running one looks again.
-        is_deferring = self.accepted is None and view.records is not None
-        has_others = bool(members) or is_deferring
+        members = trial.members.keys() - {self.own.key} if trial else set[str]()
+        # A host that has read the records and let another go first looks again.
+        has_others = bool(members) or view.records is not None
         if not self._is_involved or not (has_others or self.shared.state.holders):
             pacing.recount_at = math.inf
             return Watch() if self._is_involved else None
@@ -495,6 +454,5 @@ class Host(Generic[T]):
         if is_due and (has_others or view.overdue(now) - self._holding):
             pacing.has_waited = True
             return Fetch(with_sessions=True)
-        is_retrying = not members.isdisjoint(view.predecessors)
-        pacing.schedule_recount(now, 1 if is_retrying else view.rivals)
+        pacing.schedule_recount(now, 1 if view.predecessors else view.rivals)
         return Watch()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal, TypeVar
 
 from msgspec import Struct
@@ -13,7 +14,6 @@ from pyconsul_client.rollout.stamps import (
     ABSENT,
     TEMPLATES,
     Candidate,
-    Input,
     Inputs,
     Mark,
     Marks,
@@ -42,26 +42,32 @@ class Decision(Struct, frozen=True):
 
 def decide(
     shared: Shared,
-    marks: Marks,
-    accepted: Marks | None,
-    version: int,
+    candidate: Candidate[T],
+    accepted: Inputs | None,
     *,
     is_start: bool = False,
-    text: str = "",
 ) -> Decision:
-    """Decide about a host's newest ``marks``, given those that it last ``accepted``.
+    """Decide about a candidate, given the inputs that the host last ``accepted``.
 
     At a start or a reload, ``apply`` can have unproven stamps. They are of sources that
-    no host has read before, and the host must release them first. ``text`` is the stamp
-    of its accepted templates.
+    no host has read before, and the host must release them first.
     """
-    state, ledger = shared.state, shared.ledger
-    changed = changes(marks, accepted or {})
-    if accepted is not None and not changed:
-        return Decision("keep")
-    unproven = ledger.unreleased(changed)
-    if failure := shared.failure_of(unproven, marks, version, text):
+    state, ledger, before = shared.state, shared.ledger, accepted or {}
+    # What counts is the content, which an undone change restores.
+    different, marks = candidate.differences(before), candidate.marks
+    if accepted is not None:
+        if not different:
+            return Decision("keep")
+        marks = dict.fromkeys(sorted(different), UNNUMBERED) | marks
+    unproven = ledger.unreleased({n: m for n, m in marks.items() if n in different})
+    text = before[TEMPLATES].mark if TEMPLATES in before else None
+    version, stamp = candidate.version or 0, text.stamp if text else ""
+    aborts = (each for each in reversed(ledger.failures) if each.is_aborted)
+    failure = shared.failure_of(unproven, marks, version, stamp)
+    if failure := failure or still_written(shared, aborts, candidate, unproven, before):
         return Decision("wait", unproven, "failure", failure)
+    if ledger.is_truncated:  # A source that the host has read is not new.
+        is_start &= all(map(ledger.knows, different & before.keys()))
     if is_start and are_new(shared, unproven) and not _are_regrouped(shared, unproven):
         return Decision("apply", unproven)
     if state.paused:
@@ -73,66 +79,30 @@ def decide(
     return Decision("try", unproven)
 
 
-def decide_about(
+def still_written(
     shared: Shared,
+    failures: Iterable[Failure],
     candidate: Candidate[T],
-    inputs: Inputs | None,
-    *,
-    is_start: bool = False,
-) -> Decision:
-    """Call ``decide`` for a candidate, given the ``inputs`` that were last accepted."""
-    marks, accepted = candidate.marks, None
-    if inputs is not None:
-        # What counts is the content, which an undone change restores.
-        different = candidate.differences(inputs)
-        accepted = {name: mark for name, mark in marks.items() if name not in different}
-        marks = dict.fromkeys(sorted(different), UNNUMBERED) | marks
-        if shared.ledger.is_truncated:  # A source that the host has read is not new.
-            is_start &= all(map(shared.ledger.knows, different & inputs.keys()))
-    before, version = inputs or {}, candidate.version or 0
-    mark = before[TEMPLATES].mark if TEMPLATES in before else None
-    text = mark.stamp if mark else ""
-    decision = decide(shared, marks, accepted, version, is_start=is_start, text=text)
-    for failure in () if decision.failure else reversed(shared.ledger.failures):
-        if failure.is_aborted and any(
-            _has_writes_of(
-                shared, failure, name, candidate.inputs[name], before.get(name)
-            )
-            for name in failure.changed.keys() & decision.unproven.keys()
-        ):
-            return Decision("wait", decision.unproven, "failure", failure)
-    return decision
-
-
-def has_failed_writes(shared: Shared, candidate: Candidate[T], names: Marks) -> bool:
-    """Return whether any of the named sources still has a write that has failed."""
-    return any(
-        _has_writes_of(shared, failure, name, candidate.inputs[name], None)
-        for failure in shared.ledger.failures
-        for name in failure.changed.keys() & names.keys()
-    )
-
-
-def _has_writes_of(
-    shared: Shared, failure: Failure, name: str, read: Input, accepted: Input | None
-) -> bool:
-    """Return whether a source still has any of the writes of a failed change.
+    names: Marks,
+    accepted: Inputs,
+) -> Failure | None:
+    """Return the first failure of which the named sources still have any write.
 
     An aborted value might pass every probe, so an unrelated write must not retry it.
     """
-    failed, released = failure.changed[name], shared.ledger.newest(name)
-    if read.mark is not None and read.mark.stamp == failed.stamp:
-        return True
-    since = released.index if released else 0
-    if any(since < index <= failed.index for index in read.keys.values()):
-        return True
-    # A deletion has no index, so any deletion might be the aborted one.
-    is_halt = bool(shared.state.halt) and failure is shared.ledger.failures[-1]
-    return (
-        is_halt
-        and accepted is not None
-        and not accepted.keys.keys() <= read.keys.keys()
-    )
+    for failure in failures:
+        is_halt = bool(shared.state.halt) and failure is shared.ledger.failures[-1]
+        for name in failure.changed.keys() & names.keys():
+            read, failed = candidate.inputs[name], failure.changed[name]
+            since = released.index if (released := shared.ledger.newest(name)) else 0
+            if (
+                (read.mark is not None and read.mark.stamp == failed.stamp)
+                or any(since < index <= failed.index for index in read.keys.values())
+                # A deletion has no index, so any deletion might be the aborted one.
+                or (is_halt and accepted.get(name, read).keys.keys() - read.keys.keys())
+            ):
+                return failure
+    return None
 
 
 def first_readings(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:
@@ -215,8 +185,7 @@ def _trial_in_the_way(shared: Shared, unproven: Marks) -> WaitsFor:
     trial = shared.ledger.trial
     if trial is None or not trial.members:
         return "trial" if shared.state.is_testing else ""  # On an older host.
-    is_interrupted = any(member.is_interrupted for member in trial.members.values())
-    if trial.is_over or is_interrupted or not is_same_change(trial, unproven):
+    if trial.is_over or not is_same_change(trial, unproven):
         return "trial"
     if len(trial.members) < trial.limit:
         return ""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-from collections.abc import Callable, Coroutine
+import math
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from random import Random
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -16,25 +17,20 @@ from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
 from pyconsul_client.rollout.records import SESSION_NAME, HostRecord, decode_host
-from pyconsul_client.rollout.stamps import SECRET, Candidate, Memory
+from pyconsul_client.rollout.stamps import SECRET, secret_input
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
-from ..registration import Registration, instance_id
-from ..workload_settings import RegisterBlock, RolloutBlock
+from ..registration import Registration
+from ..workload_settings import RolloutBlock
 from .core import Host
 from .fleet_probe import NoResultError, fleet_problem
 from .health import CHECK_TIMEOUT_S, Health
 from .messages import (
-    Accept,
     Action,
-    Apply,
     Fetch,
     Recall,
     Recalled,
-    Remember,
     Request,
-    Start,
-    Stop,
     Verify,
     Watch,
     Write,
@@ -56,45 +52,6 @@ SCRAPE_S = 60.0
 QUERY_BAKE_S = 2 * SCRAPE_S
 """The bake time of a Prometheus query if none is set."""
 RETRY_S, RETRY_MAX_S = 0.25, 5.0
-LEASE_SHARE = 0.05
-"""The share of its lease for which a new credential can wait for a slot."""
-
-
-class ApplyError(Exception):
-    """A change has failed. The message is published, so it quotes no data."""
-
-
-class Target(Protocol[T]):
-    """The files or the child to which a tool applies its data."""
-
-    tool: Tool[T]
-
-    def begin(self, candidate: Candidate[T]) -> None:
-        """Let a start or a reload proceed with ``candidate``."""
-        ...
-
-    async def apply(self, candidate: Candidate[T], *, on_trial: bool) -> bool:
-        """Put ``candidate`` into effect; return whether that changed anything.
-
-        Raises ApplyError.
-        """
-        ...
-
-    async def verify(self) -> None:
-        """Raise ApplyError if the data has failed since ``apply``."""
-        ...
-
-    def accept(self, candidate: Candidate[T]) -> None:
-        """Keep ``candidate`` in effect and in the cache, and end any trial."""
-        ...
-
-    def remember(self) -> None:
-        """Write the cache again, because the host's ``Memory`` has changed."""
-        ...
-
-    def give_up(self, reason: str) -> None:
-        """Stop the child, and end the tool with an error."""
-        ...
 
 
 def make_rules(block: RolloutBlock, delay_s: float, *, is_brief: bool = False) -> Rules:
@@ -127,23 +84,6 @@ def _size(text: str) -> tuple[int, bool]:
     return int(text.removesuffix("%")), text.endswith("%")
 
 
-def make_host(
-    block: RolloutBlock,
-    register: RegisterBlock | None,
-    wanted: Candidate[T],
-    memory: Memory,
-    *,
-    splay_s: float,
-    is_brief: bool,
-    random: Random | None = None,
-) -> Host[T]:
-    """Create the protocol state of a host from its settings."""
-    delay_s = splay_s + (register.drain if register else 0)
-    rules = make_rules(block, delay_s, is_brief=is_brief)
-    name = socket.gethostname() + (f"/{instance_id(register)}" if register else "")
-    return Host(block.host or name, rules, wanted, memory, random or Random())
-
-
 class Rollout(Generic[T]):
     """Connects a ``Host`` to Consul and to the tool. Use it in one event loop."""
 
@@ -151,16 +91,19 @@ class Rollout(Generic[T]):
         self,
         block: RolloutBlock,
         host: Host[T],
-        target: Target[T],
+        tool: Tool[T],
         link: AgentLink,
         registration: Registration | None,
-        random: Random | None = None,
+        random: Random,
+        perform: Callable[[Action[T]], None],
+        problem: Callable[[], Awaitable[str]],
     ) -> None:
-        self._random = random or Random()
+        """``problem`` returns how the applied data has failed, apart from probes."""
+        self._random = random
         self.host = host
         self._block = block
-        self._prefix = block.lock
-        self._target, self._tool = target, target.tool
+        self.prefix = block.lock
+        self._tool, self._perform, self._problem = tool, perform, problem
         self._link = link
         self.store = Store(link, block.lock)
         self._registration = registration
@@ -171,41 +114,16 @@ class Rollout(Generic[T]):
         self._session = ""
         self._watch_index = 0
         self._tasks = asyncio.TaskGroup()
-        self._applying: asyncio.Task[None] | None = None
         self._request: asyncio.Task[None] | None = None
         self._probing: asyncio.Task[None] | None = None
         self._measuring: asyncio.Task[None] | None = None
-        self._is_baseline = False
+        self._subject: object = None
         self._is_watching = False
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, self._random.random)
         self._health: Health | None = None
-        self._logged = self._warned = ""
-        self._counted: object = None
+        self._logged = ""
         self._measured: object = None
         self._pending_since = self._now()
-        self._changes = self._rollbacks = 0
-
-    def propose(
-        self,
-        candidate: Candidate[T],
-        fallback: Candidate[T] | None = None,
-        *,
-        is_quiet: bool = True,
-    ) -> None:
-        """Report the host's newest configuration, as for ``Host.propose``."""
-        self.host.propose(candidate, fallback, is_quiet=is_quiet)
-        self._wake.set()
-
-    def reload(self, candidate: Candidate[T]) -> None:
-        """Report reloaded configuration; the target's ``begin`` is called in return."""
-        self.propose(candidate)
-        self.host.reload()
-
-    def refresh(self, lease_s: float = 0.0) -> None:
-        """Report new data that must not be held back, and its lease if it has one."""
-        delay = self._block.max_delay
-        self.host.refresh(self._now() + min(delay, lease_s * LEASE_SHARE or delay))
-        self._wake.set()
 
     def wake(self) -> None:
         """Act on an event that the caller has reported to ``host``."""
@@ -218,7 +136,7 @@ class Rollout(Generic[T]):
         is_halted = record.status in ("held", "failed")
         trial = None if is_current else shared.ledger.trial
         return RolloutStatus(
-            prefix=self._prefix,
+            prefix=self.prefix,
             host=record.host,
             status=record.status,
             waits_for=record.waits_for,
@@ -233,8 +151,8 @@ class Rollout(Generic[T]):
             pending_seconds=0
             if is_current
             else round(self._now() - self._pending_since),
-            changes=self._changes,
-            rollbacks=self._rollbacks,
+            changes=self.host.own.begun["change"],
+            rollbacks=self.host.own.begun["rollback"],
         )
 
     async def run(self) -> None:
@@ -242,7 +160,7 @@ class Rollout(Generic[T]):
         is_short = any(step.bake_s < SCRAPE_S for step in self.host.rules.steps)
         if is_short and self._block.probe.query:
             text = "a step can end before Prometheus scrapes; set bake to at least 1m"
-            self._link.log("warn", f"rollout {self._prefix}: {text}")
+            self._link.log("warn", f"rollout {self.prefix}: {text}")
         try:
             async with self._tasks:
                 if not self.host.rules.is_brief:
@@ -272,8 +190,8 @@ class Rollout(Generic[T]):
         self._probing = self._kept(
             self._probing, host.needs_fleet_probe, self._probe_fleet
         )
-        if self._is_baseline != host.needs_baseline:  # The next result is due now.
-            self._is_baseline = host.needs_baseline
+        if self._subject != (subject := (host.turn, host.needs_baseline)):
+            self._subject = subject  # The next result is due now.
             self._measuring = self._kept(self._measuring, False, self._measure)
         self._measuring = self._kept(self._measuring, host.needs_health, self._measure)
         if (record := host.record()) != self._record:
@@ -315,14 +233,10 @@ class Rollout(Generic[T]):
             level, text = "warn", f"rolled back {version}"
         elif record.status == "failed":
             level, text = "error", f"rolling back {version}: {record.reason}"
-            if (
-                self._health
-                and self._health.problem
-                and not self._logged.startswith(text)
-            ):
-                text += f" ({self._health.problem})"
-            elif self._logged.startswith(text):
+            if self._logged.startswith(text):
                 return
+            if self._measured and self._health and self._health.problem:
+                text += f" ({self._health.problem})"
         elif record.status == "held":
             level, text = "warn", f"not applying {version}, because it has failed"
         elif record.status == "current":
@@ -341,75 +255,35 @@ class Rollout(Generic[T]):
             text += f"; {host.shared.release.user!r} has released it without a trial"
         if text != self._logged:
             self._logged = text
-            self._link.log(level, f"rollout {self._prefix}: {text} [{record.word}]")
+            self._link.log(level, f"rollout {self.prefix}: {text} [{record.word}]")
 
-    # The tool
-
-    def _perform(self, action: Action[T]) -> None:
-        match action:
-            case Start(candidate, warning):
-                if warning and warning != self._warned:
-                    self._warned = warning
-                    self._link.log("warn", f"rollout {self._prefix}: {warning}")
-                self._target.begin(candidate)
-            case Accept(candidate):
-                self._target.accept(candidate)
-            case Remember():
-                self._target.remember()
-            case Stop(reason):
-                self._replace_applying(None)
-                self._target.give_up(f"rollout {self._prefix}: {reason}")
-            case Apply():
-                self._replace_applying(self._tasks.create_task(self._apply(action)))
-
-    def _replace_applying(self, task: asyncio.Task[None] | None) -> None:
-        if self._applying is not None:
-            self._applying.cancel()
-        self._applying = task
-
-    async def _apply(self, action: Apply[T]) -> None:
-        host, turn, target = self.host, self.host.turn, self._target
-        if turn is not None and turn is not self._counted:
-            self._counted = turn
-            self._changes += turn.kind == "change"
-            self._rollbacks += turn.kind == "rollback"
-        try:
-            changed = await target.apply(action.candidate, on_trial=action.on_trial)
-            if turn is not None and host.turn is turn:
-                host.applied(changed=changed)
-            block, registration = self._block.healthy, self._registration
-            health = self._health
-            # Frequent refreshes would otherwise keep an agent's check from counting.
-            if not (health and turn and turn is self._measured and not turn.has_passed):
-                health = Health(block, self._link, registration, self._now)
-            self._health, self._measured = health, turn
-            while turn is not None and host.turn is turn:
-                is_healthy = await health.measure()
-                await target.verify()
-                if host.turn is turn and turn.is_applied:
-                    host.probed(self._now(), is_healthy)
-                self._wake.set()
-                await asyncio.sleep(CANARY_PROBE_S if turn.has_passed else PROBE_S)
-        except ApplyError as error:
-            self._health = None
-            if host.turn is turn:
-                host.failed(self._now(), str(error))
-        self._wake.set()
+    # The probes
 
     async def _measure(self) -> None:
-        """Keep the health in the host's record up to date between its changes."""
-        block, registration = self._block.healthy, self._registration
-        health = Health(block, self._link, registration, self._now, is_baseline=True)
+        """Keep reporting the health with the present turn, or between two turns."""
+        host, turn, health = self.host, self.host.turn, self._health
+        # Frequent refreshes would otherwise keep an agent's check from counting.
+        if not (health and turn and turn is self._measured and not turn.has_passed):
+            block, since = self._block.healthy, self._now() if turn else -math.inf
+            health = Health(block, self._link, self._registration, self._now, since)
+        self._health, self._measured = health, turn
         while True:
             is_healthy = await health.measure()
-            self.host.measured(self._now(), is_healthy)
-            if is_healthy and not (self._record.health or self._is_baseline):
+            problem = turn and await self._problem()
+            if host.turn is turn and problem:
+                host.failed(self._now(), problem)
+            elif host.turn is turn:
+                host.measured(self._now(), is_healthy)
+            state = self._record.health
+            if is_healthy and not (turn or state or host.needs_baseline):
                 await asyncio.sleep(IDLE_PROBE_S)
                 continue
             self._wake.set()
-            state = self._record.health
-            is_starting = state == "unknown" or (is_healthy and state)
-            await asyncio.sleep(PROBE_S if is_starting else BASELINE_PROBE_S)
+            if turn is not None:
+                await asyncio.sleep(CANARY_PROBE_S if turn.has_passed else PROBE_S)
+            else:
+                is_starting = state == "unknown" or (is_healthy and state)
+                await asyncio.sleep(PROBE_S if is_starting else BASELINE_PROBE_S)
 
     async def _probe_fleet(self) -> None:
         block, logged = self._block.probe, ""
@@ -420,7 +294,7 @@ class Rollout(Generic[T]):
             except NoResultError as error:
                 if logged != (logged := str(error)):
                     text = f"the fleet-wide probe holds the rollout: {error}"
-                    self._link.log("warn", f"rollout {self._prefix}: {text}")
+                    self._link.log("warn", f"rollout {self.prefix}: {text}")
             self.host.fleet_probed(self._now(), started_at, problem)
             self._wake.set()
             await asyncio.sleep(block.interval)
@@ -439,8 +313,8 @@ class Rollout(Generic[T]):
                 await self._read(request)
             self._backoff.reset()
         except ClientError as error:
-            permission = f'key:write on "{self._prefix}/"'
-            self._link.failed(f"coordinate at {self._prefix}", error, permission)
+            permission = f'key:write on "{self.prefix}/"'
+            self._link.failed(f"coordinate at {self.prefix}", error, permission)
             problem = f"cannot read its state: {error}"
             self.host.unreachable(problem, is_write=isinstance(request, Write))
             self._watch_index, self._is_watching = 0, False
@@ -479,17 +353,16 @@ class Rollout(Generic[T]):
             self.host.verified(self._now(), request, is_same=is_same)
 
     async def _has_secrets(self, request: Verify) -> bool:
-        try:
-            are_same = [
-                self._tool.held.digest(await self._tool.read_secret(name))
-                == each.digest
-                for inputs in (request.inputs, *request.members.values())
-                for name, each in inputs.items()
-                if name.startswith(SECRET)
-            ]
-        except (ClientError, LookupError):
-            return False
-        return all(are_same)
+        reads = ChainMap(request.inputs, *request.members.values())
+        are_same, memory = True, self._tool.held.memory
+        for name in (name for name in reads if name.startswith(SECRET)):
+            try:
+                secret = await self._tool.read_secret(name)
+            except (ClientError, LookupError):
+                return False
+            found = secret_input(secret and secret.fields(str), memory)
+            are_same &= found.digest == reads[name].digest
+        return are_same
 
     async def _recall(self, request: Recall) -> None:
         tool, candidate = self._tool, None
@@ -517,7 +390,7 @@ class Rollout(Generic[T]):
                 if not self._session:
                     published, renew_at = None, self._now() + SESSION_TTL_S / 2
                     self._session = await client.session.create(
-                        SESSION_NAME + self._prefix,
+                        SESSION_NAME + self.prefix,
                         ttl=f"{SESSION_TTL_S:g}s",
                         behavior="delete",
                     )
@@ -538,19 +411,19 @@ class Rollout(Generic[T]):
             except ClientError as error:
                 if isinstance(error, ApiError) and "invalid session" in error.text:
                     renew_at = 0.0
-                permission = f'session:write and key:write on "{self._prefix}/"'
-                self._link.failed(f"join the rollout {self._prefix}", error, permission)
+                permission = f'session:write and key:write on "{self.prefix}/"'
+                self._link.failed(f"join the rollout {self.prefix}", error, permission)
                 await asyncio.sleep(backoff.next_delay())
 
     async def _is_stored(self, record: HostRecord | None) -> bool:
         """Return whether no restore or deletion has replaced the host's record."""
-        key, how = f"{self._prefix}/{self._session}", Read(stale=True)
+        key, how = f"{self.prefix}/{self._session}", Read(stale=True)
         pair = (await self._link.client.kv.get(key, how)).value
-        return pair is not None and decode_host(self._prefix, pair) == record
+        return pair is not None and decode_host(self.prefix, pair) == record
 
     async def _publish(self, record: HostRecord) -> None:
         await self._link.client.kv.put(
-            f"{self._prefix}/{self._session}",
+            f"{self.prefix}/{self._session}",
             msgspec.json.encode(record),
             flags=SEMAPHORE_FLAGS,
             acquire=self._session,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -85,17 +84,14 @@ class Health:
         link: AgentLink,
         registration: Registration | None,
         now: Callable[[], float],
-        *,
-        is_baseline: bool = False,
+        applied_at: float,
     ) -> None:
         self._block = block
         self._link = link
         self._registration = registration
         self._now = now
         own_check = registration.check_id if registration else ""
-        self._checks = AgentChecks(
-            block, -math.inf if is_baseline else now(), own_check
-        )
+        self._checks = AgentChecks(block, applied_at, own_check)
         self.problem = ""
         """The result of the last failed probe, for the log."""
 

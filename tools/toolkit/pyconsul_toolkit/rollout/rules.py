@@ -8,8 +8,6 @@ from msgspec import Struct
 
 GRANT_S = 5.0
 """Seconds within which a claim must be confirmed; a later confirmation is not used."""
-RETURN_S = 30.0
-"""The least time that an interrupted trial waits for its host."""
 
 
 class Step(Struct, frozen=True):
@@ -60,8 +58,3 @@ class Rules(Struct, frozen=True, kw_only=True):
         """The longest time from a claim to the verdict; 0 if there is no timeout."""
         total = GRANT_S + self.check_s + self.timeout_s + self.stable_s
         return total if math.isfinite(total) else 0.0
-
-    @property
-    def return_s(self) -> float:
-        """How long an interrupted trial waits for its host."""
-        return max(self.reserved_s - self.check_s, RETURN_S)

@@ -47,10 +47,6 @@ class HeldData(Protocol[T]):
         """Return ``data``, but with the static secrets of ``newest``."""
         ...
 
-    def digest(self, secret: Any) -> str:
-        """Return the digest of a static secret."""
-        ...
-
     def dump(self) -> bytes | None:
         """Return the accepted data without Vault's secrets, if there is any."""
         ...

@@ -1,28 +1,52 @@
 """Find out whether a proxy has rejected a reload, and kept its old workers.
 
-Those would pass every probe. Other programs can reload without starting a process, so
-the absence of a new one proves something only for the proxies that are listed here.
+Those would pass every probe. Other programs and scripts can apply a change without
+starting a process, so the absence of one proves something only for the reloads here.
 """
 
 from __future__ import annotations
 
-from pyconsul_support.platform import process_tree, signals
+import re
+from collections.abc import Collection
 
-_PROXIES = {"SIGUSR2": "haproxy", "SIGHUP": "nginx"}
+from pyconsul_support.platform import process_tree
+
+_RELOADS = {
+    "haproxy": r"SIGUSR2|p?kill\w* -(s )?(SIG)?USR2 .*(haproxy(\.pid)?|CHILD_PID)\W*",
+    "nginx": r"SIGHUP|p?kill\w* -(s )?(SIG)?HUP .*(nginx(\.pid)?|CHILD_PID)\W*"
+    r"|nginx [^;|&]*-s reload[^;|&]*",
+}
+_COMMAND = (
+    r"(.*(&&|;) *)?(sudo (-n )?)?(\S*/)?"
+    r"(systemctl \S*reload\S* {0}(\.service)?|(service )?{0} reload|{1})( *[|&].*)?"
+)
+_FILE = re.compile(r" -[cf] (/\S+)")
+
+
+def proxy_of(reload: str) -> str:
+    """Return the proxy that a signal or a command would reload, or ``""``."""
+    for name, own in _RELOADS.items():
+        if re.fullmatch(_COMMAND.format(name, own), reload):
+            return name
+    return ""
 
 
 class Workers:
-    """The proxy's processes under a child that is about to get its reload signal."""
+    """A proxy's workers just before its reload. All methods can block."""
 
-    def __init__(self, pid: int, signal: int) -> None:
-        self._pid = pid
-        self._name = _PROXIES.get(signals.name_of(signal))
-        self._old = self._find()
+    def __init__(self, reload: str, pid: int, files: Collection[str]) -> None:
+        """``reload`` is a signal or a command, and ``pid`` is the child's or 0."""
+        self._name = proxy_of(reload)
+        lines = process_tree.masters(self._name, pid) if self._name else {}
+        # The reload of another instance on this host must not count.
+        loaded = {each: {*_FILE.findall(line)} for each, line in lines.items()}
+        own = {*files, *_FILE.findall(reload)} & set[str]().union(*loaded.values())
+        self._masters = [m for m, f in loaded.items() if f & own or not (f and own)]
+        self._old = process_tree.children_of(self._masters)
 
     def problem(self) -> str:
-        """Return an error unless a new worker is running. The call can block."""
-        is_kept = len(self._old) > 1 and (found := self._find()) and found <= self._old
-        return f"{self._name} has rejected the reload" if is_kept else ""
-
-    def _find(self) -> set[int]:
-        return process_tree.named(self._pid, self._name) if self._name else set()
+        """Return an error if the masters still run, but have no new worker."""
+        is_kept = self._old and all(master.is_alive for master in self._masters)
+        if is_kept and process_tree.children_of(self._masters) <= self._old:
+            return f"{self._name} has rejected the reload"
+        return ""

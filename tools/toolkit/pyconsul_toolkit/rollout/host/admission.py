@@ -17,7 +17,7 @@ from pyconsul_client.rollout.stamps import (
     key_source,
 )
 
-from ..decision import Decision, decide_about, first_readings
+from ..decision import Decision, decide, first_readings
 from ..messages import Fetch, Recall, Start, Stop, Write
 from ..rules import Rules
 from .numbering import Numbering
@@ -135,7 +135,7 @@ class Admission(Generic[T]):
         return Start(earlier) if self._is_reload else replace(start, earlier=earlier)
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
-        return decide_about(shared, candidate, self.accepted, is_start=True)
+        return decide(shared, candidate, self.accepted, is_start=True)
 
     def _is_outdated(
         self, shared: Shared, fallback: Candidate[T], wanted: Candidate[T]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -14,25 +13,27 @@ from .turn import Turn
 T = TypeVar("T")
 
 REPLACEMENTS = 5
-"""How often a trial replaces a member. The change might be what ends them."""
+"""How often a trial replaces a lone member. The change might be what ends them."""
 BOOT_S = 10.0
 """A stop after a shorter time of failed probes is no evidence against a change."""
-_STOPPED_TWICE = "the host stopped twice during its trial"
-_NOT_RETURNED = "the host stopped during its trial, and did not return"
 
 
-def departed(shared: Shared, key: str, reason: str) -> Shared:
-    """Return the record without a member; ``reason`` is for an unproven one."""
+def departed(shared: Shared, key: str, *, has_returned: bool = False) -> Shared:
+    """Return the record without a member that has stopped, so that it is replaced.
+
+    A loss that the change has probably caused uses up half of the trial's budget.
+    """
     trial = shared.ledger.trial
     assert trial is not None
-    member = trial.members[key]
-    if is_lost := member.has_passed or member.is_unmeasured:
-        shared = shared.with_trial(lost=trial.lost + 1)
-        reason = f"{trial.lost + 1} hosts have stopped during its trial"
-    is_replaced = is_lost and trial.lost < REPLACEMENTS + trial.limit - 1
-    if not (is_replaced or member.was_unhealthy):
+    member, budget = trial.members[key], REPLACEMENTS + trial.limit
+    has_worked = trial.step or any(each.has_passed for each in trial.members.values())
+    is_retired = member.is_unmeasured and not has_returned
+    stops = shared.ledger.stops + (1 if has_worked or is_retired else (budget + 1) // 2)
+    shared = shared.with_ledger(stops=stops)
+    if stops >= budget:
+        reason = "hosts have repeatedly stopped during its trial"
         shared = shared.trial_failed(member.host, reason)
-    return shared.abandoned(key)
+    return shared.with_member(key, None)
 
 
 def with_progress(
@@ -52,9 +53,7 @@ def with_progress(
             shared = shared.with_trial(unaffected=count).with_member(key, None)
             is_harmless = count >= trial.hosts and len(trial.members) == 1
             return shared.passed() if is_harmless else shared
-        if member.is_retry:  # Its claim was confirmed too late.
-            return departed(shared, key, _STOPPED_TWICE)
-        return shared.abandoned(key)  # ``with_results`` notes a finished rollback.
+        return shared.with_member(key, None)
     if trial.is_over or turn.kind == "rollback":
         return shared
     if turn.has_passed and not trial.steps:
@@ -70,34 +69,9 @@ def with_stopped(shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
     trial = shared.ledger.trial
     assert trial is not None
     member = trial.members[key]
-    member = replace(
-        member,
-        has_passed=member.has_passed or bool(turn and turn.was_healthy),
-        is_unmeasured=not (member.is_retry or (turn and turn.failing_s >= BOOT_S)),
-    )
-    if member.has_passed and len(trial.members) > 1:
-        return shared.abandoned(key)  # A deploy can stop any number of them.
-    if trial.is_over or member.is_retry or member.has_passed:
-        return departed(shared.with_member(key, member), key, _STOPPED_TWICE)
-    return shared.with_member(key, replace(member, is_interrupted=True))
-
-
-def without_dead(
-    shared: Shared, live: Set[str] | None, overdue: Set[object], restarted: Set[str]
-) -> Shared:
-    """Return the record with the interruptions that another host can see.
-
-    ``overdue`` are the members that have been interrupted for too long, and
-    ``restarted`` are those whose host is the caller.
-    """
-    if (trial := shared.ledger.trial) is None:
-        return shared
-    for key, member in trial.members.items():
-        if not member.is_interrupted:
-            if live is not None and member.session not in live:
-                shared = shared.with_member(key, replace(member, is_interrupted=True))
-        elif key in restarted and (member.is_retry or trial.is_over):
-            shared = departed(shared, key, _STOPPED_TWICE)
-        elif key in overdue:
-            shared = departed(shared, key, _NOT_RETURNED)
-    return shared
+    if not (member.has_passed or trial.is_over or turn is None or turn.was_healthy):
+        is_unmeasured = turn.failing_s < BOOT_S
+        return shared.with_member(key, replace(member, is_unmeasured=is_unmeasured))
+    if len(trial.members) > 1:  # A deploy can stop any number of them.
+        return shared.with_member(key, None)
+    return departed(shared.with_member(key, replace(member, has_passed=True)), key)

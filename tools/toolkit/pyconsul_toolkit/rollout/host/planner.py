@@ -14,16 +14,12 @@ from pyconsul_client.rollout.records import Slot
 from pyconsul_client.rollout.stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 
 from ..decision import UNNUMBERED, is_same_change, vouched
-from .members import departed
-from .pacing import RECOUNT_MAX_S, RECOUNT_S
 from .steps import Steps
 from .turn import Turn
 from .view import View
 from .workload import Workload
 
 T = TypeVar("T")
-
-_REPLACED = "the host stopped during its trial, and returned with other data"
 
 
 class Plan(Struct, Generic[T], frozen=True):
@@ -49,17 +45,19 @@ class Planner(Generic[T]):
         self._random = random
         self._session = ""
         self._held_by: Failure | None = None
-        self.deferred_until = -math.inf
-        """When to check again whether the last release has reached the hosts."""
 
     def plan(self, now: float, session: str, attempt: Turn[T] | None) -> Plan[T]:
         """Return the next write; its goal is the present record if there is none."""
         own, view, self._session = self._own, self._view, session
-        shared, turn = view.without_dead(now, session, own.rules.return_s), own.turn
+        shared, turn = view.without_dead(now, session), own.turn
         if own.accepted is not None:
             shared = vouched(shared, own.accepted, own.wanted)
+        is_settled = own.is_settled or own.is_forced(shared)
+        is_ready = is_settled and all(i.mark for i in own.wanted.inputs.values())
         if shared != view.shared:
-            return Plan(shared)
+            # A restarted member replaces itself, which spares another host the change.
+            is_back = is_ready and bool(view.predecessors) and turn is None
+            return (is_back and self._changed(shared)) or Plan(shared)
         is_refreshing = turn and own.is_baking and own.refresh_by is not None
         if turn and is_refreshing and (plan := self._claimed(shared, turn)):
             return plan
@@ -74,9 +72,7 @@ class Planner(Generic[T]):
             return Plan(
                 shared.with_trial(is_over=True, awaits="") if is_undone else shared
             )
-        is_settled = own.is_settled or own.is_forced(shared)
-        is_ready = is_settled and all(i.mark for i in own.wanted.inputs.values())
-        if is_ready and (plan := self._changed(now)) is not None:
+        if is_ready and (plan := self._changed(shared)) is not None:
             return plan
         if attempt is not None and (plan := self._claimed(shared, attempt)):
             return plan
@@ -112,33 +108,25 @@ class Planner(Generic[T]):
             return Plan(shared, needs_records=True)
         return Plan(goal)
 
-    def _changed(self, now: float) -> Plan[T] | None:
+    def _changed(self, shared: Shared) -> Plan[T] | None:
         """Plan the change to the newest data, or the end of a halt that it undoes."""
         own, view = self._own, self._view
-        shared, wanted, turn = view.shared, own.wanted, own.turn
+        wanted, turn = own.wanted, own.turn
         trial = shared.ledger.trial
         # The next change can replace the trial without a rollback.
         if turn is not None:
             shared = shared.with_state(shared.state.without([turn.session]))
             if trial is not None and own.key in trial.members:
-                shared = shared.abandoned(own.key)
-        if plan := self._retried():
-            return plan
+                shared = shared.with_member(own.key, None)
         decision = own.decide(shared)
-        failure = decision.failure
-        self._held_by = failure or self._held_by
-        is_own = failure and failure.host == own.name and turn is None
-        if failure and is_own and failure.lacks_edit(decision.unproven):
-            return Plan(shared.edit_undone(failure))
+        self._held_by = decision.failure or self._held_by
         if decision.action == "wait" or (turn and decision.action == "keep"):
             return None
         if decision.action == "try":
             if (was_unhealthy := self._was_unhealthy(is_forced=False)) is None:
                 return Plan(view.shared)
             # Only a healthy host can tell whether a change breaks it.
-            if was_unhealthy or self._is_deferred(now, shared):
-                return None
-            return self._tried(shared, decision.unproven)
+            return None if was_unhealthy else self._tried(shared, decision.unproven)
         # Only the newest data can be verified.
         is_idle = turn is None and wanted is own.backlog.newest
         undone = self._undone() if is_idle and shared.state.halt else None
@@ -166,22 +154,6 @@ class Planner(Generic[T]):
             return False
         return own.condition.is_failing if is_forced else own.condition.is_unhealthy
 
-    def _is_deferred(self, now: float, shared: Shared) -> bool:
-        """Return whether hosts must first apply the last release.
-
-        The trials of a busy key would otherwise keep them from the slots.
-        """
-        trial, records = shared.ledger.trial, self._view.records or {}
-        if (trial is not None and trial.is_active) or self._own.accepted is None:
-            return False
-        others = (each for key, each in records.items() if key != self._session)
-        is_behind = any(r.has_backlog and r.status == "waiting" for r in others)
-        if is_behind and shared.state.proven:
-            longest = min(len(records) * RECOUNT_S, RECOUNT_MAX_S)
-            self.deferred_until = now + self._random.uniform(RECOUNT_S, longest)
-            self._view.records = None
-        return now < self.deferred_until
-
     def _undone(self) -> Inputs | None:
         """Return the inputs which show that the halt's change is gone, if they do."""
         own, view = self._own, self._view
@@ -202,9 +174,12 @@ class Planner(Generic[T]):
         own, view = self._own, self._view
         wanted, rules, records = own.wanted, own.rules, view.records
         running = [r for r in (records or {}).values() if not r.is_starting]
-        # A running host is the better canary, because it can roll back.
-        is_ready = any(r.waits_for in ("slot", "quiet", "step") for r in running)
-        if is_ready and own.accepted is None and own.turn is None:
+        ahead = [r for r in running if r.waits_for in ("slot", "quiet", "step")]
+        # A running host is the better canary, because it can roll back. It only yields
+        # to hosts that still need a slot for an earlier version, such as a new secret.
+        if own.accepted is not None:
+            ahead = [r for r in ahead if r.has_backlog and wanted is own.backlog.newest]
+        if ahead and not (own.turn or view.predecessors):
             return None
         trial, verify = shared.ledger.trial, None
         needs_records, needs_probe = own.accepted is None, False
@@ -224,7 +199,6 @@ class Planner(Generic[T]):
                 probe_was_failing=replaced.probe_was_failing
                 if replaced
                 else self._steps.was_failing,
-                lost=trial.lost if trial and is_same_change(trial, unproven) else 0,
                 replaces_unused=shared.is_release_unused(running),
                 hosts=hosts,
                 steps=len(rules.steps),
@@ -235,33 +209,8 @@ class Planner(Generic[T]):
             needs_records = True
         if not trial.members:
             verify = self._checked(unproven)
-        plan = self._joined(shared, trial, Member(own.name, self._session))
-        return plan and replace(
-            plan, verify=verify, needs_records=needs_records, needs_probe=needs_probe
-        )
-
-    def _retried(self) -> Plan[T] | None:
-        """Plan to continue or end the trial that an earlier process has left."""
-        own, view = self._own, self._view
-        shared, trial = view.shared, view.shared.ledger.trial
-        if trial is None or trial.is_over or shared.state.paused:
-            return None
-        for key in sorted(trial.members.keys() & view.predecessors):
-            if not (member := trial.members[key]).is_interrupted:
-                continue
-            shared = shared.with_state(shared.state.without([member.session]))
-            if is_same_change(trial, own.decide(view.shared).unproven):
-                retry = Member(own.name, self._session, is_retry=True)
-                return self._joined(shared.with_member(key, None), trial, retry)
-            # The host cannot retry, so a fix need not wait for its return.
-            shared = departed(shared, key, _REPLACED)
-            return Plan(shared, verify=self._checked(trial.changed))
-        return None
-
-    def _joined(self, shared: Shared, trial: Trial, member: Member) -> Plan[T] | None:
-        own = self._own
         # The files of a restarted host can already have the change.
-        has_effect = member.is_retry or own.accepted is None or own.turn is not None
+        has_effect = own.accepted is None or bool(own.turn or view.predecessors)
         claim = Turn(
             "change",
             own.wanted,
@@ -270,7 +219,11 @@ class Planner(Generic[T]):
             is_canary=trial.steps > 0,
             has_effect=has_effect,
         )
-        return self._claimed(shared.with_member(own.key, member), claim)
+        shared = shared.with_member(own.key, Member(own.name, self._session))
+        plan = self._claimed(shared, claim)
+        return plan and replace(
+            plan, verify=verify, needs_records=needs_records, needs_probe=needs_probe
+        )
 
     def _claimed(self, shared: Shared, claim: Turn[T]) -> Plan[T] | None:
         """Plan to take a slot for ``claim``; return ``None`` if none is free."""
@@ -281,7 +234,7 @@ class Planner(Generic[T]):
         hosts = state.hosts or view.hosts
         busy = set(state.holders)
         trial = shared.ledger.trial
-        if (claim.is_forced or claim.was_unhealthy) and trial and trial.is_active:
+        if claim.kind == "change" and not claim.trial and trial and trial.is_active:
             # The healthy canary of a later change can keep its slot indefinitely.
             busy -= {each.session for each in trial.members.values() if each.has_passed}
         if len(busy) >= (limit := own.rules.slots(hosts)):

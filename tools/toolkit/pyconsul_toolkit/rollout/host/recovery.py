@@ -9,7 +9,7 @@ from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.rollout.ledger import Shared, differ
 from pyconsul_client.rollout.stamps import Candidate
 
-from ..decision import Decision, decide_about, has_failed_writes
+from ..decision import Decision, decide, still_written
 from .turn import Turn
 from .workload import Workload
 
@@ -44,11 +44,12 @@ class Recovery(Generic[T]):
             condition.is_unhealthy and now >= condition.failing_since + PATIENCE_S
         )
         if start is not None:
+            failures = shared.ledger.failures
             for each, decision in self._others(shared):
                 # Existing files are a version that works, although it goes out of date.
                 is_worse = start.has_output and (
                     decision.failure
-                    or has_failed_writes(shared, each, decision.unproven)
+                    or still_written(shared, failures, each, decision.unproven, {})
                 )
                 if (is_broken or (start.is_due and not is_worse)) and any(
                     map(shared.ledger.knows, decision.unproven)
@@ -88,7 +89,7 @@ class Recovery(Generic[T]):
         cached = start.fallback if start else None
         versions = cached, own.wanted, own.backlog.newest, own.rotated(), own.regular
         for each in dict.fromkeys(filter(None, versions)):
-            decision = decide_about(shared, each, inputs)
+            decision = decide(shared, each, inputs)
             if decision.action == "keep" or (accepted and each.data == accepted.data):
                 continue
             is_aborted = decision.failure and decision.failure.is_aborted
@@ -113,9 +114,7 @@ class Recovery(Generic[T]):
         return (tag == turn.tag and index >= self._healthy_index) or (
             trial is not None
             and not trial.is_over
-            and any(
-                m.has_passed and not m.is_interrupted for m in trial.members.values()
-            )
+            and any(m.has_passed for m in trial.members.values())
             and not differ(trial.context | trial.changed, turn.candidate.marks)
             and not trial.changed.keys().isdisjoint(turn.changed)
         )

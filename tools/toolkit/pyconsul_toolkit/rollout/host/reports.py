@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.records import Slot
 
-from .members import with_progress, with_stopped
+from .members import BOOT_S, with_progress, with_stopped
 from .workload import Workload
 
 T = TypeVar("T")
@@ -34,7 +34,6 @@ def with_results(
         is_known = is_ended and shared.failure_of(changed, changed, failure.version)
         if not (is_known or shared.is_forced(changed)):
             shared = shared.failed(failure)
-        shared = shared.with_unrestored(own.name)
         if turn and turn.kind == "rollback" and session:
             # An unhealthy host does not wait for a slot, but the others wait for it.
             turn.session = turn.session or session
@@ -52,8 +51,6 @@ def with_results(
         shared = shared.with_ledger(repair=(finished.tag, shared.index))
     elif finished is not None and finished.session in shared.state.slots:
         shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
-    if own.accepted is not None and turn is None:
-        shared = shared.with_unrestored(own.name, is_unrestored=False)
     is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
     if turn and is_healthy and turn.trial and trial and trial.limit > 1:
@@ -70,7 +67,9 @@ def after_stop(
     trial = shared.ledger.trial
     if trial is not None and own.key in trial.members:
         shared = with_stopped(shared, own.key, turn)
-    elif turn and turn.kind == "change" and turn.failed_probes and turn.can_fail:
+        if shared.ledger.trial and own.key in shared.ledger.trial.members:
+            return shared  # Its slot stays reserved, as if the tool had been killed.
+    elif turn and turn.kind == "change" and turn.failing_s >= BOOT_S and turn.can_fail:
         # A supervisor that restarts unhealthy hosts would hide every failure.
         shared = shared.with_ledger(stops=shared.ledger.stops + 1)
         if shared.ledger.stops >= STOPS:

@@ -52,9 +52,7 @@ class Steps:
         trial, rules = shared.ledger.trial, self._rules
         assert trial is not None
         members = trial.members.values()
-        if shared.state.paused or any(
-            member.is_interrupted or not member.has_passed for member in members
-        ):
+        if shared.state.paused or not all(member.has_passed for member in members):
             self.stop()
             return shared
         if (baking := (trial.id, trial.step, [*trial.members])) != self._baking:

@@ -8,7 +8,7 @@ from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.records import HostRecord
 from pyconsul_client.rollout.stamps import Inputs
 
-from .members import without_dead
+from .members import departed
 
 
 class View:
@@ -20,14 +20,14 @@ class View:
         """The live sessions, if they were listed right after ``shared`` was read."""
         self.records: Mapping[str, HostRecord] | None = None
         self.predecessors: Set[str] = set()
-        """The members with this host's name at its first read."""
+        """The sessions with which earlier processes of this host are on trial."""
         self.is_outdated = False
         """Whether the last consistent read has found other data than the host has."""
         self._name = name
         self._has_read = False
         self._counted = 0
-        self._first_seen: dict[int | str, float] = {}
-        """When this host first saw each claim, and each interruption."""
+        self._first_seen: dict[int, float] = {}
+        """When this host first saw each claim."""
         self._verified: tuple[int, Inputs] | None = None
 
     @property
@@ -51,14 +51,12 @@ class View:
         self.shared, self.live, self.records = shared, live, records
         if self._verified is not None and self._verified[0] != shared.ledger_index:
             self._verified = None  # A restore can bring the index back.
-        trial = shared.ledger.trial
-        members = trial.members.items() if trial else ()
-        seen: list[int | str] = [slot.claim for slot in shared.state.slots.values()]
-        seen += [key for key, member in members if member.is_interrupted]
+        seen = (slot.claim for slot in shared.state.slots.values())
         self._first_seen = {key: self._first_seen.get(key, now) for key in seen}
-        if not self._has_read:
-            self._has_read = True
-            self.predecessors = {key for key, m in members if m.host == self._name}
+        members = trial.members.values() if (trial := shared.ledger.trial) else ()
+        own = {member.session for member in members if member.host == self._name}
+        self.predecessors = own & set(self.predecessors) if self._has_read else own
+        self._has_read = True
         if live is not None:
             self._counted = max(len(live), 1)
 
@@ -89,15 +87,20 @@ class View:
             for session in state.holders
             if (slot := state.slots.get(session)) is None
             or self._is_overridden
+            or session in self.predecessors
             or now >= seen[slot.claim] + slot.reserved_s
         }
 
-    def without_dead(self, now: float, session: str, return_s: float) -> Shared:
+    def without_dead(self, now: float, session: str) -> Shared:
         """Return the record without dead hosts; ``session`` is this host's."""
-        shared, live = self.shared, self.live
-        if live is not None:
-            shared = shared.with_state(shared.state.without(self.overdue(now) - live))
-            live = {*live, session}
-        since = now if self._is_overridden else now - return_s
-        overdue = {key for key, seen_at in self._first_seen.items() if seen_at <= since}
-        return without_dead(shared, live, overdue, self.predecessors)
+        shared, trial = self.shared, self.shared.ledger.trial
+        if self.live is None:
+            return shared
+        shared = shared.with_state(shared.state.without(self.overdue(now) - self.live))
+        # A member that is only cut off has its verdict before it loses its slot.
+        present = {*self.live, *shared.state.holders, session}
+        for key, member in trial.members.items() if trial else ():
+            if member.session not in present:
+                has_returned = member.session in self.predecessors
+                shared = departed(shared, key, has_returned=has_returned)
+        return shared

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
 from typing import Generic, TypeVar
 
 from msgspec import Struct
@@ -11,9 +11,10 @@ from pyconsul_client.rollout.ledger import Failure, Shared, text_of
 from pyconsul_client.rollout.records import PROTOCOL, HostRecord, HostStatus, WaitsFor
 from pyconsul_client.rollout.stamps import Candidate, Marks, secrets_among
 
-from ..decision import Decision, changes, decide_about
+from ..decision import Decision, changes, decide
 from ..messages import Accept, Action, Apply, Start, Stop
 from ..rules import Rules
+from ..tool import Tool
 from .admission import Admission, released_states
 from .backlog import Backlog
 from .condition import Condition
@@ -37,14 +38,19 @@ class Workload(Generic[T]):
     """One host's data. Its methods append the ``actions`` for the tool."""
 
     def __init__(
-        self, name: str, key: str, rules: Rules, wanted: Candidate[T], pacing: Pacing
+        self,
+        name: str,
+        key: str,
+        rules: Rules,
+        wanted: Candidate[T],
+        pacing: Pacing,
+        tool: Tool[T],
     ) -> None:
         self.name = name
         self.key = key
         """The process's key among the members of a trial."""
         self.rules = rules
-        self.problem_of: Callable[[Candidate[T]], str] = lambda _: ""
-        self.with_secrets: Callable[[T, T], T] = lambda _, newest: newest
+        self.problem_of, self._with_secrets = tool.problem_of, tool.held.with_secrets
         self.actions: list[Action[T]] = []
         self.backlog = Backlog(wanted)
         self.condition = Condition(rules)
@@ -55,6 +61,8 @@ class Workload(Generic[T]):
         self.regular: Candidate[T] | None = None
         """What the host had accepted before the change that it runs early."""
         self.turn: Turn[T] | None = None
+        self.begun: Counter[str] = Counter()
+        """The number of turns of each kind."""
         self.start: Admission[T] | None = None
         self.refresh_by: float | None = None
         self.has_stopped = False
@@ -115,9 +123,10 @@ class Workload(Generic[T]):
             self.wanted = backlog.newest
         elif given != self._chosen:
             self.wanted = backlog.choose(shared, accepted, self.wanted)
-            if rotated and self.decide(shared).failure:
-                alone = decide_about(shared, rotated, accepted.inputs)
-                self.wanted = self.wanted if alone.failure else rotated
+            if rotated and not (both := self.decide(shared)).may_run:
+                alone = decide(shared, rotated, accepted.inputs)
+                if alone.may_run or (both.failure and not alone.failure):
+                    self.wanted = rotated
         self._chosen = given
 
     def rotated(self) -> Candidate[T] | None:
@@ -130,7 +139,7 @@ class Workload(Generic[T]):
         if changed.isdisjoint(secrets) or changed <= secrets.keys():
             return None
         if self._rotated is None or self._rotated[0] != (accepted, secrets):
-            data = self.with_secrets(accepted.data, newest.data)
+            data = self._with_secrets(accepted.data, newest.data)
             self._rotated = (accepted, secrets), accepted.with_secrets(newest, data)
         return self._rotated[1]
 
@@ -186,7 +195,7 @@ class Workload(Generic[T]):
         # Most events change none of these. The inputs are copied because they can.
         given = shared, wanted, start, dict(wanted.inputs), inputs and dict(inputs)
         if self._decided is None or self._decided[0] != given:
-            decision = decide_about(shared, wanted, inputs, is_start=start is not None)
+            decision = decide(shared, wanted, inputs, is_start=start is not None)
             self._decided = given, decision
         return self._decided[1]
 
@@ -450,6 +459,7 @@ class Workload(Generic[T]):
     def _apply(self, now: float, turn: Turn[T]) -> None:
         """Apply the turn's data, or apply it again together with a refresh."""
         turn.begin(now, self.rules)
+        self.begun[turn.kind] += turn is not self.turn
         self.condition.is_failing, self.condition.crashes = None, 0
         self.turn, self.refresh_by = turn, None
         self.actions.append(Apply(turn.candidate, turn.kind == "change"))
