@@ -71,8 +71,8 @@ def _cached(name, build):
 
 def _bootstrap(root, packages):
     options = ["--mode=root", "--variant=essential", f"--include={','.join(packages)}"]
-    options += ["--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Languages "none"']
-    options += [f"--dpkgopt=path-exclude=/usr/share/*.{kind}" for kind in ("gz", "mo")]
+    # Without this hook, the package usrmerge would install all of Perl.
+    options.append("--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr")
     _run("unshare", "--mount", "mmdebstrap", *options, "bookworm", root)
     for unit in _MASKED.split():
         link = root / "etc/systemd/system" / unit
