@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 CLUSTER_ADDRESS = "PYCONSUL_CLUSTER_ADDR"
 """The variable with which ``env.sh`` marks its address as an arbitrary server's."""
+INSTALLED = "/etc/pyconsul"
+"""The configuration directory of the systemd unit."""
 CONFIG_DIR = Flag(
     "config-dir",
     "Act on this host's agent, and read its address and token from this configuration "
@@ -31,7 +33,7 @@ CONFIG_DIR = Flag(
     DIRECTORY,
 )
 _RECOVERY = ("agent_recovery",)
-_USE_LOCAL = "For this host's agent, pass -config-dir=/etc/pyconsul as root."
+_USE_LOCAL = f"For this host's agent, pass -config-dir={INSTALLED} as root."
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -85,16 +87,9 @@ class TargetAgent:
         try:
             self.client(tokens).put(path, query, failing=failing)
         except CommandError as error:
-            if "response code: 403" not in error.message:
+            if not (remedy := self._remedy(error, next(iter(tokens)))):
                 raise
-            if not self._directory:
-                advice = f"{_USE_LOCAL} {error.advice}".strip()
-                raise CommandError(error.message, advice) from None
-            raise CommandError(
-                f"{error.message}\nSet acl.tokens.{next(iter(tokens))} in "
-                f"{self._directory} if it is missing, and run 'systemctl reload "
-                "pyconsul'. You can also pass another token with -token-file."
-            ) from None
+            raise CommandError(f"{error.message}\n{remedy}", error.advice) from None
 
     def report_node(self) -> None:
         """Print the node that has received the request to stderr."""
@@ -113,6 +108,20 @@ class TargetAgent:
             and not self._flags.text("http-addr")
             and not _is_this_host(self.client().host)
         )
+
+    def _remedy(self, error: CommandError, token: str) -> str:
+        is_denied = "response code: 403" in error.message
+        if not self._directory:
+            return _USE_LOCAL if is_denied and os.path.isdir(INSTALLED) else ""
+        if is_denied:
+            return (
+                f"Set acl.tokens.{token} in {self._directory} if it is missing, and "
+                "run 'systemctl reload pyconsul'. You can also pass another token with "
+                "-token-file."
+            )
+        if "response code" in error.message or self._flags.text("http-addr"):
+            return ""
+        return "If the agent still listens on an earlier address, also pass -http-addr."
 
     def _describe(self) -> str:
         client = self.client()
@@ -135,8 +144,9 @@ def _read_config(directory: str) -> AgentConfig:
         return build(flags, lenient_host_facts())
     except (ConsulError, OSError) as error:
         raise CommandError(
-            f"Error reading -config-dir: {error}",
-            "Run the command as root, or pass -token-file instead of -config-dir.",
+            f"Error reading -config-dir: {error}\nThe files must be valid and "
+            "readable, which usually requires root. Otherwise, pass -token-file "
+            "instead of -config-dir."
         ) from None
 
 

@@ -505,7 +505,7 @@ class Pusher:
 
     def _log_blocked(self, step: Step, error: PermissionDeniedError) -> None:
         word = "Der" if step.method == "Catalog.Deregister" else "R"
-        reason = "its token is not known: it was deleted or has expired"
+        reason = "(its token was deleted, has expired or does not exist yet)"
         if "ACL not found" not in str(error):
             right = step.permission(self._local.options.node)
             reason = f"missing={right}; {explain_hint(right)}"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from pyconsul.cli import ports
+from pyconsul.cli.target_agent import INSTALLED
 
 from . import secure_init_edits as edits
 from . import secure_init_files as files
@@ -16,7 +17,6 @@ from .secure_init_directory import Directory
 from .secure_init_files import CA, KEEP, Cluster
 
 _CONFIG = "pyconsul.hcl"
-_INSTALLED = "/etc/pyconsul"
 _CA_KEY = "tls/ca-key.pem"
 _CA_DAYS = 3650
 _REPLICATION_RULES = (
@@ -114,12 +114,14 @@ class Steps:
         for address in removed:
             when = "Once the new servers are voters, run" if added else "Run"
             folder = f"{path}/{cluster.server_folder(address)}"
-            installed = folder if files.is_loopback(address) else _INSTALLED
+            installed = folder if files.is_loopback(address) else INSTALLED
             say(
                 f"Removed {address}. {when} this on {address}, and disable its unit:",
                 f"  pyconsul leave -config-dir={installed}",
                 "If it has failed, run pyconsul force-leave -prune NODE instead. Then "
                 f"delete {folder}.",
+                "Also delete that server's configuration and data, which contain the "
+                "cluster's tokens and keys.",
             )
 
     def open_grpc_port(self) -> None:
@@ -194,7 +196,7 @@ class Steps:
         script = files.environment(cluster, directory.absolute(KEEP))
         directory.create(KEEP, {cluster.script: script})
         first = f"{directory.path}/{cluster.server_folder(cluster.servers[0])}"
-        installed = first if cluster.is_local_trial else _INSTALLED
+        installed = first if cluster.is_local_trial else INSTALLED
         directory.say(
             "",
             "Then load the admin credentials into this shell:",
