@@ -139,7 +139,7 @@ def test_a_server_is_replaced_and_the_others_keep_running(dc):
     old = dc.hosts.pop("s1")
     before = dc.on_each(INVOCATION)
     dc.add("s5")
-    (replace,) = maintenance("Replace a server")
+    replace, erase = maintenance("Replace a server")
     output = dc.run(replace + maintenance("Distribute changed files")[0])
     dc.shell += replace.splitlines(keepends=True)[-1]
     assert "Graceful leave complete\n" in output
@@ -147,6 +147,11 @@ def test_a_server_is_replaced_and_the_others_keep_running(dc):
     dc.node_ids()
     old.run("eventually 'systemctl is-active pyconsul | grep -x inactive'")
     assert before.items() < dc.on_each(INVOCATION).items()
+    token = dc.run("cat shops/keep/management.token").strip().encode()
+    search = "grep -rlFf - /etc /root /var/lib /var/log"
+    old.run(search, token)
+    dc.run(erase)
+    old.run(f"fails {search}", token)
     old.cut_power()
 
 

@@ -55,6 +55,7 @@ def test_checks_handlers_and_remote_commands_are_not_confined(host):
 def test_the_local_agent_needs_no_credentials(host):
     output = host.run(maintenance("Administer the local agent")[0])
     assert output.count("Node: s1 at 127.0.0.1:8500\n") == 3
+    assert "pass -config-dir=/etc/pyconsul" in host.run("fails pyconsul reload")
 
 
 def test_the_template_units_run_their_tools(host):
@@ -88,6 +89,30 @@ def test_the_data_stays_until_it_is_moved(host):
     host.run(*maintenance("Move the data to another disk"))
     assert host.run(read) == "kept\n"
     host.run("[ ! -e /var/lib/pyconsul/node-id ]")
+
+
+@soak_only()
+def test_a_moved_agent_does_not_start_empty_without_its_setting(host):
+    host.run("""
+        mv /etc/pyconsul/storage.hcl .
+        fails systemctl restart pyconsul
+        [ ! -e /var/lib/pyconsul/node-id ]
+        mv storage.hcl /etc/pyconsul/
+        systemctl start pyconsul
+    """)
+
+
+@soak_only()
+def test_an_edited_configuration_gets_a_remedy(host):
+    host.run("""
+        reload='pyconsul reload -config-dir=/etc/pyconsul'
+        echo 'ports {' > /etc/pyconsul/z.hcl
+        $reload 2>&1 | grep 'pass -token-file'
+        echo 'ports { http = 8555 }' > /etc/pyconsul/z.hcl
+        $reload 2>&1 | grep 'also pass -http-addr'
+        $reload -http-addr=127.0.0.1:8500
+        rm /etc/pyconsul/z.hcl
+    """)
 
 
 def test_journal_entries_have_priorities(host):
