@@ -8,7 +8,8 @@
 #   make demo-upgrade  autopilot replaces three servers under write load
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
-#   make test-all   long, end-to-end, interop, deployment and cluster conformance tests
+#   make test-all   also the long, end-to-end and deployment tests, with all repetitions
+#   make test-busy  make test in random order (SEED), beside two busy loops
 #   make test-windows  the Windows client agent and tools, under Wine
 #   make lowest     tests with the lowest supported dependency versions
 #   make newest     the TLS tests on a newer Python (NEWEST_PYTHON)
@@ -39,8 +40,10 @@ SCALE ?= full
 unexport PYTHONDONTWRITEBYTECODE
 # Many tests wait for other processes, so more workers than cores are faster.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min((os.cpu_count() or 1) + 1, 8))')
-PYTEST = -m pytest -q -n $(WORKERS) $(ARGS)
-CONFORMANCE = $(BIN)/python tests/run_conformance.py
+THOROUGH ?=
+SEED ?= 1
+PYTEST = -m pytest -q -n $(WORKERS) $(THOROUGH) $(ARGS)
+CONFORMANCE = $(BIN)/python tests/run_conformance.py $(THOROUGH)
 SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 # A follower answers these itself, or forwards them differently from a client agent.
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
@@ -49,7 +52,7 @@ BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip
 	peering production replicas stalls tls tools ui wan)
 
 .DEFAULT_GOAL := test
-.PHONY: demo $(DEMOS) screenshots test test-all unit long deployment newest conformance conformance-cluster \
+.PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-windows test-image test-hosts dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-mesh soak clean
 
@@ -77,7 +80,12 @@ screenshots: $(VENV)/.dev
 
 test: unit conformance
 
-test-all: long e2e deployment conformance-cluster conformance-security
+test-all:
+	$(MAKE) THOROUGH=--thorough test long e2e deployment conformance-cluster conformance-security
+
+# For another Python, also set PYTHON and VENV, such as VENV=.venv-3.14.
+test-busy: $(VENV)/.dev
+	$(BIN)/python tests/under_load.py $(MAKE) --keep-going test ARGS="--shuffle=$(SEED) $(ARGS)"
 
 unit: $(VENV)/.dev
 	$(BIN)/python $(PYTEST)
@@ -191,6 +199,7 @@ $(VENV)/.fuzz $(VENV)/.mutate: $(VENV)/.%: $(VENV)/.dev
 mutate: $(VENV)/.mutate
 	$(BIN)/python tests/mutate.py $(MODULE) $(ARGS)
 
+soak: THOROUGH = --thorough
 soak: $(VENV)/.fuzz
 	$(BIN)/python tests/simulation/soak_doors.py
 	$(BIN)/python tests/simulation/fuzz_parsers.py
@@ -219,4 +228,4 @@ bench-mesh: $(VENV)/.dev
 	$(BIN)/python tests/bench/agentless.py
 
 clean:
-	rm -rf .python $(VENV) $(LOWEST) $(NEWEST) .pytest_cache .ruff_cache build dist
+	rm -rf .python $(VENV) .venv-* .pytest_cache .ruff_cache build dist

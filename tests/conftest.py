@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import sys
+from unittest.mock import Mock
 
 import programs
 import pytest
@@ -24,6 +25,7 @@ programs.install()
 
 # Collection creates millions of objects that stay alive. See pytest_collection_finish.
 gc.set_threshold(500_000, 100, 100)
+gc.unfreeze = _unfreeze = Mock(wraps=gc.unfreeze)
 
 pytest_plugins = ["file_times", "log_check", "scale", "strict_skips"]
 
@@ -44,3 +46,10 @@ def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning the collected tests again and again."""
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
+
+
+def pytest_runtest_setup() -> None:
+    """Freeze the collected tests again after a stopped agent has unfrozen them."""
+    if _unfreeze.called:
+        _unfreeze.reset_mock()
+        gc.freeze()

@@ -35,6 +35,12 @@ IN_CLUSTER = f"{sys.executable} -m conformance_cluster AGENT {{data}}{PORTS}"
 # Its programs are forked, not started: there are 500 in a run.
 KIT = [sys.executable, str(HERE / "support" / "programs.py")]
 KIT += [str(HERE / "conformance_exceptions.py")]
+PATIENCE_S = 60
+BEFORE_WAIT_ENDS_S = 15
+"""A blocking query waits for 20 s, so an earlier response was not a timeout."""
+RACING = {"session-lock-delay", "session-ttl"}
+"""These cases must send a request before a one-second timer of the agent expires."""
+CLUSTER_STRIDE = 4
 
 
 def selected(listing: str) -> tuple[set[str], set[str]]:
@@ -69,6 +75,16 @@ def chosen(
         for name, case in found.items()
         if case["area"] in areas and not (alone and "agents" in case)
     ]
+
+
+def sample(folder: Path, names: list[str]) -> list[str]:
+    """Return every few cases of each area, and those that `make test` leaves out."""
+    areas: dict[str, list[str]] = {}
+    for name in names:
+        case = json.loads((folder / f"{name}.json").read_bytes())
+        areas.setdefault(case["area"], []).append(name)
+    kept = RACING.union(*(cases[::CLUSTER_STRIDE] for cases in areas.values()))
+    return [name for name in names if name in kept]
 
 
 def differing(folder: Path, than: Path) -> list[Path]:
@@ -108,7 +124,21 @@ def shown(lines: Iterable[str], count: int) -> Iterator[str]:
     yield f"{passed} passed, {failed} failed"
 
 
-def copy_with_own_addresses(folder: Path, names: list[str], target: Path) -> None:
+def without_time_limits(case: dict) -> dict:
+    """Relax the limits of a case that only a fast machine is sure to meet."""
+    for step in case["steps"]:
+        if "eventually" in step:
+            step["eventually"] = PATIENCE_S
+        if "cli" in step or "end" in step:
+            step["timeout"] = PATIENCE_S
+        if "watch" in step:
+            step["within"] = BEFORE_WAIT_ENDS_S
+        if "took" in step.get("expect", {}):
+            step["expect"]["took"][1] = BEFORE_WAIT_ENDS_S
+    return case
+
+
+def copy_cases(folder: Path, names: list[str], target: Path, *, is_timed: bool) -> None:
     """Copy cases, and give each that starts agents on fixed ports its own subnet."""
     subnets = itertools.count(100)
     for name in names:
@@ -117,6 +147,8 @@ def copy_with_own_addresses(folder: Path, names: list[str], target: Path) -> Non
             text = text.replace(SUBNET, f"127.0.{next(subnets)}.")
         # Without -bind, an agent needs a host with exactly one private IPv4 address.
         text = re.sub(r'("cli": "agent( -server)?)"', r'\1 -bind=127.0.0.1"', text)
+        if not is_timed:
+            text = json.dumps(without_time_limits(json.loads(text)))
         (target / f"{name}.json").write_text(text)
 
 
@@ -135,7 +167,7 @@ def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     command = [*KIT, ",".join(listings), "-v", "--start", start, "--cli", cli]
     last = ""
     with tempfile.TemporaryDirectory() as cases:
-        copy_with_own_addresses(folder, names, Path(cases))
+        copy_cases(folder, names, Path(cases), is_timed=options.thorough)
         command += ["--cases", cases, "--jobs", str(options.jobs)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
             assert kit.stdout is not None
@@ -169,6 +201,11 @@ def main() -> int:
         choices=("server", "command"),
         help="with HashiCorp's consul as the agent, or as the command",
     )
+    parser.add_argument(
+        "--thorough",
+        action="store_true",
+        help="check the response times, and run every case instead of a sample",
+    )
     options = parser.parse_args()
     listing = (HERE / "conformance_areas.txt").read_text(encoding="utf-8")
     areas, left_out = selected(listing)
@@ -179,11 +216,16 @@ def main() -> int:
             parser.error(f"no such area: {', '.join(sorted(areas - known))}")
 
     def wanted(folder: Path) -> list[str]:
-        return [
+        names = [
             name
             for name in chosen(folder, areas, left_out, alone=bool(options.agent))
             if any(fnmatch(name, pattern) for pattern in options.only or ["*"])
         ]
+        if options.thorough or options.only:
+            return names
+        if options.agent:
+            return sample(folder, names)
+        return [name for name in names if name not in RACING]
 
     if options.newer and not options.newer.is_dir():
         parser.error(f"--newer: {options.newer} is not a directory")

@@ -1,9 +1,10 @@
-"""The pytest plugin that measures each test file, and starts the longest ones first."""
+"""The pytest plugin that measures each test file, and sets the order of the tests."""
 
 from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 
 import psutil
@@ -17,6 +18,7 @@ SHOWN_CPU_S = 5.0
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record-times", action="store_true", help=f"update {TIMES.name}")
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="use a random order")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -30,7 +32,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
-    if hasattr(config, "workerinput"):
+    if (seed := config.getoption("shuffle")) is not None:
+        # Two tests keep their relative order in any selection, which helps to bisect.
+        def rank(name: str) -> bytes:
+            return sha256(f"{seed} {name}".encode()).digest()
+
+        items.sort(key=lambda item: (rank(file_of(item.nodeid)), rank(item.nodeid)))
+    elif hasattr(config, "workerinput"):
         times = recorded_times()
         items.sort(key=lambda item: -times.get(file_of(item.nodeid), (UNKNOWN_S,))[0])
 
