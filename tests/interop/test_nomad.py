@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from manual_policies import policy
-from real_nomad import PATIENCE_S, Nomad, needs_nomad
+from real_nomad import Nomad, needs_nomad
 from running_agent import free_port
 from secured_agent import SecuredAgent, tool_rules
 
@@ -96,7 +96,7 @@ def test_jobs_are_found_checked_and_configured_by_our_agent(
     port = free_port()
     nomad.ask("PUT", "jobs", {"Job": job(port)})
     passing = "/v1/health/service/web?passing"
-    (found,) = agent.eventually(passing, lambda listed: listed, PATIENCE_S)
+    (found,) = agent.eventually(passing, lambda listed: listed, 60)
     assert found["Service"]["Port"] == port
     assert found["Service"]["Meta"] == {"external-source": "nomad"}
 
@@ -106,13 +106,13 @@ def test_jobs_are_found_checked_and_configured_by_our_agent(
 
     assert "colour=red\n" in page()
     agent.put("/v1/kv/shop/colour", b"green")
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + 60
     while "colour=green\nweb=" not in page():
         assert time.monotonic() < deadline, page()
         time.sleep(0.05)
 
     nomad.ask("DELETE", "job/web")
-    agent.eventually("/v1/catalog/service/web", lambda listed: not listed, PATIENCE_S)
+    agent.eventually("/v1/catalog/service/web", lambda listed: not listed, 60)
     # Its own doors, each with a check.
     health = agent.get("/v1/health/service/nomad")
     assert {tag for one in health for tag in one["Service"]["Tags"]} == {

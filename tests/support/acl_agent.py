@@ -3,13 +3,11 @@
 import json
 import re
 import signal
-import subprocess
-import sys
 import uuid
 from contextlib import contextmanager
 
 import pytest
-from foreign import eventually
+from foreign import eventually, running
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from running_agent import RunningAgent
 
@@ -71,19 +69,7 @@ class AclAgent:
         """Run a ``pyconsul`` command; the process's ``log()`` returns its output."""
         log = self._folder / f"{uuid.uuid4().hex}.log"
         flags = f"-http-addr={self.address}", f"-token={self.token}"
-        program = sys.executable, "-m", "pyconsul.cli.main"
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                [*program, *command.split(), *flags, *words],
-                stdout=output,
-                stderr=output,
-            )
-        process.log = log.read_text
-        try:
+        argv = *RunningAgent.PROGRAM, *command.split(), *flags, *words
+        with running(log, *argv, cwd=".") as process:
+            process.log = log.read_text
             yield process
-        except BaseException as error:
-            error.add_note(log.read_text())
-            raise
-        finally:
-            process.kill()
-            process.wait()

@@ -16,14 +16,14 @@ import itertools
 import json
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import Any
 
+from agent_process import AgentProcess
 from lossy_link import LossyLink
 from polling import attempts
 
@@ -36,16 +36,11 @@ def _claimed() -> int:
     """Return a number P, so that 127.P is this process's until it ends."""
     for number in range(200):
         second = (os.getpid() + number) % 200 + 20
-        claim = socket.socket()
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), socket.socket() as claim:
             claim.bind((f"127.{second}.255.254", 7007))
-            _claims.append(claim)
+            claim.detach()  # The port stays bound until the process exits.
             return second
-        claim.close()
     raise RuntimeError("no free addresses on loopback")
-
-
-_claims: list[socket.socket] = []
 
 
 class UnixConnection(http.client.HTTPConnection):
@@ -92,6 +87,7 @@ class Namespaces:
         self._ip("-n", self._hub, "link", "set", "hub", "up")
 
     @staticmethod
+    @functools.cache
     def possible() -> bool:
         """Tell whether this process may make namespaces."""
         if shutil.which("ip") is None:
@@ -188,7 +184,7 @@ class Namespaces:
             )
 
 
-class Node:
+class Node(AgentProcess):
     """One agent process."""
 
     def __init__(
@@ -203,10 +199,7 @@ class Node:
         self.folder = cluster.folder / name
         self.folder.mkdir()
         self.socket = str(self.folder / "http.sock")
-        self.log = self.folder / "log"
-        self.process: subprocess.Popen[bytes] | None = None
-
-    # -- the process
+        super().__init__(name, self.folder / "log")
 
     def start(self) -> None:
         """Start (again); does not wait."""
@@ -224,7 +217,7 @@ class Node:
         path.write_text(json.dumps(settings))
         argv = [
             *self.prefix,
-            sys.executable, "-m", "pyconsul.cli.main", "agent",
+            *self.PROGRAM, "agent",
             f"-node={self.name}",
             f"-bind={self.address}",
             f"-data-dir={self.folder / 'data'}",
@@ -240,8 +233,7 @@ class Node:
         argv += ["-retry-interval=1s"]
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self.socket)
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(argv, stdout=log, stderr=log)
+        self._launch(argv)
 
     def signal(self, number: int) -> None:
         """Send a signal."""
@@ -250,7 +242,7 @@ class Node:
 
     def kill(self) -> None:
         """End at once, as a power cut does."""
-        if self.process is not None and self.process.poll() is None:
+        if self.running:
             self.process.kill()
             self.process.wait()
 
@@ -258,65 +250,15 @@ class Node:
         """Lose the disk; the process must be dead."""
         subprocess.run(["rm", "-rf", str(self.folder / "data")], check=True)
 
-    @property
-    def running(self) -> bool:
-        """Whether the process lives."""
-        return self.process is not None and self.process.poll() is None
-
-    # -- its API
-
     def connection(self, timeout: float = 10.0) -> http.client.HTTPConnection:
         """Return a new HTTP connection to it."""
         if self.cluster.tcp:
             return http.client.HTTPConnection(self.address, 8500, timeout=timeout)
         return UnixConnection(self.socket, timeout)
 
-    def request(
-        self, method: str, path: str, body: Any = None, timeout: float = 10.0
-    ) -> tuple[int, Any, dict[str, str]]:
-        """Return status, answer (JSON decoded, else text) and headers."""
-        connection = self.connection(timeout)
-        try:
-            data = body if isinstance(body, bytes | None) else json.dumps(body)
-            connection.request(method, path, data)
-            answer = connection.getresponse()
-            text = answer.read().decode(errors="replace")
-            headers = {name.lower(): value for name, value in answer.getheaders()}
-        finally:
-            connection.close()
-        if "json" in headers.get("content-type", ""):
-            return answer.status, json.loads(text), headers
-        return answer.status, text, headers
-
-    def get(self, path: str) -> Any:
-        """Return the answer of a GET that must succeed."""
-        status, answer, _ = self.request("GET", path)
-        assert status == 200, (self.name, path, status, answer)
-        return answer
-
-    def put(self, path: str, body: Any = None) -> Any:
-        """Return the answer of a PUT that must succeed."""
-        status, answer, _ = self.request("PUT", path, body)
-        assert status == 200, (self.name, path, status, answer)
-        return answer
-
-    def eventually(
-        self, path: str, right: Callable[[Any], Any], seconds: float = 60.0
-    ) -> Any:
-        """Repeat a GET until its answer is right; return that answer."""
-        last: Any = None
-        for _ in attempts(seconds, 0.05):
-            try:
-                status, last, _ = self.request("GET", path)
-                if status == 200 and right(last):
-                    return last
-            except (OSError, http.client.HTTPException) as error:
-                last = error
-        raise AssertionError((self.name, path, last, self.tail()))
-
     def tail(self, size: int = 3000) -> str:
         """Return the end of its log."""
-        return self.log.read_text(errors="replace")[-size:] if self.log.exists() else ""
+        return self.output()[-size:]
 
 
 class Cluster:
@@ -403,12 +345,7 @@ class Cluster:
     def close(self) -> None:
         """Kill every process and remove the network."""
         for node in self.nodes:
-            if node.process is not None and node.process.poll() is None:
-                node.process.send_signal(signal.SIGCONT)
-                node.process.kill()
-        for node in self.nodes:
-            if node.process is not None:
-                node.process.wait()
+            node.kill()
         self.network.close()
 
 

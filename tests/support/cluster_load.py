@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 
 from cluster import Cluster, Node
 from linearizability import check
+from polling import until
 from scale import scaled
 from workload import HealthClient, KvClient, LockClient, histories, unknown
 
@@ -16,13 +17,6 @@ KEYS = [f"chaos/{number}" for number in range(6)]
 SERVICES = ["chaos-a", "chaos-b"]
 # Dead servers come back here, so that they must keep their places.
 STAY = {"autopilot": {"cleanup_dead_servers": False}}
-
-
-def _until(condition: Callable[[], bool], failure: str, seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, failure
-        time.sleep(0.02)
 
 
 class Load:
@@ -54,12 +48,12 @@ class Load:
             client.start()
         # A client whose first request meets the fault would otherwise test nothing.
         self.each_client_succeeds()
-        _until(lambda: any(client.held for client in self.locks), "no lock was taken")
+        until(lambda: any(client.held for client in self.locks), "no lock was taken")
 
     def each_client_succeeds(self) -> None:
         """Wait for one more success of each KV and health client of a running node."""
         before = {c: c.done for c in (*self.kv, *self.health) if c.node.running}
-        _until(
+        until(
             lambda: all(client.done > done for client, done in before.items()),
             "a client makes no progress",
         )
@@ -71,7 +65,7 @@ class Load:
     def works(self, count: int, seconds: float = 60) -> None:
         """Wait until so many more operations have succeeded."""
         wanted = self.writes() + count
-        _until(lambda: self.writes() >= wanted, "the clients make no progress", seconds)
+        until(lambda: self.writes() >= wanted, "the clients make no progress", seconds)
 
     def resumes(self, nodes: list[Node], seconds: float) -> float:
         """Wait until each of ``nodes`` takes a write; return how long it took."""

@@ -12,12 +12,13 @@ cluster. Other flags, such as ``-config-file`` of a case, go to every agent.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import sys
-import time
+from functools import partial
 from pathlib import Path
+
+import polling
 
 from pyconsul.agent.main import loop_factory
 from pyconsul.testing.hosts import LoopAgents
@@ -103,11 +104,8 @@ def wants_mesh(flags: list[str]) -> bool:
 def await_leader(address: str) -> None:
     """Wait until the agent there knows a leader."""
     options = resolve({}, address=address)
-    while True:
-        with contextlib.suppress(TransportError):
-            if len(request("GET", "/v1/status/leader", options=options)[2]) > 4:
-                return
-        time.sleep(0.02)
+    get = partial(request, "GET", "/v1/status/leader", options=options)
+    polling.until(lambda: len(get()[2]) > 4, "a leader", ignored=TransportError)
 
 
 def main() -> str:

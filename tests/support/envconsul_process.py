@@ -8,11 +8,11 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import polling
 from secured_agent import inherited
 
 ENVCONSUL = [sys.executable, "-m", "pyconsul_envconsul.cli"]
@@ -43,18 +43,17 @@ class Tool:
 
     def said(self, words: str, count: int = 1, seconds: float = 60.0) -> None:
         """Wait until it said the words so often on stderr."""
-        deadline = time.monotonic() + seconds
-        while self.err.read_text().count(words) < count:
-            assert time.monotonic() < deadline, (words, self.err.read_text())
-            time.sleep(0.02)
+        read = self.err.read_text
+        polling.until(lambda: read().count(words) >= count, read, seconds)
 
     def until(self, words: str, count: int = 1, seconds: float = 60.0) -> None:
         """Wait until the output has the words so often."""
-        deadline = time.monotonic() + seconds
-        while self.text().count(words) < count:
-            assert self.process.poll() is None, (self.text(), self.err.read_text())
-            assert time.monotonic() < deadline, (self.text(), self.err.read_text())
-            time.sleep(0.02)
+        polling.until(
+            lambda: self.text().count(words) >= count,
+            lambda: self.text() + self.err.read_text(),
+            seconds,
+            process=self.process,
+        )
 
     def end(self, number: int = signal.SIGINT) -> int:
         """Send a signal and return the exit status."""
@@ -67,26 +66,18 @@ class Tool:
 
     def ask(self, path: str) -> tuple[int, str]:
         """Return status and text of its status page, at ``-http-addr=unix:s.sock``."""
-        deadline = time.monotonic() + 60
+        address = str(self.folder / "s.sock")
         with socket.socket(socket.AF_UNIX) as sock:
             sock.settimeout(30)
-            while sock.connect_ex(str(self.folder / "s.sock")):
-                assert time.monotonic() < deadline, self.err.read_text()
-                time.sleep(0.02)
+            polling.until(lambda: not sock.connect_ex(address), self.err.read_text)
             sock.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
             answer = b"".join(iter(lambda: sock.recv(65536), b"")).decode()
         return int(answer.split()[1]), answer.partition("\r\n\r\n")[2]
 
     def counted(self, metric: str, least: int) -> None:
         """Wait until a metric has come to a number; the status page must be on."""
-        deadline = time.monotonic() + 60
-        while True:
-            found = re.search(rf"(?m)^{metric} (\d+)", self.ask("/metrics")[1])
-            assert found is not None, metric
-            if int(found[1]) >= least:
-                return
-            assert time.monotonic() < deadline, (found[0], self.err.read_text())
-            time.sleep(0.02)
+        find = re.compile(rf"(?m)^{metric} (\d+)").search
+        polling.until(lambda: int(find(self.ask("/metrics")[1])[1]) >= least, metric)
 
 
 Start = Callable[..., Tool]

@@ -25,17 +25,24 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 
 @contextmanager
-def running(log: Path, *words: str, **environ: str) -> Iterator[None]:
-    """Run a program until the block ends; a failure shows the end of its log."""
-    with log.open("wb") as out:
-        process = subprocess.Popen(
-            words, stdout=out, stderr=out, env=os.environ | environ, cwd=log.parent
-        )
+def showing(log: Path) -> Iterator[None]:
+    """Add the end of a log to a failure in the block."""
     try:
         yield
     except BaseException as error:
-        error.add_note(f"{words[0]}: {log.read_text(errors='replace')[-4000:]}")
+        error.add_note(f"{log.name}: {log.read_text(errors='replace')[-4000:]}")
         raise
+
+
+@contextmanager
+def running(log: Path, *words: str, cwd: str = "", **environ: str):
+    """Run a program until the block ends; a failure shows the end of its log."""
+    env, folder = os.environ | environ, cwd or log.parent
+    with log.open("wb") as out:
+        process = subprocess.Popen(words, stdout=out, stderr=out, env=env, cwd=folder)
+    try:
+        with showing(log):
+            yield process
     finally:
         process.kill()
         process.wait()

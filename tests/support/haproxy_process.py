@@ -5,9 +5,10 @@ import csv
 import os
 import shutil
 import socket
-import subprocess
+from functools import partial
 
-from template_process import until
+import polling
+from foreign import running
 
 HAPROXY, NGINX = (
     shutil.which(name) or shutil.which(name, path="/usr/sbin:/usr/local/sbin")
@@ -72,22 +73,7 @@ def running_haproxy(program, socket_path, *files):
     """Start HAProxy on files that begin with ``GLOBAL``, in the socket's directory."""
     haproxy, log = RunningHaproxy(str(socket_path)), socket_path.with_suffix(".log")
     command = [program, "-db", *(word for file in files for word in ("-f", file))]
-    with log.open("w") as output:
-        process = subprocess.Popen(
-            command,
-            env={"SOCKET": haproxy.address},
-            cwd=socket_path.parent,
-            stdout=output,
-            stderr=output,
-        )
-
-    def is_ready():
-        assert process.poll() is None, log.read_text()
-        return haproxy.command("show info")
-
-    try:
-        until("HAProxy has started", is_ready)
+    with running(log, *command, SOCKET=haproxy.address) as process:
+        ask = partial(haproxy.command, "show info")
+        polling.until(ask, "HAProxy's start", ignored=OSError, process=process)
         yield haproxy
-    finally:
-        process.kill()
-        process.wait()

@@ -22,6 +22,7 @@ import sys
 import time
 from pathlib import Path
 
+import polling
 from cpu_speed import slowdown
 
 MEMORY_CAP = 1 << 30
@@ -71,15 +72,14 @@ class MeteredAgent:
                 stderr=log,
                 env=os.environ | {_REPORT: str(self._report)},
             )
-        deadline = time.monotonic() + 90
-        while True:
-            with contextlib.suppress(OSError):
-                if self.request("PUT", "/v1/kv/ready", b"1")[0] == 200:
-                    return
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                self.stop()
-                raise AssertionError(self.log.read_text())
-            time.sleep(0.1)
+        try:
+            self._until(lambda: self.request("PUT", "/v1/kv/ready", b"1")[0] == 200)
+        except BaseException:
+            self.stop()
+            raise
+
+    def _until(self, ready):
+        polling.until(ready, self.log.read_text, 90, OSError, 0.002, self.process)
 
     def stop(self) -> None:
         """End the agent."""
@@ -129,11 +129,7 @@ class MeteredAgent:
     def _probe(self) -> list[float]:
         self._report.unlink(missing_ok=True)
         self.process.send_signal(signal.SIGUSR2)
-        deadline = time.monotonic() + 60
-        while not self._report.exists():
-            assert self.process.poll() is None, self.log.read_text()[-3000:]
-            assert time.monotonic() < deadline
-            time.sleep(0.002)
+        self._until(self._report.exists)
         return json.loads(self._report.read_text())
 
 

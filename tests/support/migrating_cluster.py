@@ -14,6 +14,7 @@ import subprocess
 import time
 import uuid
 
+import polling
 from certificates import server_files
 from real_consul import NewConsul
 from running_agent import RunningAgent, free_port
@@ -29,15 +30,7 @@ class UnavailableError(Exception):
 
 def until(condition, what):
     """Return the first true result of ``condition``, ignoring unavailable agents."""
-    deadline, last = time.monotonic() + TIMEOUT_S, None
-    while time.monotonic() < deadline:
-        try:
-            if last := condition():
-                return last
-        except UnavailableError as error:
-            last = error
-        time.sleep(0.3)
-    raise AssertionError(f"timed out waiting for {what}: {last!r}")
+    return polling.until(condition, what, TIMEOUT_S, UnavailableError, 0.3)
 
 
 class Machine:

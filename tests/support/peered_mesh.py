@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-import time
+from functools import partial
 
 from foreign import eventually
 from real_envoy import PASSING, Application, envoys
@@ -129,11 +129,8 @@ class Cluster:
         return ports
 
     def post(self, path, body):
-        deadline = time.monotonic() + 30
-        while (response := self.agent.request("POST", path, body))[0] != 200:
-            assert time.monotonic() < deadline, response
-            time.sleep(0.1)
-        return response[1]
+        send = partial(self.agent.request, "POST", path, body)
+        return eventually(send, lambda response: response[0] == 200)[1]
 
     def authorizes(self, caller):
         domain = caller.agent.get("/v1/connect/ca/roots")["TrustDomain"]

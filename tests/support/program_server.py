@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import importlib
 import io
 import json
+import mmap
 import os
 import pkgutil
 import signal
@@ -20,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from pyconsul.lib.system_clock import SystemClock
 from pyconsul.testing.forkserver import ForkServer
 from pyconsul.types import gomsgpack, messages, records
 from pyconsul_client.commandline import exit_process
@@ -90,6 +93,16 @@ def _settle(order: dict[str, Any], files: list[int]) -> None:
     for file, number in zip(moved, order["files"], strict=True):
         os.dup2(file, number)
         os.close(file)
+    for path in order["namespaces"]:
+        with open(path, "rb") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+    if path := order["env"].pop("PYCONSUL_TEST_CLOCK", None):
+        with open(path, "r+b") as file:
+            offset = mmap.mmap(file.fileno(), 8)
+        SystemClock.wall_ns = lambda _: (
+            time.time_ns() + int.from_bytes(offset, signed=True)
+        )
     os.chdir(order["folder"])
     os.environ.clear()
     os.environ.update(order["env"])

@@ -61,6 +61,18 @@ _PROGRAMS = _programs()
 _MODULES = {*_PROGRAMS.values(), *_OURS}
 
 
+def _namespaces(words: list[str]) -> list[str]:
+    """Remove the leading commands that enter namespaces; return the namespace files."""
+    paths = []
+    if words[:3] == ["ip", "netns", "exec"]:
+        paths.append(f"/var/run/netns/{words[3]}")
+        del words[:4]
+    if words[0] == "nsenter" and words[1].startswith("--mount=") and words[2] == "--":
+        paths.append(words[1].removeprefix("--mount="))
+        del words[:3]
+    return paths
+
+
 def _module(words: list[str]) -> tuple[str, int]:
     """Return the module that a command line runs, if it is ours, and its words."""
     if words[0] in _PROGRAMS:
@@ -108,6 +120,7 @@ class Popen(_real):
         words = [os.fsdecode(word) for word in words]
         env = os.environ if given["env"] is None else given["env"]
         env = {os.fsdecode(k): os.fsdecode(v) for k, v in env.items()}
+        namespaces = _namespaces(words)
         module, at = _module(words)
         if not module or not _can_be_forked(given, env):
             log = _files(given)[1 if words[at : at + 1] == ["agent"] else 2]
@@ -123,6 +136,7 @@ class Popen(_real):
             "program": words[0] if at == 1 else "",
             "words": words[at:],
             "env": env,
+            "namespaces": namespaces,
             "folder": os.path.abspath(given["cwd"] or "."),
             "session": given["start_new_session"],
             "files": [0, 1, 2, *given["pass_fds"]],

@@ -7,12 +7,12 @@ import http.client
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Generator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+from foreign import eventually
 from running_agent import RunningAgent, free_port
 
 ENVOY = Path(sys.executable).with_name("envoy")
@@ -90,7 +90,4 @@ def fetch(port: int, path: str, host: str = "localhost") -> str:
 
 def wait_for_response(port: int, path: str, host: str, expected: str) -> None:
     """Repeat a request until ``fetch`` returns ``expected``."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while (found := fetch(port, path, host)) != expected:
-        assert time.monotonic() < deadline, f"{host}{path}: {found}, not {expected}"
-        time.sleep(0.05)
+    eventually(lambda: fetch(port, path, host), lambda found: found == expected)

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shutil
 import signal
 import ssl
 import subprocess
-import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from foreign import eventually, showing
 from running_agent import free_port
 
 needs_nomad = pytest.mark.skipif(
     shutil.which("nomad") is None, reason="nomad is missing"
 )
 
-PATIENCE_S = 60.0
 # By default, Nomad checks for updates and queries cloud metadata addresses.
 CONFIG = """
 data_dir             = "{folder}"
@@ -102,16 +100,8 @@ class Nomad:
 
     def eventually(self, path: str, right: Callable[[Any], Any]) -> Any:
         """Repeat a request until ``right`` accepts the response, and return it."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            found: Any = None
-            with contextlib.suppress(OSError):
-                found = self.ask("GET", path)
-                if right(found):
-                    return found
-            assert self.process.poll() is None, self.log.read_text()
-            assert time.monotonic() < deadline, (path, found, self.log.read_text())
-            time.sleep(0.05)
+        with showing(self.log):
+            return eventually(lambda: self.ask("GET", path), right)
 
     def stop(self) -> None:
         """Stop the agent."""

@@ -8,12 +8,13 @@ import os
 import shutil
 import ssl
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from running_agent import START_S, free_port
+from foreign import eventually, showing
+from running_agent import free_port
 
 needs_vault = pytest.mark.skipif(
     shutil.which("vault") is None, reason="vault is missing"
@@ -112,18 +113,9 @@ class RealVault:
 
     def eventually(self, method: str, path: str, **body: Any) -> Any:
         """Repeat a request until it succeeds."""
-        deadline, last = time.monotonic() + START_S, None
-        while time.monotonic() < deadline:
-            try:
-                status, last = self.request(method, path, body or None)
-                if status < 300:
-                    return last
-            except OSError as error:
-                last = error
-            if self._process.poll() is not None:
-                break
-            time.sleep(0.05)
-        raise AssertionError((path, last, self._log.read_text()[-3000:]))
+        send = partial(self.request, method, path, body or None)
+        with showing(self._log):
+            return eventually(send, lambda response: response[0] < 300)[1]
 
     def stop(self) -> None:
         """End it at once: it would tell everybody first."""

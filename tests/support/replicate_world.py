@@ -24,9 +24,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from manual_policies import for_any_name, policy
-from polling import attempts
 from running_agent import free_port
 from secured_agent import MANAGEMENT, SecuredAgent
 from wan_front import WanFront
@@ -56,10 +56,7 @@ def _command(flags: tuple[str, ...]) -> list[str]:
 
 def until(ready: Callable[[], Any], seconds: float = 120.0) -> Any:
     """Wait for a condition; return what fulfilled it."""
-    for _ in attempts(seconds):
-        if found := ready():
-            return found
-    raise AssertionError(f"the condition is still false after {seconds} s")
+    return polling.until(ready, "the condition", seconds)
 
 
 class Place:

@@ -5,17 +5,16 @@ from __future__ import annotations
 import contextlib
 import http.client
 import itertools
-import json
 import os
 import random
 import signal
 import socket
 import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+from agent_process import AgentProcess
 
 START_S = 60.0
 _RANGES = range(10_000, 20_500, 700)
@@ -64,18 +63,14 @@ def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
 
 
-class RunningAgent:
+class RunningAgent(AgentProcess):
     """A ``pyconsul agent`` process; ``ports`` has http, dns, serf_lan, ..."""
-
-    PROGRAM: tuple[str, ...] = (sys.executable, "-m", "pyconsul.cli.main")
-    management_token = ""
-    """The token of ``request`` and ``run``, if the agent has ACLs."""
 
     def __init__(self, folder: Path, *flags: str, node: str = "n1") -> None:
         names = ("http", "dns", "serf_lan", "serf_wan", "server", "grpc")
         self.ports = {name: free_port() for name in names}
         self.node = node
-        self.log = folder / f"{node}.log"
+        super().__init__(node, folder / f"{node}.log")
         ports = [
             f"-{name.replace('_', '-')}-port={port}"
             for name, port in self.ports.items()
@@ -88,15 +83,11 @@ class RunningAgent:
             *ports,
             *flags,
         ]
-        self.process: subprocess.Popen[bytes] | None = None
         self.start()
 
     def start(self) -> None:
         """Start (again) and wait until somebody leads."""
-        with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(
-                self._argv, stdout=log, stderr=subprocess.STDOUT
-            )
+        self._launch(self._argv)
         try:
             self._finish_start()
         except BaseException:  # pytest's timeout is not an ``Exception``.
@@ -105,64 +96,17 @@ class RunningAgent:
 
     def _finish_start(self) -> None:
         """Wait until the agent is usable. If this fails, the agent is killed."""
-        assert self.process is not None
-        deadline = time.monotonic() + START_S
-        while time.monotonic() < deadline:
-            if self.process.poll() is not None:
-                break
-            try:
-                status, leader = self.request("GET", "/v1/status/leader")
-            except OSError:
-                time.sleep(0.02)
-                continue
-            if status == 200 and leader:
-                return
-            time.sleep(0.02)
-        raise AssertionError(f"the agent did not start: {self.output()}")
-
-    def request(
-        self, method: str, path: str, body: Any = None, timeout: float = 20.0
-    ) -> tuple[int, Any]:
-        """Return status and the answer: JSON decoded, else text."""
-        connection = http.client.HTTPConnection(
-            "127.0.0.1", self.ports["http"], timeout=timeout
-        )
         try:
-            data = body if isinstance(body, bytes | None) else json.dumps(body)
-            token = self.management_token
-            headers = {"X-Consul-Token": token} if token else {}
-            connection.request(method, path, data, headers)
-            answer = connection.getresponse()
-            text = answer.read().decode()
-        finally:
-            connection.close()
-        if "json" in (answer.getheader("Content-Type") or ""):
-            return answer.status, json.loads(text)
-        return answer.status, text
+            self.eventually("/v1/status/leader", bool, START_S)
+        except AssertionError:
+            raise AssertionError(f"the agent did not start: {self.output()}") from None
 
-    def get(self, path: str) -> Any:
-        """Return the answer of a GET that must succeed."""
-        status, answer = self.request("GET", path)
-        assert status == 200, (path, status, answer)
-        return answer
+    def connection(self, timeout: float) -> http.client.HTTPConnection:
+        return http.client.HTTPConnection("127.0.0.1", self.ports["http"], timeout)
 
-    def put(self, path: str, body: Any = None) -> Any:
-        """Return the answer of a PUT that must succeed."""
-        status, answer = self.request("PUT", path, body)
-        assert status == 200, (path, status, answer)
-        return answer
-
-    def eventually(
-        self, path: str, right: Callable[[Any], bool], seconds: float = 30.0
-    ) -> Any:
-        """Repeat a GET until its answer is right; return that answer."""
-        deadline = time.monotonic() + seconds
-        while True:
-            answer = self.get(path)
-            if right(answer):
-                return answer
-            assert time.monotonic() < deadline, (path, answer)
-            time.sleep(0.05)
+    def request(self, method, path, body=None, timeout=20.0) -> tuple[int, Any]:
+        """Return the status and the body, without the headers."""
+        return super().request(method, path, body, timeout)[:2]
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command of the same program against this agent."""
@@ -189,7 +133,3 @@ class RunningAgent:
             self.process.kill()
             self.process.wait()
             raise
-
-    def output(self) -> str:
-        """Return what the process wrote so far."""
-        return self.log.read_text()

@@ -7,10 +7,10 @@ import shutil
 import subprocess
 import textwrap
 
+import polling
 from cluster import Loopback
 from deployment.processes import Node, Process
 from deployment.releases import Programs
-from foreign import eventually
 from typed_docs import ROOT
 
 from pyconsul_client.errors import ClientError
@@ -42,14 +42,7 @@ def page_blocks(page, language="sh"):
 
 def until(function):
     """Return the first true result of a function, whose requests may fail at first."""
-
-    def attempt():
-        try:
-            return function()
-        except ClientError as error:
-            raise OSError(error) from None
-
-    return eventually(attempt)
+    return polling.until(function, "a result", 60, (ClientError, OSError), 0.05)
 
 
 class SecureSite(contextlib.ExitStack):

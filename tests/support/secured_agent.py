@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 import uuid
 from pathlib import Path
 
 from manual_policies import for_any_name, policy
-from running_agent import START_S, RunningAgent
+from running_agent import RunningAgent
 
 MANAGEMENT = "7a1c5e02-93d4-4b6f-8e27-5c0f1d9b3a64"
 ACL = (
@@ -54,10 +53,7 @@ class SecuredAgent(RunningAgent):
     def _finish_start(self) -> None:
         """Also create the tokens that a ``-dev`` agent has lost."""
         super()._finish_start()
-        deadline = time.monotonic() + START_S
-        while not self._accepts(MANAGEMENT):
-            assert time.monotonic() < deadline, self.output()
-            time.sleep(0.02)
+        self.eventually(f"/v1/acl/token/self?token={MANAGEMENT}", bool)
         for secret, rules in self._tokens.items():
             if not self._accepts(secret):
                 self._create(secret, rules)

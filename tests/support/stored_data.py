@@ -30,6 +30,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import polling
 from dnslib import DNSRecord
 from real_vault import RealVault
 from running_agent import RunningAgent, free_port
@@ -245,15 +246,9 @@ def fill(agent: RunningAgent, folder: Path) -> None:
 def virtual_ip(agent: RunningAgent, service: str) -> str:
     """Return the virtual IP of a service, as soon as the agent serves one."""
     query = DNSRecord.question(f"{service}.virtual.consul")
-    deadline = time.monotonic() + 30
-    while True:
-        response = DNSRecord.parse(
-            query.send("127.0.0.1", agent.ports["dns"], True, 20)
-        )
-        if response.rr:
-            return str(response.a.rdata)
-        assert time.monotonic() < deadline, f"{service} has no virtual IP"
-        time.sleep(0.05)
+    server = "127.0.0.1", agent.ports["dns"], True, 20
+    records = polling.until(lambda: DNSRecord.parse(query.send(*server)).rr, service)
+    return str(records[0].rdata)
 
 
 def fill_format_3(agent: RunningAgent, folder: Path) -> dict[str, object]:

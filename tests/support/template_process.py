@@ -5,10 +5,10 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import polling
 from secured_agent import inherited
 
 PROGRAM = str(Path(sys.executable).with_name("pyconsul-template"))
@@ -34,15 +34,7 @@ def run(folder: Path, *argv: str, **env: str) -> subprocess.CompletedProcess[str
 
 def until(what: str, right: Callable[[], object], seconds: float = DEADLINE_S) -> None:
     """Wait for a condition; a file or a server that is not there yet is none."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if right():
-                return
-        except OSError:
-            pass
-        assert time.monotonic() < deadline, what
-        time.sleep(0.02)
+    polling.until(right, what, seconds, OSError)
 
 
 class Process:
@@ -66,22 +58,15 @@ class Process:
 
     def said(self, words: str, count: int = 1) -> None:
         """Wait until the log has the words so often."""
-        until(f"{words!r} in {self.log}", lambda: self._has(words, count))
-
-    def _has(self, words: str, count: int) -> bool:
-        if self.text().count(words) >= count:
-            return True
-        assert self.process.poll() is None, self.text()
-        return False
+        self._until(lambda: self.text().count(words) >= count)
 
     def wrote(self, name: str, text: str) -> None:
         """Wait until a file has just this text."""
+        self._until(lambda: (self.folder / name).read_text() == text)
+        assert self.process.poll() is None, self.text()
 
-        def right() -> bool:
-            assert self.process.poll() is None, self.text()
-            return (self.folder / name).read_text() == text
-
-        until(f"{name} is {text!r}", right)
+    def _until(self, right: Callable[[], bool]) -> None:
+        polling.until(right, self.text, DEADLINE_S, OSError, process=self.process)
 
     def send(self, number: int) -> None:
         self.process.send_signal(number)
