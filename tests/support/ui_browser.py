@@ -12,11 +12,14 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 from running_agent import RunningAgent
+from scale import is_thorough
 
-CHROMIUM = shutil.which("chromium")
+# The headless shell needs less CPU time.
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="chromium is missing")
 
 ALL = {"resultTypes": ["violations"]}
@@ -66,16 +69,24 @@ def browser() -> Iterator[Any]:
         browser.close()
 
 
+_audited: WeakSet[Any] = WeakSet()
+
+
 def inspect(browser: Any, address: str, cookies: list[Any] | None = None) -> None:
     """Check a page's layout and accessibility, and report all problems together.
 
     In both colour schemes, wide and narrow, the page must not scroll horizontally, have
     axe violations or log to the console, where CSP violations appear. The first Tab
     must lead to the content, and the heading must be the same without JavaScript.
+
+    The pages share their components, and axe is slow. Without ``--thorough``, it checks
+    only the first page of each test file.
     """
     from axe_playwright_python.sync_playwright import Axe
 
     axe, wrong = Axe(), list[str]()
+    is_audited = is_thorough() or browser not in _audited
+    _audited.add(browser)
     context = browser.new_context(viewport={"width": 1280, "height": 900})
     context.add_cookies(cookies or [])
     page = context.new_page()
@@ -90,7 +101,7 @@ def inspect(browser: Any, address: str, cookies: list[Any] | None = None) -> Non
         wide = page.evaluate("document.documentElement.scrollWidth")
         if wide > width:
             wrong.append(f"{width} px: {wide} px wide")
-        if closely is None:
+        if closely is None or not is_audited:
             continue
         found = axe.run(page, options=closely)
         if found.violations_count:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from running_agent import RunningAgent
+from scale import sampled
 from stored_data import (
     FAILED_WATCH,
     PENDING_COMMAND,
@@ -38,7 +39,9 @@ LATER = ("shop/", "service/consul-replicate/", "past/", "filler", "app/temporary
 LATER += ("ship/", "rollouts/", "stock/")
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
+@pytest.fixture(
+    params=sampled(ARCHIVES, 0, -1), ids=lambda path: path.name.partition(".")[0]
+)
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     with tarfile.open(request.param) as archive:
         archive.extractall(tmp_path, filter="data")
@@ -46,12 +49,18 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 since_format_3 = pytest.mark.parametrize(
-    "stored", ARCHIVES[2:], indirect=True, ids=lambda path: path.name.partition(".")[0]
+    "stored",
+    sampled(ARCHIVES[2:], 0),
+    indirect=True,
+    ids=lambda path: path.name.partition(".")[0],
 )
 
 
 since_format_4 = pytest.mark.parametrize(
-    "stored", ARCHIVES[3:], indirect=True, ids=lambda path: path.name.partition(".")[0]
+    "stored",
+    sampled(ARCHIVES[3:], 0),
+    indirect=True,
+    ids=lambda path: path.name.partition(".")[0],
 )
 
 
@@ -98,6 +107,7 @@ def is_read_only_policy(item: Any) -> bool:
     return isinstance(item, dict) and item.get("Name") == "builtin/global-read-only"
 
 
+@pytest.mark.parametrize("stored", ARCHIVES, indirect=True, ids=lambda p: p.name)
 def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -> None:
     said = json.loads((stored / "said.json").read_text())
     server = start_server(stored, agents)

@@ -5,6 +5,7 @@ import socket
 import sys
 
 import pytest
+from scale import sampled
 
 from pyconsul.testing import Agent, run_cluster
 
@@ -32,7 +33,9 @@ def test_ports_stay_reserved_before_a_start_and_until_the_end(monkeypatch):
 @pytest.mark.parametrize("process", [False, True])
 @pytest.mark.parametrize(
     ("name", "port"),
-    [("server-1", "serf_lan"), ("server-3", "serf_lan"), ("server-2", "dns")],
+    sampled(
+        [("server-1", "serf_lan"), ("server-3", "serf_lan"), ("server-2", "dns")], 1
+    ),
 )
 def test_a_cluster_gets_new_ports_if_one_is_taken(monkeypatch, name, port, process):
     def launch(agent, launch=Agent.launch):

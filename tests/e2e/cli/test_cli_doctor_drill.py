@@ -222,6 +222,7 @@ def test_deleted_dns_token(drill):
             assert line in drill.metrics(drill.c2)
 
 
+@pytest.mark.repetition(of="test_deleted_dns_token")
 def test_deleted_policy_of_the_dns_token(drill):
     with drill.agent_token("dns", DNS_RULES) as token:
         drill.delete(f"acl/policy/{token['Policies'][0]['ID']}")
@@ -234,6 +235,7 @@ def test_deleted_agent_token(drill):
         drill.expect("agent-tokens", "tokens.agent was deleted.*: c2", "token agent")
 
 
+@pytest.mark.repetition(of="test_deleted_agent_token")
 def test_agent_token_of_another_node(drill):
     with drill.agent_token("agent", 'node "c1" { policy = "write" }'):
         drill.expect("agent-tokens", "lacks node:write.*: c2", "-node-identity")
@@ -262,6 +264,7 @@ def test_service_registered_only_in_the_catalog(drill):
     drill.put("catalog/deregister", {"Node": "c2", "ServiceID": "db"})
 
 
+@pytest.mark.repetition(of="test_service_registered_only_in_the_catalog")
 def test_service_deregistered_only_in_the_catalog(drill):
     drill.put("agent/service/register", {"Name": "cache"}, drill.c2)
     drill.expect(
@@ -309,6 +312,7 @@ def test_expired_certificate(drill):
         drill.expect("certificates", "expired 3 days ago: c2", "Replace the file")
 
 
+@pytest.mark.repetition(of="test_expired_certificate")
 def test_certificates_from_another_ca(drill):
     tls_settings(drill.folder / "other")
     files = {path.name: path.read_bytes() for path in drill.folder.glob("other/*")}
@@ -392,7 +396,7 @@ def unreachable_advertised_address(drill, rng):
         unreachable_advertised_address,
         blocked_unused_rpc_path,
         lost_handshakes,
-    ][: scaled(2, 6)],
+    ][: scaled(2, 6, quick=1)],
 )
 @pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_broken_path(drill, breakage, seed):

@@ -158,7 +158,7 @@ def refresh(core, query, options, now):
     pytest.fail("the query does not settle")
 
 
-@pytest.mark.parametrize("seed", range(scaled(6, 300)))
+@pytest.mark.parametrize("seed", range(scaled(6, 300, quick=2)))
 def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
     chance, queries = random.Random(seed), Queries()
     query, name_of = [
@@ -198,7 +198,7 @@ def test_a_list_becomes_empty_only_by_deletion(tenant, seed):
             stored ^= {item}
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 100)))
+@pytest.mark.parametrize("seed", range(scaled(3, 100, quick=1)))
 def test_a_key_that_becomes_hidden_is_kept(tenant, seed):
     chance, query = random.Random(seed), Queries().kv_prefix(f"{tenant.name}/")
     core = ViewCore(Rules(keep_hidden=True), chance)

@@ -23,7 +23,7 @@ from scale import scaled
 CUT_S = 1.5
 # It takes a second or two; the cores may be busy with other tests.
 PATIENCE_S = 60
-LEADER_KILLS = scaled(2, 30)
+LEADER_KILLS = scaled(2, 30, quick=1)
 
 needs_namespaces = pytest.mark.skipif(
     not Namespaces.possible(), reason="may not make network namespaces"
@@ -131,6 +131,7 @@ def test_a_partition_isolates_the_leader(tmp_path: Path) -> None:
         cluster.settle()
 
 
+@pytest.mark.repetition(of="test_a_share_of_packets_is_lost_one_way")
 @needs_namespaces
 def test_packets_get_lost_one_way(tmp_path: Path) -> None:
     network = Namespaces()

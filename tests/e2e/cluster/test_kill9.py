@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from scale import scaled
 
-ROUNDS = scaled(10, 50)
+ROUNDS = scaled(10, 50, quick=5)
 WRITERS = 4
 KEYS_A_WRITER = 25
 

@@ -80,6 +80,7 @@ def test_a_wheel_runs_the_main_job_and_has_the_manual(tmp_path):
             assert (tmp_path / "v" / name).is_file(), path.name
 
 
+@pytest.mark.repetition(of="test_a_wheel_runs_the_main_job_and_has_the_manual")
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
 def test_a_git_url_runs_the_main_job(tmp_path):
     found = blocks("docs/getting-started/install.md", "Install from a git URL")

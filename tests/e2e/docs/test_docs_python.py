@@ -24,7 +24,7 @@ from client_agents import (
 from foreign import eventually
 from manual_policies import policy
 from running_agent import free_port
-from scale import soak_only
+from scale import sampled, soak_only
 from template_process import PROGRAM, Process
 from typed_docs import blocks
 
@@ -43,7 +43,7 @@ assert_type(sync.kv.put("a", "10"), bool)
 """
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=sampled(KINDS, 0))
 def secured(request, tmp_path_factory):
     folder, port = tmp_path_factory.mktemp("guide"), free_port()
     with default_deny(request.param, folder, **mutual_tls(folder, port)) as agent:
@@ -186,7 +186,7 @@ def test_the_applications_start_without_their_agent(secured):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+@pytest.mark.parametrize("checker", sampled(["mypy", "pyright"], 0))
 def test_the_examples_pass_a_strict_type_check(tmp_path, checker):
     for name, text in (FILES | {"inferred.py": TYPES}).items():
         (tmp_path / name).write_text(text)

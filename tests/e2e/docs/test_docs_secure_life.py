@@ -271,6 +271,7 @@ def backdate_certificate(site, node):
     file.write_bytes(new.public_bytes(Encoding.PEM))
 
 
+@pytest.mark.repetition(of="test_the_first_server_rejoins_with_its_old_file")
 @pytest.mark.timeout(300)
 def test_a_first_server_with_an_old_certificate_waits_for_late_peers(site):
     first, second = grow_and_lose_the_first_disk(site)

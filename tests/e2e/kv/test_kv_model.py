@@ -38,7 +38,7 @@ from scale import scaled
 from pyconsul.testing import KINDS, Agent, run_cluster
 from pyconsul_client import ApiError, TransportError
 
-EXAMPLES = scaled(2, 200)
+EXAMPLES = scaled(2, 200, quick=1)
 CLUSTER_S = 300
 """The time limit for the steps on one cluster, which take 25 s on an idle machine."""
 PATIENCE_S = 60.0

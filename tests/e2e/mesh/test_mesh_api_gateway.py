@@ -504,7 +504,7 @@ def test_envoy_enforces_the_jwt_rules_of_generated_routes(mesh):
         return str(get(port, target, host, **headers)[0]).startswith("web /")
 
     port = None
-    for seed in range(scaled(12, 200)):
+    for seed in range(scaled(12, 200, quick=3)):
         rng, host = random.Random(seed), f"host-{seed}"
         own = generated(rng, 3, ["x", "y", None])
         own += [("/", "prefix", "", None), ("/ready", "exact", "", "x")]

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from replicate_world import World, daemon, file, good, page, run, started, until
 from running_agent import free_port
+from scale import sampled
 from secured_agent import MANAGEMENT
 
 pytestmark = pytest.mark.timeout(300)
@@ -158,7 +159,7 @@ def test_verify_alone_and_after_a_copy(world: World, tmp_path: Path) -> None:
     assert run("-verify", "-prefix=sure/", *world.both).returncode == 2
 
 
-@pytest.mark.parametrize("by_file", [False, True])
+@pytest.mark.parametrize("by_file", sampled([False, True], 1))
 def test_deletes_wait_for_their_grace(
     world: World, tmp_path: Path, by_file: bool
 ) -> None:

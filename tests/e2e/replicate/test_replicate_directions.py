@@ -24,6 +24,7 @@ from replicate_world import (
     started,
     until,
 )
+from scale import sampled
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.grants("key:write")]
 KEPT = "service/consul-replicate/conflicts/"
@@ -45,7 +46,7 @@ def instance(*flags: str) -> Iterator[Instance]:
         made.process.wait()
 
 
-@pytest.mark.parametrize("as_flag", [True, False])
+@pytest.mark.parametrize("as_flag", sampled([True, False], 0))
 @pytest.mark.parametrize("policy", ["source", "destination", "refuse", "last"])
 def test_conflicts(world: World, tmp_path: Path, policy: str, as_flag: bool) -> None:
     tree = f"{policy}{as_flag}/"
@@ -203,7 +204,7 @@ class Writers:
         assert not self.failed
 
 
-@pytest.mark.parametrize("policy", ["source", "last"])
+@pytest.mark.parametrize("policy", sampled(["source", "last"], 1))
 def test_replicators_that_are_killed_while_both_sides_are_written(
     world: World, policy: str
 ) -> None:

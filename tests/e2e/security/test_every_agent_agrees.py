@@ -24,6 +24,7 @@ from permission_agent import GOSSIP_KEY, ROOT, SeededAgent, Variables
 from permission_cases_http import HTTP_CASES
 from permission_cases_ui import UI_CASES
 from running_agent import free_ports
+from scale import is_thorough
 from test_declared_permissions import split
 
 from pyconsul.testing import KINDS, Agent, Cluster, run_agent, run_cluster
@@ -228,8 +229,9 @@ def test_read_routes(world):
     found = paths(world.seeded, HTTP_CASES, "/v1/")
     found += ["/v1/peering/west", "/v1/health/service/imported?peer=west"]
     found += ["/v1/catalog/nodes?dc=dc2", "/v1/acl/replication?dc=dc2"]
-    found += [path + ("&" if "?" in path else "?") + "stale" for path in found]
-    assert len(found) > 200
+    assert len(found) > 100
+    stale = found if is_thorough() else found[::5]
+    found += [path + ("&" if "?" in path else "?") + "stale" for path in stale]
     client = world.cluster.agent("client")
     assert response(world, client, "/v1/catalog/nodes?dc=dc2")[0] == "200 "
     assert_same(world, found)

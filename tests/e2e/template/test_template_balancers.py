@@ -65,7 +65,7 @@ def registrations(random, count):
     return instances, usable
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 30)))
+@pytest.mark.parametrize("seed", range(scaled(2, 30, quick=1)))
 def test_the_proxies_accept_generated_registrations(seed, tmp_path):
     instances, usable = registrations(Random(seed), 400 if seed else 0)
     (tmp_path / "data").write_text(json.dumps({"services": {"web": instances}}))

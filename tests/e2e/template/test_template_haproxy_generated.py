@@ -101,7 +101,7 @@ def update(haproxy, path, text):
     asyncio.run(apply())
 
 
-@pytest.mark.parametrize("seed", range(scaled(6, 150)))
+@pytest.mark.parametrize("seed", range(scaled(6, 150, quick=2)))
 def test_the_running_process_equals_a_fresh_one(program, seed, tmp_path):
     history, path = History(seed), tmp_path / "cfg"
     path.write_text(history.text())

@@ -20,7 +20,7 @@ from urllib.request import urlopen
 
 import pytest
 from running_agent import RunningAgent, free_port
-from scale import scaled
+from scale import sampled, scaled
 from template_process import Start, run, starter, until
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin:/usr/bin") or ""
@@ -192,7 +192,7 @@ def reloads(scene: Scene) -> int:
     return path.read_text().count("reloaded") if path.exists() else 0
 
 
-@pytest.mark.parametrize("way", ["notify", "haproxy_socket", "group"])
+@pytest.mark.parametrize("way", sampled(["notify", "haproxy_socket", "group"], 0, 2))
 def test_servers_are_set_and_not_reloaded(
     make: Make, start: Start, agent: RunningAgent, way: str
 ) -> None:
