@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import programs
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # Without bytecode every worker, and every program a test starts, would compile all
 # that it imports.
@@ -34,12 +35,19 @@ settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("any machine")
+settings.register_profile("quick", settings.default, max_examples=25, derandomize=True)
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Select the quick tests if the command line has neither a path nor ``-m``."""
     if config.args_source is config.ArgsSource.TESTPATHS and not config.option.markexpr:
         config.option.markexpr = "not long"
+    if not config.pluginmanager.get_plugin("scale").is_thorough():
+        settings.load_profile("quick")
+        # Hypothesis would parse every imported module for constants to draw, so its
+        # examples would also depend on the selection and the order of the tests.
+        providers.is_local_module_file = lambda _: False
 
 
 def pytest_collection_finish() -> None:

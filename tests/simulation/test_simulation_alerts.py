@@ -25,7 +25,7 @@ from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.receivers import Receiver
 
 FOR, LAG, END = 8, 3, 400
-SEEDS = scaled(4, 500)
+SEEDS = scaled(4, 500, quick=1)
 RULES = HealthRules(minimums=parse_minimums(["db=2"]))
 QUIET = SimpleNamespace(info=str, warn=str, error=str)
 

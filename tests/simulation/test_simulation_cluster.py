@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from cluster_sim import Options, SimCluster, SimServer
 from msgspec.structs import replace
-from scale import scaled
+from scale import sampled, scaled
 from scenario import EXPECTS, Run, ScenarioError, load, parse
 from sim_checks import Violation
 from sim_clients import NODE, Asking, Outcome
@@ -59,17 +59,21 @@ def test_scenarios(name: str, seed: int) -> None:
     run_cluster(name, seed)
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 16)))
+@pytest.mark.parametrize("seed", range(scaled(2, 16, quick=1)))
 def test_anything_may_happen(seed: int) -> None:
     run_cluster("chaos", seed)
 
 
 @pytest.mark.parametrize(
     ("name", "seed"),
-    [
-        *(("chaos", seed) for seed in range(scaled(1, 8))),
-        *((name, 3) for name in ("leader-crash", "power-cut", "far-behind")),
-    ],
+    sampled(
+        [
+            *(("chaos", seed) for seed in range(scaled(1, 8))),
+            *((name, 3) for name in ("leader-crash", "power-cut", "far-behind")),
+        ],
+        1,
+        3,
+    ),
 )
 def test_commands_in_chunks(
     name: str, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -85,12 +89,15 @@ def test_commands_in_chunks(
 # Seeds that found something, each with what it was.
 @pytest.mark.parametrize(
     ("name", "seed"),
-    [
-        # Renewed while the command that ends the session was under way.
-        ("ttl-partition", 12),
-        ("ttl-partition", 19),
-        ("ttl-partition", 94),
-    ],
+    sampled(
+        [
+            # Renewed while the command that ends the session was under way.
+            ("ttl-partition", 12),
+            ("ttl-partition", 19),
+            ("ttl-partition", 94),
+        ],
+        0,
+    ),
 )
 def test_seeds_that_failed_once(name: str, seed: int) -> None:
     run_cluster(name, seed)
@@ -111,7 +118,7 @@ def ask(cluster: SimCluster, server: SimServer, method: str, args: Any) -> Any:
     return answers[0].value
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), 0))
 def test_lock_delay_outlives_the_leader(seed: int) -> None:
     cluster = SimCluster(seed, Options(servers=3))
     with cluster.running():
@@ -461,7 +468,7 @@ BROKEN: list[tuple[Break, str, str, int]] = [
 
 @pytest.mark.parametrize(
     ("broken", "name", "what", "first"),
-    BROKEN,
+    sampled(BROKEN, 3, 4, 12, 13, 14, 15),
     ids=lambda value: getattr(value, "__name__", None),
 )
 def test_a_broken_rule_is_seen(

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 from gossip_sim import GossipSim
-from scale import scaled
+from scale import sampled, scaled
 from sim_network import Weather
 
 ROUGH = Weather(loss=0.05, duplicates=0.02, late=0.1)
@@ -188,12 +188,12 @@ def test_a_seed_repeats_itself() -> None:
     assert trace(5) != trace(6)
 
 
-@pytest.mark.parametrize("count", [6, 9])
+@pytest.mark.parametrize("count", sampled([6, 9], 1))
 def test_few_nodes_leave_no_one_out(count: int) -> None:
     """Sent only four times by each, one event in 24 would miss one of nine nodes."""
     sim = GossipSim(count, 1)
     sim.start_joined()
     sim.run(2.0)
-    for _ in range(300):
+    for _ in range(scaled(300, 300, quick=60)):
         assert sim.spread(sim.rng.choice(sim.nodes), limit=3.0) < 3.0
         sim.run(3.0)

@@ -57,7 +57,7 @@ async def disturb(random, site, peer, network, exported):
         )
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 500)))
+@pytest.mark.parametrize("seed", range(scaled(3, 500, quick=1)))
 def test_peers_converge(seed):
     async def main():
         random = Random(seed)

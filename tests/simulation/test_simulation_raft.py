@@ -481,7 +481,7 @@ def run(seed: int, steps: int) -> World:
 
 
 # 2282: a leader that demoted itself was the only one who could be elected.
-@pytest.mark.parametrize("seed", [*range(scaled(10, 24)), 2282])
+@pytest.mark.parametrize("seed", [*range(scaled(10, 24, quick=4)), 2282])
 def test_safety_and_progress(seed: int) -> None:
     try:
         world = run(seed, 800)

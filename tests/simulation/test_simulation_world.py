@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 
 import pytest
+from scale import scaled
 from sim_network import Weather
 from world_sim import CITIES, Asked, World, way_s
 
@@ -44,7 +45,7 @@ def failed(asked: list[Asked], method: str) -> list[Asked]:
 def test_nobody_is_taken_for_dead() -> None:
     world = joined(1)
     began = world.now
-    rates = world.rates(120.0)
+    rates = world.rates(scaled(120, 120, quick=60))
     world.check()
     print(
         f"a server sends {rates.packet_bytes:.0f} B/s in packets and "

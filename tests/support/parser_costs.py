@@ -3,6 +3,7 @@
 ``python tests/support/parser_costs.py [NAME...]`` prints one line for each input, and
 exits with status 1 if one is too expensive or has the wrong outcome. Each input is
 parsed in a forked process, so that its peak memory can be told from the others'.
+With ``--untimed``, only the outcome and the memory are judged.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import gc
 import json
 import logging
+import math
 import os
 import re
 import resource
@@ -35,12 +37,13 @@ def _memory_kib(field: str) -> int:
     return int(re.search(rf"{field}:\s*(\d+)", status)[1])
 
 
-def _measure(parser: Parser, data: bytes) -> dict:
+def _measure(parser: Parser, data: bytes, is_timed: bool) -> dict:
     cap = (_memory_kib("VmSize") << 10) + MEMORY_CAP_BYTES
     resource.setrlimit(resource.RLIMIT_AS, (cap, cap))
-    resource.setrlimit(resource.RLIMIT_CPU, (10, 10))
+    resource.setrlimit(resource.RLIMIT_CPU, (60, 60))
     gc.disable()  # A collection's time depends on the rest of the process.
-    slowdown_before = slowdown()
+    calibrate = slowdown if is_timed else lambda: math.inf
+    slowdown_before = calibrate()
     before, times, error, is_foreign = (
         _memory_kib("VmRSS"),
         [thread_time()],
@@ -56,7 +59,7 @@ def _measure(parser: Parser, data: bytes) -> dict:
         is_foreign = not isinstance(raised, parser.errors)
     times.append(thread_time())
     return {
-        "slowdown": max(slowdown_before, slowdown()),
+        "slowdown": max(slowdown_before, calibrate()),
         "cpu_s": times[-1] - times[0],
         "step_s": max(end - start for start, end in pairwise(times)),
         "memory_mib": (_memory_kib("VmHWM") - before) / 1024,
@@ -65,11 +68,11 @@ def _measure(parser: Parser, data: bytes) -> dict:
     }
 
 
-def _measure_in_child(parser: Parser, data: bytes) -> dict:
+def _measure_in_child(parser: Parser, data: bytes, is_timed: bool) -> dict:
     reader, writer = os.pipe()
     if not (child := os.fork()):
         try:
-            os.write(writer, json.dumps(_measure(parser, data)).encode())
+            os.write(writer, json.dumps(_measure(parser, data, is_timed)).encode())
         finally:
             os._exit(0)
     os.close(writer)
@@ -97,8 +100,10 @@ def _problem(parser: Parser, cost: dict, rejection: str | None) -> str:
     return ""
 
 
-def main(names: list[str]) -> int:
+def main(words: list[str]) -> int:
     """Measure the named parsers, or all of them."""
+    names = [word for word in words if word != "--untimed"]
+    is_timed = names == words
     logging.disable()
     failures = 0
     for name in names or parsers():
@@ -109,7 +114,7 @@ def main(names: list[str]) -> int:
         for number, (build, rejection) in enumerate(cases):
             data = build()
             for _ in range(ATTEMPTS):
-                cost = _measure_in_child(parser, data)
+                cost = _measure_in_child(parser, data, is_timed)
                 if not (problem := _problem(parser, cost, rejection)):
                     break
             failures += bool(problem)

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from syntax_trees import statements
 
 ROOT = Path(__file__).parents[2]
 SERVER = ROOT / "server/pyconsul"
@@ -120,7 +121,7 @@ def suspects(source: str) -> Iterator[str]:
     if not _WORTH_PARSING.search(source):
         return
     tree = ast.parse(source)
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             if any(
                 _FUNCTOOLS.match(ast.unparse(item)) for item in node.decorator_list
@@ -152,20 +153,20 @@ def is_cache(name: str, source: str) -> bool:
     """Return whether a table has a cache's name, evicts by count, or only grows."""
 
     def has(pattern: str) -> bool:
-        table = rf"(?<![\w.]){re.escape(name)}"
+        # A pattern that starts with a literal is searched much faster.
+        table = rf"{re.escape(name)}(?<![\w.]{re.escape(name)})"
         return bool(re.search(pattern.replace("TABLE", table), source))
 
-    evicts_by_count = has(r"len\(TABLE\).*:\n\s+(TABLE\.(clear|pop)|del TABLE\[)")
+    if _CACHE_NAME.search(name):
+        return True
+    if f"len({name})" in source and has(
+        r"len\(TABLE\).*:\n\s+(TABLE\.(clear|pop)|del TABLE\[)"
+    ):
+        return True
+    if has(r"del TABLE\[|TABLE\.(pop|popitem|clear|discard|remove)\("):
+        return False
     # A lookup is followed by a store within a few lines.
-    fills_on_miss = has(
-        r"(TABLE\.get\(| in TABLE\b)(.*\n){1,8}.*TABLE(\[.*\] = |\.add\()"
-    )
-    shrinks = has(r"del TABLE\[|TABLE\.(pop|popitem|clear|discard|remove)\(")
-    return (
-        bool(_CACHE_NAME.search(name))
-        or evicts_by_count
-        or (fills_on_miss and not shrinks)
-    )
+    return has(r"(TABLE\.get\(| in TABLE\b)(.*\n){1,8}.*TABLE(\[.*\] = |\.add\()")
 
 
 def test_every_cache_is_bounded_in_bytes():

@@ -46,7 +46,11 @@ EXEMPT = {
 
 def builders_in(source):
     """Return the calls that build a client TLS context or an HTTP client."""
-    if not re.search(r"ssl|httpx|urllib|http\b|requests|boto|obstore|jwt", source):
+    if not re.search(
+        r"ssl|httpx|urllib|aiohttp|boto|obstore|jwt|"
+        r"(import|from) (http|requests)\b|session\.",
+        source,
+    ):
         return []
     nodes, names, found = list(ast.walk(ast.parse(source))), {}, []
     for node in nodes:

@@ -41,17 +41,22 @@ def test_mutated_input_raises_only_the_parsers_own_errors(name):
     assert parser.beyond or parser.limited_by
     for sample in parser.samples:
         parse_all(parser, sample)
-    for seed in range(scaled(60, 300)):
+    for seed in range(scaled(60, 300, quick=15)):
         check_mutation(name, seed)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 @pytest.mark.timeout(300)
-def test_the_most_expensive_inputs_stay_within_their_time_and_memory():
+@pytest.mark.parametrize(
+    "is_timed", [False, pytest.param(True, marks=pytest.mark.long)]
+)
+def test_the_most_expensive_inputs_stay_within_their_budgets(is_timed):
     script = ROOT / "tests" / "support" / "parser_costs.py"
-    done = subprocess.run([sys.executable, script], capture_output=True, text=True)
+    rows = dict(sorted(parsers().items())[:: 1 if is_timed else 8])
+    argv = [sys.executable, script, *rows, *([] if is_timed else ["--untimed"])]
+    done = subprocess.run(argv, capture_output=True, text=True)
     lines = done.stdout.splitlines()
     assert [line for line in lines if "FAILED" in line] == []
     assert done.returncode == 0, done.stderr
-    cases = sum(len(row.largest) + len(row.beyond) for row in parsers().values())
+    cases = sum(len(row.largest) + len(row.beyond) for row in rows.values())
     assert len(lines) == cases

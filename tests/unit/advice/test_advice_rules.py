@@ -162,7 +162,7 @@ CURRENT = st.dictionaries(
 )
 
 
-@settings(max_examples=scaled(20, 60), deadline=None, derandomize=True)
+@settings(max_examples=scaled(20, 60, quick=8), deadline=None, derandomize=True)
 @given(st.lists(USES, min_size=1, max_size=8), CURRENT, st.lists(NAMES, max_size=8))
 def test_advice_allows_every_use_and_never_more_than_the_token_has(uses, has, probes):
     has = {("key_prefix", ""): "write"} | has

@@ -12,15 +12,18 @@ from certificates import server_files
 from pyconsul.testing import Agent, run_agent
 
 AREA = "/v1/operator/area"
+PATIENT = {"gossip_wan": {"suspicion_mult": 300}}
+"""A slow member is not taken for a failed one."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
     """One each in ``dc1`` and ``dc2``, whose WAN pools do not know each other."""
     made = server_files(tmp_path_factory.mktemp("tls"), "dc1", "dc2")
     settings = [
         {
             "datacenter": name,
+            **PATIENT,
             **{
                 key: path for key, path in msgspec.structs.asdict(files).items() if path
             },
@@ -88,7 +91,7 @@ def test_an_area_that_wanted_tls_by_mistake_finds_its_way_back(
     agents: tuple[Agent, Agent],
 ) -> None:
     first, _ = agents
-    with run_agent(name="n3", settings={"datacenter": "dc3"}) as third:
+    with run_agent(name="n3", settings={"datacenter": "dc3", **PATIENT}) as third:
         here, there = create(first, "dc3", tls=False), create(third, "dc1", tls=False)
         assert join(first, here, third)["Joined"] is True
         third.wait_for(f"{there}/members", lambda got: len(got) == 2)
@@ -105,6 +108,7 @@ def test_no_request_goes_by_an_area_that_is_deleted(
     first, second = agents
     here, there = create(first, "dc2", tls=False), create(second, "dc1", tls=False)
     assert join(first, here, second)["Joined"] is True
+    second.request("PUT", "/v1/kv/a", b"x")
     first.wait_for("/v1/kv/?keys&dc=dc2")
     first.request("DELETE", here)
     for agent, other in ((first, "dc2"), (second, "dc1")):
@@ -114,16 +118,15 @@ def test_no_request_goes_by_an_area_that_is_deleted(
     second.request("DELETE", there)
 
 
-def test_a_server_that_does_not_come_back_is_removed(
-    agents: tuple[Agent, Agent],
-) -> None:
-    first, _ = agents
-    here = create(first, "dc3", tls=False)
-
+def test_a_server_that_does_not_come_back_is_removed() -> None:
     def knows_it(names: list[str]) -> bool:
         return "dc3" in names
 
-    with run_agent(name="n3", settings={"datacenter": "dc3"}) as third:
+    with (
+        run_agent(name="n1") as first,
+        run_agent(name="n3", settings={"datacenter": "dc3"}) as third,
+    ):
+        here = create(first, "dc3", tls=False)
         create(third, "dc1", tls=False)
         assert join(first, here, third)["Joined"] is True
         first.wait_for("/v1/catalog/datacenters", knows_it)
@@ -134,7 +137,6 @@ def test_a_server_that_does_not_come_back_is_removed(
         assert knows_it(first.request("GET", "/v1/catalog/datacenters"))
         first.request("PUT", "/v1/agent/force-leave/n3.dc3")
         first.wait_for("/v1/catalog/datacenters", lambda got: not knows_it(got))
-    first.request("DELETE", here)
 
 
 def test_no_certificate_no_tls() -> None:

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from random import Random
 
+import idle_time
 import pytest
 
 from pyconsul.agent.checks.os_service import OsServiceProbe, unit_status
@@ -61,16 +62,16 @@ def test_what_a_script_leaves_behind_is_killed(tmp_path: Path) -> None:
 
 
 def test_a_timeout_kills_the_whole_group_and_shows_the_output(tmp_path: Path) -> None:
-    pid_file = tmp_path / "pid"
-    path = script(tmp_path, f"echo hi; sleep 60 & echo $! > {pid_file}; wait")
+    pid_file, ready = tmp_path / "pid", tmp_path / "ready"
+    path = script(tmp_path, f"echo hi; sleep 60 & echo $! > {pid_file}; >{ready}; wait")
 
     async def run() -> None:
         with pytest.raises(CommandTimeoutError) as raised:
-            await ScriptProbe([path], 2.5, 100).run()
-        assert str(raised.value) == "Timed out (2.5s) running check\n\nhi\n"
+            await ScriptProbe([path], 0.1, 100).run()
+        assert str(raised.value) == "Timed out (100ms) running check\n\nhi\n"
         assert await eventually_gone(int(pid_file.read_text()))
 
-    asyncio.run(run())
+    idle_time.run(run(), start_when=ready.exists)
 
 
 def test_stopping_a_check_kills_its_script(tmp_path: Path) -> None:
@@ -93,9 +94,10 @@ def test_stopping_a_check_kills_its_script(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_flood_is_read_in_bounds_and_the_loop_stays_free() -> None:
-    program = "import sys\nwhile 1: sys.stdout.write('y' * 65536)"
-    probe = ScriptProbe([sys.executable, "-c", program], 3.0, 64)
+def test_a_flood_is_read_in_bounds_and_the_loop_stays_free(tmp_path) -> None:
+    flooding = tmp_path / "flooding"
+    program = f"while 1: print(end='y' * 65536, flush=True); open('{flooding}', 'w')"
+    probe = ScriptProbe([sys.executable, "-c", program], 0.3, 64)
 
     async def run() -> int:
         ticks = 0
@@ -111,13 +113,13 @@ def test_a_flood_is_read_in_bounds_and_the_loop_stays_free() -> None:
             await probe.run()
         ticker.cancel()
         text = str(raised.value)
-        assert text.startswith("Timed out (3s) running check\n\nCaptured 64 of ")
+        assert text.startswith("Timed out (300ms) running check\n\nCaptured 64 of ")
         assert text.endswith("y" * 64)
         total = int(text.split(" of ")[1].split()[0])
         assert total < 16 << 20
         return ticks
 
-    assert asyncio.run(run()) > 20
+    assert idle_time.run(run(), start_when=flooding.exists) > 20
 
 
 @pytest.mark.parametrize(
@@ -196,7 +198,7 @@ def test_only_so_many_commands_run_at_once() -> None:
             runner.stop()
         return most
 
-    assert asyncio.run(run()) == 3
+    assert idle_time.run(run()) == 3
 
 
 def test_states_of_a_unit() -> None:

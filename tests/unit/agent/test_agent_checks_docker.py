@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import idle_time
 import pytest
 
 from pyconsul.agent.checks.docker import DockerProbe
@@ -95,7 +96,7 @@ def test_exit_codes(tmp_path: Path, code: int, status: str) -> None:
         assert daemon.created["Cmd"] == ["check", "-v"]
         assert daemon.created["Tty"] is True
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_an_exit_code_that_is_not_known_yet_is_asked_for_again(tmp_path: Path) -> None:
@@ -109,7 +110,7 @@ def test_an_exit_code_that_is_not_known_yet_is_asked_for_again(tmp_path: Path) -
             with pytest.raises(CommandTimeoutError):
                 await DockerProbe("c", ["a"], 0.2, 8, host).run()
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_long_output_keeps_its_end(tmp_path: Path) -> None:
@@ -118,7 +119,7 @@ def test_long_output_keeps_its_end(tmp_path: Path) -> None:
         async with running(daemon, tmp_path) as host:
             return await DockerProbe("c", ["a"], 5, 8, host).run()
 
-    assert asyncio.run(run()) == (
+    assert idle_time.run(run()) == (
         "passing",
         "Captured 8 of 100003 bytes\n...\nxxxxxend",
     )
@@ -147,7 +148,7 @@ def test_what_the_daemon_refuses(tmp_path: Path, status: str, text: str) -> None
                 await DockerProbe("c", ["a"], 5, 8, host).run()
         assert str(raised.value) == text
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_a_command_that_hangs_is_given_up(tmp_path: Path) -> None:
@@ -158,15 +159,15 @@ def test_a_command_that_hangs_is_given_up(tmp_path: Path) -> None:
             with pytest.raises(CommandTimeoutError, match=r"Timed out \(50ms\)"):
                 await DockerProbe("c", ["a"], 0.05, 8, host).run()
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_without_a_daemon_the_check_says_so(tmp_path: Path) -> None:
     host = f"unix://{tmp_path}/none.sock"
     with pytest.raises(ValueError, match="Cannot connect to the Docker daemon"):
-        asyncio.run(DockerProbe("c", ["a"], 5, 8, host).run())
+        idle_time.run(DockerProbe("c", ["a"], 5, 8, host).run())
     with pytest.raises(ValueError, match="unable to parse docker host"):
-        asyncio.run(DockerProbe("c", ["a"], 5, 8, "npipe://x").run())
+        idle_time.run(DockerProbe("c", ["a"], 5, 8, "npipe://x").run())
 
 
 def authority_files(folder: Path) -> ssl.SSLContext:
@@ -215,11 +216,11 @@ def test_a_daemon_by_tls_with_the_variables_of_dockers_tools(tmp_path: Path) -> 
         server.close()
         await server.wait_closed()
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_a_daemon_by_tls_needs_its_authority(tmp_path: Path) -> None:
     environment = {"DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": str(tmp_path)}
     probe = DockerProbe("c", ["a"], 5, 8, "tcp://127.0.0.1:1", environment)
     with pytest.raises(ValueError, match="Cannot connect to the Docker daemon"):
-        asyncio.run(probe.run())
+        idle_time.run(probe.run())

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import cast
 
+import idle_time
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -118,7 +119,7 @@ def test_what_is_sent() -> None:
             b"Content-Length: 4",
         ]
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 @pytest.mark.parametrize(
@@ -151,7 +152,7 @@ def test_answers(answer: bytes, status: str, text: str) -> None:
         assert got == status
         assert output.startswith(f"HTTP GET {url}: {text}")
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 @pytest.mark.parametrize(
@@ -167,7 +168,7 @@ def test_bad_answers(answer: bytes, text: str) -> None:
         async with serving(answer) as (port, _):
             return await once(HttpProbe(f"http://127.0.0.1:{port}/", 5, 4096))
 
-    status, output = asyncio.run(run())
+    status, output = idle_time.run(run())
     assert status == "critical"
     assert output.startswith('Get "http://127.0.0.1:')
     assert text in output
@@ -181,7 +182,7 @@ def test_a_head_request_has_no_body() -> None:
             probe = HttpProbe(f"http://127.0.0.1:{port}/", 5, 4096, method="HEAD")
             return await once(probe)
 
-    assert asyncio.run(run())[0] == "passing"
+    assert idle_time.run(run())[0] == "passing"
 
 
 def test_a_password_stays_out_of_what_everybody_reads() -> None:
@@ -192,7 +193,7 @@ def test_a_password_stays_out_of_what_everybody_reads() -> None:
         _, refused = await once(HttpProbe(url, 1.0, 4096))
         return [found, refused]
 
-    for output in asyncio.run(scenario()):
+    for output in idle_time.run(scenario()):
         assert "http://me:***@127.0.0.1:" in output
 
 
@@ -207,7 +208,7 @@ def test_too_many_redirects() -> None:
             f'Get "http://127.0.0.1:{port}/x": stopped after 10 redirects',
         )
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 @pytest.mark.parametrize(
@@ -239,7 +240,7 @@ def test_secrets_and_bodies_of_redirects(
         assert b"secret" not in seen
         assert f"Host: 127.0.0.1:{other}\r\n".encode() in seen
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_an_answer_that_does_not_come() -> None:
@@ -249,7 +250,7 @@ def test_an_answer_that_does_not_come() -> None:
             found = await once(HttpProbe(f"http://127.0.0.1:{port}/", 0.05, 9))
         return *found, port
 
-    status, output, port = asyncio.run(run())
+    status, output, port = idle_time.run(run())
     assert status == "critical"
     assert output == (
         f'Get "http://127.0.0.1:{port}/": context deadline exceeded '
@@ -264,7 +265,7 @@ def test_a_body_that_does_not_end_is_judged_by_its_head() -> None:
             stub.stay = True
             return await once(HttpProbe(f"http://127.0.0.1:{port}/", 0.2, 9))
 
-    status, output = asyncio.run(run())
+    status, output = idle_time.run(run())
     assert status == "critical"
     assert output.endswith(": 503 Busy Output: part")
 
@@ -282,7 +283,7 @@ def test_a_body_that_does_not_end_is_judged_by_its_head() -> None:
     ],
 )
 def test_urls_that_lead_nowhere(url: str, text: str) -> None:
-    assert asyncio.run(once(HttpProbe(url, 20, 9))) == ("critical", text)
+    assert idle_time.run(once(HttpProbe(url, 20, 9))) == ("critical", text)
 
 
 @pytest.mark.parametrize(
@@ -363,7 +364,7 @@ def test_tls(tmp_path: Path) -> None:
             assert (await once(probe))[0] == "critical"
         assert trusting.context(False) is trusting.context(False)
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 class _Udp(asyncio.DatagramProtocol):
@@ -396,4 +397,4 @@ def test_udp_passes_on_an_answer_and_on_silence(answers: bool) -> None:
             assert status == "critical"
             assert output.startswith(f"dial udp {address}: ")
 
-    asyncio.run(run())
+    idle_time.run(run())

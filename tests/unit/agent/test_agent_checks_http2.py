@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from random import Random
 
+import idle_time
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
@@ -86,7 +87,7 @@ def ask(answer: Answer, kind: type[Probe] = GrpcProbe) -> tuple[str, str]:
             status, output = await once(kind(address, 20, None, ""))
             return status, output.replace(address, "ADDRESS")
 
-    return asyncio.run(run())
+    return idle_time.run(run())
 
 
 def says(*parts: bytes, trailers: tuple[tuple[str, str], ...] = OK) -> Answer:
@@ -128,7 +129,7 @@ def test_the_service_asked_for() -> None:
             for path in ("", "/" + "s" * 300):
                 await once(GrpcProbe(address + path, 20, None, ""))
 
-    asyncio.run(run())
+    idle_time.run(run())
     assert requests == [bytes(5), b"\x00\x00\x00\x01\x2f\x0a\xac\x02" + b"s" * 300]
 
 
@@ -203,7 +204,7 @@ def test_a_ping_fails_without_an_acknowledgement(goaway: str, text: str) -> None
         async with answering(lambda *_: None, Silent) as address:
             return await once(PingProbe(address, 20 if goaway else 0.3, None, ""))
 
-    status, output = asyncio.run(run())
+    status, output = idle_time.run(run())
     assert status == "critical"
     assert output.startswith(f"HTTP2 ping failed: {text}")
 
@@ -226,7 +227,7 @@ def test_nobody_there_and_no_answer() -> None:
             f"Failed to dial to {address}: {refused}",
         )
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_a_server_without_http2() -> None:
@@ -235,7 +236,7 @@ def test_a_server_without_http2() -> None:
             return await once(PingProbe(address, 20, None, ""))
 
     text = "HTTP2 ping failed: HTTP/2: the server responded with HTTP/1"
-    assert asyncio.run(run()) == ("critical", text)
+    assert idle_time.run(run()) == ("critical", text)
 
 
 def test_texts_of_a_server_are_cut() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 
+import idle_time
 import pytest
 
 from pyconsul.agent import data_dir
@@ -23,7 +24,7 @@ def test_the_second_waits_for_the_first(tmp_path):
         await waiting
         await second.aclose()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_held_one_is_refused_with_its_holder(tmp_path, monkeypatch):
@@ -36,7 +37,7 @@ def test_a_held_one_is_refused_with_its_holder(tmp_path, monkeypatch):
                 with pytest.raises(StartError, match=f"process {os.getpid()}"):
                     await data_dir.lock_data_dir(str(tmp_path), second)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_what_a_dead_process_left_holds_nothing(tmp_path):
@@ -47,4 +48,4 @@ def test_what_a_dead_process_left_holds_nothing(tmp_path):
             await data_dir.lock_data_dir(str(tmp_path), closing)
             assert (tmp_path / data_dir.FILE).read_text() == f"{os.getpid()}\n"
 
-    asyncio.run(main())
+    idle_time.run(main())

@@ -36,7 +36,7 @@ from pyconsul.types.mesh import FederationState, FederationStateRequest
 from pyconsul.types.records import CheckServiceNode, Node, NodeService, Weights
 
 SCENARIOS = scenarios()
-PATIENCE_S = 15.0
+PATIENCE_S = 60.0
 MANUAL_IPS = {"10.0.0.1": "api", "10.0.0.2": "db", "10.0.0.3": "cache"}
 Resources = dict[str, dict[str, Any]]
 

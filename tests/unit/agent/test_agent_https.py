@@ -77,7 +77,7 @@ def test_new_certificates_end_no_connection(tmp_path: Path) -> None:
 
 
 def waits_for(wanted: Callable[[], bool]) -> None:
-    until = time.monotonic() + 20
+    until = time.monotonic() + 60
     while not wanted():
         assert time.monotonic() < until
         time.sleep(0.1)

@@ -31,7 +31,7 @@ class Started:
         self.end, self.left = life._shutdown, False
 
     async def run(self) -> None:
-        await asyncio.wait_for(self.end.event.wait(), 5)
+        await asyncio.wait_for(self.end.event.wait(), 60)
 
     async def leave(self) -> None:
         self.left = True

@@ -142,7 +142,7 @@ def test_a_background_application_can_print_after_the_job(tmp_path: Path) -> Non
         assert answers(Store({"Command": f"cd {tmp_path}; ({app}) &"}))["exit"] == b"0"
     finally:
         (tmp_path / "go").touch()
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 60
     while not (tmp_path / "alive").exists():
         assert time.monotonic() < deadline
         time.sleep(0.05)

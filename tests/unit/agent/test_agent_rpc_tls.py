@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import socket
 import time
+from functools import partial
 from pathlib import Path
 
 from certificates import server_files
+from polling import until
 
 from pyconsul.net.tls import TlsFiles
 from pyconsul.testing import Agent, run_cluster
+from pyconsul_client.errors import ApiError
 
 
 def locked(files: TlsFiles) -> dict[str, object]:
@@ -25,14 +28,13 @@ def locked(files: TlsFiles) -> dict[str, object]:
 
 def test_servers_replicate_and_save_by_tls_alone(tmp_path: Path) -> None:
     [files] = server_files(tmp_path, "dc1")
-    # TLS takes time: a busy machine must not cost the leader its office.
     with run_cluster(3, 1, settings=locked(files), election_timeout=1.0) as cluster:
         for agent in (*cluster.servers, *cluster.clients):
-            assert agent.request("PUT", f"/v1/kv/{agent.name}", b"x") is True
-            assert len(agent.request("GET", "/v1/kv/?keys")) >= 1
-        for agent in (*cluster.servers, *cluster.clients):
-            archive = agent.request("GET", "/v1/snapshot")
-            assert archive
+            # A request fails if a slow machine causes an election.
+            put = partial(agent.request, "PUT", f"/v1/kv/{agent.name}", b"x")
+            until(put, agent.name, ignored=ApiError)
+            agent.wait_for(f"/v1/kv/{agent.name}")
+            agent.wait_for("/v1/snapshot")
         refuses_what_is_plain(cluster.servers[0])
 
 
@@ -51,11 +53,11 @@ def test_a_reload_locks_the_port(tmp_path: Path) -> None:
 
 
 def refuses_what_is_plain(agent: Agent) -> None:
-    with socket.create_connection(("127.0.0.1", agent.ports["server"]), 5) as plain:
+    with socket.create_connection(("127.0.0.1", agent.ports["server"]), 60) as plain:
         plain.sendall(b"\x02")
         assert plain.recv(1) == b""
     said = "Non-TLS connection attempted with VerifyIncoming set: conn=from=127.0.0.1:"
-    for _ in range(50):
+    for _ in range(600):
         if said in agent.log:
             return
         time.sleep(0.1)

@@ -80,7 +80,7 @@ class Backend:
             await asyncio.sleep(self.back_at + 5 - now())
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 200)))
+@pytest.mark.parametrize("seed", range(scaled(3, 200, quick=1)))
 @pytest.mark.parametrize("readers", [Backend.watches, Backend.views])
 def test_all_readers_resume_soon_at_a_constant_cost(readers, seed, monkeypatch):
     rng = random.Random(seed)

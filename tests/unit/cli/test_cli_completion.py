@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from scale import sampled
 
 from pyconsul.cli.main import COMMANDS
 from pyconsul_client import completion
@@ -77,7 +78,7 @@ def test_bash_completes(
 @pytest.mark.skipif(shutil.which("fish") is None, reason="no fish")
 @pytest.mark.parametrize(
     ("typed", "expected"),
-    [*CASES, ("agent -config-format=h", ["-config-format=hcl"])],
+    sampled([*CASES, ("agent -config-format=h", ["-config-format=hcl"])], 1, -1),
 )
 def test_fish_completes(
     typed: str, expected: list[str], tmp_path: Path, monkeypatch: Any, run: Any
@@ -128,7 +129,7 @@ def zsh_offers(typed: str, folder: Path) -> list[str]:
 @pytest.mark.skipif(shutil.which("zsh") is None, reason="no zsh")
 @pytest.mark.parametrize(
     ("typed", "expected"),
-    [*CASES, ("agent -config-format=h", ["-config-format=hcl"])],
+    sampled([*CASES, ("agent -config-format=h", ["-config-format=hcl"])], -1),
 )
 def test_zsh_completes(
     typed: str, expected: list[str], tmp_path: Path, monkeypatch: Any, run: Any

@@ -178,7 +178,7 @@ class Model:
             assert [Path(path).is_file() for path in exports.values()] == [True] * 4
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 100)))
+@pytest.mark.parametrize("seed", range(scaled(3, 100, quick=1)))
 def test_the_files_follow_the_servers_and_keep_edits(run, tmp_path, monkeypatch, seed):
     monkeypatch.chdir(tmp_path)
     model = Model(run, seed)

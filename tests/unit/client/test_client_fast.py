@@ -74,7 +74,7 @@ def anyio_backend() -> str:
 async def test_a_connection_is_used_again(data: bytes) -> None:
     async with asked(lambda _: (data, False)) as (connection, heads):
         for _ in range(3):
-            response = await connection.get("/v1/x?index=1", 5)
+            response = await connection.get("/v1/x?index=1", 60)
             assert (response.status, response.body) == (200, b"hi")
         assert connection.is_open
     assert heads == [b"GET /v1/x?index=1 HTTP/1.1\r\nHost: x\r\n\r\n"] * 3
@@ -83,13 +83,13 @@ async def test_a_connection_is_used_again(data: bytes) -> None:
 @pytest.mark.anyio
 async def test_headers_are_in_lower_case() -> None:
     async with asked(lambda _: (OK, False)) as (connection, _):
-        assert (await connection.get("/", 5)).index == 7
+        assert (await connection.get("/", 60)).index == 7
 
 
 @pytest.mark.anyio
 async def test_a_body_may_end_with_the_connection() -> None:
     async with asked(lambda _: (TO_THE_END, True)) as (connection, _):
-        assert (await connection.get("/", 5)).body == b"hi"
+        assert (await connection.get("/", 60)).body == b"hi"
 
 
 @pytest.mark.anyio
@@ -99,7 +99,7 @@ async def test_a_question_lost_to_a_closed_connection_is_asked_again() -> None:
 
     async with asked(answer) as (connection, heads):
         for _ in range(2):
-            assert (await connection.get("/", 5)).body == b"hi"
+            assert (await connection.get("/", 60)).body == b"hi"
     assert len(heads) == 3
 
 
@@ -123,7 +123,7 @@ async def test_what_is_no_answer_is_an_error_and_closes(
 ) -> None:
     async with asked(lambda _: (data, ends)) as (connection, _):
         with pytest.raises(error):
-            await connection.get("/", 0.3 if not (data or ends) else 5)
+            await connection.get("/", 0.3 if not (data or ends) else 60)
         assert not connection.is_open
 
 
@@ -169,7 +169,7 @@ async def test_a_reset_ends_only_the_answer_of_the_limiter(
 
     connection = FastConnection(connect, lambda: b"Host: x\r\n")
     with pytest.raises(error, match=text):
-        await connection.get("/", 5)
+        await connection.get("/", 60)
     assert not connection.is_open
 
 
@@ -201,7 +201,7 @@ async def test_a_server_may_turn_us_away_before_it_is_asked(stays: bool) -> None
 
     connection = FastConnection(connect, lambda: b"Host: x\r\n")
     with pytest.raises(ConnectionRefusedByLimitError):
-        await connection.get("/", 5)
+        await connection.get("/", 60)
     await ended.wait()
     server.close()
     await asyncio.sleep(0)

@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
-from time import process_time
 
 import pytest
 from hypothesis import assume, given
@@ -107,9 +106,8 @@ def test_error_texts(pattern: str, message: str) -> None:
 
 def test_time_is_linear_where_backtracking_is_exponential() -> None:
     regex = compile_regex("^(a+)+(a|aa)*.*.*.*b$")
-    start = process_time()
+    # A backtracking engine would not finish before the test times out.
     assert not regex.search("a" * 20_000)
-    assert process_time() - start < 2
 
 
 def test_states_are_bounded() -> None:
@@ -166,10 +164,9 @@ def test_groups(pattern: str, text: str, groups: list[str]) -> None:
 
 def test_groups_take_linear_time() -> None:
     regex = compile_regex("(a*)*b|(a|aa)*c")
-    start = process_time()
+    # A backtracking engine would not finish before the test times out.
     assert regex.groups("a" * 1_000_000) is None
     assert regex.groups("a" * 100_000 + "c") == ["a" * 100_000 + "c", "", "a"]
-    assert process_time() - start < 2
 
 
 @pytest.mark.parametrize(

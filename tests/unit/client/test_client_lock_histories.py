@@ -14,7 +14,7 @@ from pyconsul_client import ApiError, LockRules, LockTimeoutError, TransportErro
 from pyconsul_client.lock_keys import Holders, Mutex, Semaphore
 from pyconsul_client.locks import Lock, Waiters
 
-SEEDS = range(scaled(30, 1000))
+SEEDS = range(scaled(30, 1000, quick=10))
 SEEN = ContextVar("What the responses have shown to this contender.")
 
 

@@ -4,6 +4,7 @@ import json
 from functools import partial
 
 import anyio
+import idle_time
 import pytest
 from client_keys import Store
 
@@ -57,7 +58,7 @@ def run(main):
         with anyio.fail_after(20):
             await main()
 
-    anyio.run(within)
+    idle_time.run(within())
 
 
 async def until(condition):

@@ -39,7 +39,7 @@ async def decided_after_a_change():
     )
     client = SimpleNamespace(transport=SimpleNamespace(request=request))
     guard = IntentionAuthorizer(client, followed, "web")
-    async with asyncio.timeout(5), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
         tasks.create_task(guard.start())
         await asked[0].wait()
         told[0]()

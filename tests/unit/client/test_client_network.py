@@ -12,8 +12,10 @@ import threading
 from pathlib import Path
 
 import anyio
+import idle_time
 import pytest
 from client_stub import StubAgent
+from scale import sampled
 
 from pyconsul_client import ApiError, Client, Read, Rules, TransportError, Views
 from pyconsul_client.oneshot import request
@@ -156,15 +158,39 @@ def agent_self(limit):
 
 @pytest.mark.parametrize(
     ("body", "status", "max_lanes", "lanes", "remedy"),
-    [
-        (agent_self(200), 200, None, 180, "max_conns_per_client on the agent, or use"),
-        (agent_self(210), 200, None, 190, "max_conns_per_client on the agent, or use"),
-        (agent_self(50), 200, None, 30, "max_conns_per_client on the agent, or use"),
-        (b"Permission denied", 403, None, 180, "give the token agent:read"),
-        (agent_self(1000), 200, 5, 5, "raise max_conns_per_host"),
-        (agent_self(1000), 200, None, 200, None),
-        (agent_self(0), 200, None, 200, None),
-    ],
+    sampled(
+        [
+            (
+                agent_self(200),
+                200,
+                None,
+                180,
+                "max_conns_per_client on the agent, or use",
+            ),
+            (
+                agent_self(210),
+                200,
+                None,
+                190,
+                "max_conns_per_client on the agent, or use",
+            ),
+            (
+                agent_self(50),
+                200,
+                None,
+                30,
+                "max_conns_per_client on the agent, or use",
+            ),
+            (b"Permission denied", 403, None, 180, "give the token agent:read"),
+            (agent_self(1000), 200, 5, 5, "raise max_conns_per_host"),
+            (agent_self(1000), 200, None, 200, None),
+            (agent_self(0), 200, None, 200, None),
+        ],
+        2,
+        3,
+        4,
+        6,
+    ),
 )
 def test_http1_lanes_follow_the_limit_of_the_agent(
     body, status, max_lanes, lanes, remedy
@@ -480,7 +506,7 @@ def test_runner_ends_groups_and_survives_failures(tmp_path):
         assert out.code is None
         assert "no such file or directory" in str(out)
         out = await runner.run(
-            shell_argv("trap '' TERM; sleep 60 & echo $! > pid; wait; sleep 60"),
+            shell_argv("trap '' TERM; sleep 60 & echo $! > pid; >ready; wait"),
             timeout=0.5,
             grace=0.1,
             env={"PWD": str(tmp_path)},
@@ -507,7 +533,7 @@ def test_runner_ends_groups_and_survives_failures(tmp_path):
     old = os.getcwd()
     os.chdir(tmp_path)
     try:
-        anyio.run(main)
+        idle_time.run(main(), start_when=(tmp_path / "ready").exists)
     finally:
         os.chdir(old)
 

@@ -81,6 +81,7 @@ async def test_what_a_command_leaves_running(tmp_path: Path) -> None:
     os.kill(left, signal.SIGKILL)
 
 
+@pytest.mark.long  # The trap must run before a real timer expires.
 async def test_a_late_command_is_asked_and_then_killed(tmp_path: Path) -> None:
     says = f"trap 'touch {tmp_path}/asked' TERM; echo $$ > {tmp_path}/pid; "
     deaf = f"{says} while :; do sleep 0.01; done"

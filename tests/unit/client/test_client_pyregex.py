@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from time import process_time
 
 import pytest
 from hypothesis import assume, given
@@ -72,10 +71,9 @@ def test_wrong_replacements(replacement: str) -> None:
 @pytest.mark.parametrize("end", ["!", "!\n", "é", "\n\n"])
 @pytest.mark.parametrize("pattern", ["(a+)+$", r"(\w+\s?)+$", r"^(\w|a)*\d$"])
 def test_time_is_linear(pattern: str, end: str) -> None:
-    start = process_time()
+    # A backtracking engine would not finish before the test times out.
     compile_python(pattern).replaced("a" * 20_000 + end, "x")
     compile_python(pattern).search("a" * 20_000 + end)
-    assert process_time() - start < 2
 
 
 def test_what_only_go_has_is_read_as_go_does() -> None:

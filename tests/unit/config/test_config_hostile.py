@@ -7,6 +7,7 @@ import json
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scale import scaled
 
 from pyconsul.config import json_text
 from pyconsul.config.sockaddr import evaluate
@@ -26,14 +27,14 @@ PIECES = st.sampled_from(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200, 1000, quick=50), deadline=None)
 @given(st.lists(WORDS, max_size=8))
 def test_templates(words: list[str]) -> None:
     with contextlib.suppress(ConfigError):
         assert isinstance(evaluate("{{ " + " ".join(words) + " }}", lambda: HOST), str)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200, 1000, quick=50), deadline=None)
 @given(st.one_of(st.text(), st.lists(PIECES).map("".join)))
 def test_files(text: str) -> None:
     for kind in ("hcl", "json"):
@@ -41,7 +42,7 @@ def test_files(text: str) -> None:
             assert isinstance(parse_text(text, kind, "f"), dict)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(200, 1000, quick=50), deadline=None)
 @given(st.one_of(st.text(), st.lists(PIECES).map("".join)))
 def test_what_is_no_json_has_an_explanation(text: str) -> None:
     try:

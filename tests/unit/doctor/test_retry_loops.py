@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from syntax_trees import statements
 
 SERVER = Path(__file__).parents[3] / "server" / "pyconsul"
 OTHER_PROGRAMS = {"cli", "testing"}
@@ -89,9 +90,11 @@ def reports(function, siblings, depth=1):
 
 
 def silent_loops(source):
-    if not re.search("except |suppress|ackoff|_delay|on_error", source):
+    if not re.search("ackoff|_delay|on_error", source) and not (
+        re.search("except |suppress", source) and re.search("sleep|wait", source)
+    ):
         return []
-    functions = [n for n in ast.walk(ast.parse(source)) if isinstance(n, FUNCTIONS)]
+    functions = [n for n in statements(ast.parse(source)) if isinstance(n, FUNCTIONS)]
     has_registry = re.search(r"\.operations\b|class Registry", source)
     return [
         function.name

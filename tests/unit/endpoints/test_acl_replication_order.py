@@ -4,9 +4,11 @@ import asyncio
 import itertools
 import os
 
+import idle_time
 import pytest
 from endpoints_fakes import Cluster
 from msgspec.structs import replace
+from scale import scaled
 from test_endpoints_acl import ROOT
 from test_endpoints_ca_secondary import eventually
 from test_rebuilt_primary_histories import federation, snapshot
@@ -23,7 +25,7 @@ from pyconsul.types import acl
 from pyconsul.types.errors import AclNotFoundError, NoLeaderError
 from pyconsul.types.messages import KeyRequest
 
-SEEDS = int(os.environ.get("ACL_ORDER_SEEDS", "12"))
+SEEDS = int(os.environ.get("ACL_ORDER_SEEDS", scaled(12, 200, quick=3)))
 READ_ALL = acl.ACLTokenPolicyLink(name="builtin/global-read-only")
 SECRET = "5ec7e700-0000-0000-0000-000000000000"
 ACCESSOR = "acce5500-0000-0000-0000-000000000000"
@@ -114,7 +116,7 @@ def test_replacing_a_deny_policy_never_grants_access(seed):
             await eventually(lambda: contents(wan.secondary) == contents(wan.primary))
             assert seen == {"open"}
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_tokens_that_are_no_longer_replicated_delay_no_deletion():
@@ -127,7 +129,7 @@ def test_tokens_that_are_no_longer_replicated_delay_no_deletion():
             await restrict(wan.primary, "token")
             await eventually(lambda: not len(wan.secondary.state.table(ROLES)))
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 @pytest.mark.parametrize("through", ["token", "new role", "same role"])
@@ -147,7 +149,7 @@ def test_a_client_agent_rereads_a_token_that_changes_during_the_lookup(through):
             authz = await CachingAclResolver(Caller(), "dc1", settings).prepare(SECRET)
             assert (authz.key_read("open"), authz.key_read("secret")) == (True, False)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_restarted_server_does_not_call_a_token_unknown_before_it_has_its_data():
@@ -171,7 +173,7 @@ def test_a_restarted_server_does_not_call_a_token_unknown_before_it_has_its_data
                 await restarted.ask("KVS.Get", calls["KVS.Get"])
             restarted.server.stop()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_the_first_replication_is_incomplete_while_a_token_waits_for_its_policy():
@@ -198,4 +200,4 @@ def test_the_first_replication_is_incomplete_while_a_token_waits_for_its_policy(
             assert [await replicate(step) for step in steps] == [False, False, True]
             empty.server.stop()
 
-    asyncio.run(main())
+    idle_time.run(main())

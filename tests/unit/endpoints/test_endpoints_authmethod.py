@@ -18,7 +18,7 @@ import jwt
 import pytest
 from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec
-from endpoints_fakes import Cluster
+from endpoints_fakes import Cluster, settle
 from jwt.algorithms import ECAlgorithm
 
 from pyconsul.acl.jwts import read_config
@@ -104,7 +104,7 @@ async def cluster_with(kind: str, name: str, config: dict[str, Any]) -> Cluster:
     acl = AclOptions(enabled=True, default_allow=False, initial_management=ROOT)
     cluster = Cluster(acl=acl)
     AclInitializer(cluster.server).start()
-    await asyncio.sleep(0.01)
+    await settle()
     method = ACLAuthMethod(name="m", type=kind, config=config)
     await cluster.ask(
         "ACL.AuthMethodSet", ACLAuthMethodSetRequest(auth_method=method, token=ROOT)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import idle_time
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster, settle
@@ -160,7 +161,7 @@ def test_the_default_mesh_waits_for_the_last_older_server(monkeypatch):
         assert (await ask(cluster, "GET roots"))[0] == 200
         cluster.log.lead(False)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_another_key_size_rotates_the_root_even_after_a_failed_attempt():
@@ -191,7 +192,7 @@ def test_another_key_size_rotates_the_root_even_after_a_failed_attempt():
         for cluster in (first, second):
             cluster.server.stop()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
@@ -218,7 +219,7 @@ def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
         for cluster in (off, on, second):
             cluster.log.lead(False)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 async def eventually(condition):

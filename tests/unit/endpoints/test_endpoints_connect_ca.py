@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import idle_time
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster, settle
@@ -39,7 +40,7 @@ ON = ConnectOptions(enabled=True, ca_config={"cluster_id": CLUSTER})
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run in real time: keys are made in a thread."""
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 async def ask(cluster: Cluster, line: str, body: Any = None) -> tuple[int, Any]:

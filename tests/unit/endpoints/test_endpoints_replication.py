@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import idle_time
+
 from pyconsul.endpoints.federation import replication
 from pyconsul.endpoints.federation.federation_state import FederationStateReplicator
 from pyconsul.endpoints.federation.replication import Replication
@@ -32,7 +34,7 @@ def test_an_older_primary_is_named_once(caplog):
                 await asyncio.sleep(0)
         copies.stop()
 
-    asyncio.run(run())
+    idle_time.run(run())
     [line] = caplog.messages
     assert line.endswith(
         '"the primary datacenter\'s servers are too old to replicate this data"'
@@ -74,7 +76,7 @@ def test_a_stuck_round_is_not_up_to_date(monkeypatch):
         await until(True)
         running.stop()
 
-    asyncio.run(run())
+    idle_time.run(run())
 
 
 def test_the_restore_of_a_consul_primary_arrives_without_a_timeout():
@@ -106,4 +108,4 @@ def test_the_restore_of_a_consul_primary_arrives_without_a_timeout():
             assert [await applied.get(), await applied.get()] == ["newer", "restored"]
         running.stop()
 
-    asyncio.run(run())
+    idle_time.run(run())

@@ -19,7 +19,7 @@ from pyconsul.types.records import ClockReading, Session
 
 YEAR_S = 365 * 86400
 SETTLE_S = SETTLE_TIME / SECOND
-SEEDS = scaled(2, 1000)
+SEEDS = scaled(2, 1000, quick=1)
 
 
 def true_time(cluster):
@@ -29,6 +29,12 @@ def true_time(cluster):
 
 def set_error(cluster, seconds):
     cluster.server.clock.system.offset_ns = seconds * SECOND
+
+
+@pytest.fixture(autouse=True)
+def _rare_health_reports(monkeypatch):
+    """Autopilot's reports would cost most of the CPU time of these simulated hours."""
+    monkeypatch.setattr("pyconsul.endpoints.leader.autopilot.HEALTH_S", 60.0)
 
 
 def reboot(cluster, error_s):

@@ -103,7 +103,7 @@ def random_op(random):
     )[0]
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 4)))
+@pytest.mark.parametrize("seed", range(scaled(2, 4, quick=1)))
 @pytest.mark.parametrize("bounds", [{}, {"max_versions": 2}, {"max_bytes": 6000}])
 def test_every_earlier_state_is_exact_or_unknown(seed, bounds, monkeypatch):
     monkeypatch.setattr("pyconsul.state.tables.kv_history.LARGE_DELETION", 2)

@@ -8,8 +8,10 @@ import time
 import uuid
 from random import Random
 
+import idle_time
 import pytest
 from endpoints_fakes import Cluster, settle
+from scale import scaled
 from test_endpoints_acl import ROOT, token
 from test_endpoints_ca_secondary import eventually
 
@@ -23,7 +25,7 @@ from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 
-SEEDS = int(os.environ.get("REBUILD_SEEDS", "16"))
+SEEDS = int(os.environ.get("REBUILD_SEEDS", scaled(16, 200, quick=8)))
 pytestmark = pytest.mark.anyio
 
 
@@ -235,7 +237,7 @@ def test_a_secondary_follows_its_primary_and_no_new_cluster(seed):
         acls, mesh, is_old = (bool(seed & bit) for bit in (1, 2, 4))
         async with federation(seed, acls, mesh, is_old=is_old) as wan:
             random, backups, knows_id = wan.random, [], False
-            for _ in range(10):
+            for _ in range(scaled(10, 10, quick=5)):
                 backups.append(snapshot(wan.primary))
                 knows_id |= not (wan.primary.is_old or wan.secondary.is_old)
                 step = random.randrange(7)
@@ -262,7 +264,7 @@ def test_a_secondary_follows_its_primary_and_no_new_cluster(seed):
                 await wan.write()
                 await wan.converged()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 async def answer_waiting_queries_from_a_new_cluster(wan):

@@ -8,6 +8,7 @@ from asyncio import Future
 import pytest
 from endpoints_fakes import Cluster, run, waits
 from msgspec.structs import replace
+from scale import sampled
 from slice_clock import limit_slices
 
 from pyconsul import filter as filters
@@ -117,17 +118,28 @@ NODE_0 = NodeSpecificRequest(node="n0")
 
 @pytest.mark.parametrize(
     ("method", "args", "selector", "attribute", "count"),
-    [
-        ("Catalog.ListNodes", DCSpecificRequest(), "Node == n", "", 1),
-        ("Catalog.ServiceNodes", WEB, "ServiceID == s", "", 2),
-        ("Catalog.NodeServices", NODE_0, "ID == s", "services", 1),
-        ("Health.ServiceNodes", WEB, "Checks.CheckID == c", "", 2),
-        ("Health.NodeChecks", NODE_0, "CheckID == c", "", 1),
-        ("Health.ServiceChecks", WEB, "CheckID == c", "", 2),
-        ("Health.ChecksInState", ChecksInStateRequest(state="any"), "Node == n", "", 1),
-        ("Internal.NodeDump", DCSpecificRequest(), "Node == n", "", 1),
-        ("Internal.ServiceDump", DCSpecificRequest(), "Node.Node == n", "rows", 1),
-    ],
+    sampled(
+        [
+            ("Catalog.ListNodes", DCSpecificRequest(), "Node == n", "", 1),
+            ("Catalog.ServiceNodes", WEB, "ServiceID == s", "", 2),
+            ("Catalog.NodeServices", NODE_0, "ID == s", "services", 1),
+            ("Health.ServiceNodes", WEB, "Checks.CheckID == c", "", 2),
+            ("Health.NodeChecks", NODE_0, "CheckID == c", "", 1),
+            ("Health.ServiceChecks", WEB, "CheckID == c", "", 2),
+            (
+                "Health.ChecksInState",
+                ChecksInStateRequest(state="any"),
+                "Node == n",
+                "",
+                1,
+            ),
+            ("Internal.NodeDump", DCSpecificRequest(), "Node == n", "", 1),
+            ("Internal.ServiceDump", DCSpecificRequest(), "Node.Node == n", "rows", 1),
+        ],
+        2,
+        3,
+        8,
+    ),
 )
 def test_a_long_evaluation_runs_in_time_slices(
     monkeypatch, method, args, selector, attribute, count

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import idle_time
 import pytest
 from http_fakes import FakeCaller
 
@@ -84,7 +85,7 @@ def test_a_profile_is_what_pstats_reads(get: Callable[[str], Any]) -> None:
         assert second.status == 409
         return await profile
 
-    response = asyncio.run(main())
+    response = idle_time.run(main())
     stats = marshal.loads(response.body)
     assert any(name == "busy" for _, _, name in stats)
 

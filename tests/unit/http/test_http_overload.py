@@ -4,7 +4,9 @@ import asyncio
 import json
 from types import SimpleNamespace
 
+import idle_time
 from http_fakes import FakeCaller
+from slice_clock import limit_slices
 
 from pyconsul.acl.authorizer import ALLOW_ALL
 from pyconsul.http.options import HttpOptions
@@ -12,7 +14,6 @@ from pyconsul.http.routes.agent import members
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.wire import connection
 from pyconsul.http.wire.server import HttpServer
-from pyconsul.lib import timeslice
 from pyconsul.lib.futures import succeed
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.serf.member import Member
@@ -45,11 +46,11 @@ def test_a_delayed_blocking_query_ends_if_its_client_has_gone(monkeypatch):
             writer.close()
             await server.stop()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_long_member_list_is_filtered_and_encoded_in_slices(monkeypatch):
-    monkeypatch.setattr(timeslice, "SLICE_S", 1e-4)
+    limit_slices(monkeypatch)
     pool = [
         Member(name=f"n{at}", host="127.0.0.1", port=8301, tags={"odd": str(at % 2)})
         for at in range(2000)
@@ -72,7 +73,7 @@ def test_a_long_member_list_is_filtered_and_encoded_in_slices(monkeypatch):
         listed = json.loads(response.result().body)
         assert [one["Name"] for one in listed] == [one.name for one in pool[1::2]]
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def half_closed_write(reply_after_s):
@@ -93,7 +94,7 @@ def half_closed_write(reply_after_s):
             writer.close()
             await server.stop()
 
-    return asyncio.run(main())
+    return idle_time.run(main())
 
 
 def test_a_client_that_has_stopped_sending_gets_its_response(monkeypatch):
@@ -130,4 +131,4 @@ def test_reads_over_tls_run_after_all_sockets_were_read():
         assert [args.key for _, args in caller.calls] == ["a", "b"]
         assert [response[9:12] for response in sent] == [b"404", b"404"]
 
-    asyncio.run(main())
+    idle_time.run(main())

@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from pathlib import Path
 
+import idle_time
 import pytest
 import uvloop
 from certificates import server_files
@@ -115,4 +116,4 @@ def test_who_breaks_the_handshake_off_leaves_nothing(tmp_path: Path) -> None:
         await listener.close()
         assert made == []
 
-    asyncio.run(asyncio.wait_for(act(), 30))
+    idle_time.run(asyncio.wait_for(act(), 30))

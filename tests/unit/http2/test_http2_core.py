@@ -19,7 +19,7 @@ GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":authority", b"a")]
 GET += [(b":path", b"/")]
 OK = [(b":status", b"200")]
 WHOLE = END_HEADERS | END_STREAM
-FUZZ_SEEDS = scaled(3000, 100_000)
+FUZZ_SEEDS = scaled(3000, 100_000, quick=500)
 
 
 class Recorder:

@@ -6,6 +6,7 @@ import asyncio
 from random import Random
 
 import pytest
+from scale import scaled
 
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
@@ -118,7 +119,7 @@ def random_entry(random):
     )()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(3, 100, quick=1)))
 def test_any_two_states_of_a_random_history_are_connected(seed):
     random, primary, states = Random(seed), StateStore(), [{}]
     for index in range(1, 1500):

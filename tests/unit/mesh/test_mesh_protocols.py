@@ -62,7 +62,7 @@ def chain_speaks(find: Any, name: str) -> str | None:
         return None
 
 
-@settings(max_examples=scaled(100, 400))
+@settings(max_examples=scaled(100, 400, quick=25))
 @given(worlds)
 def test_a_quick_answer_is_that_of_the_chain(world: dict[Any, Any]) -> None:
     find = finder(world)

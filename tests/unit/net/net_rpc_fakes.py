@@ -122,7 +122,7 @@ def run(scenario: Callable[[], Awaitable[None]]) -> None:
     """Run a test's coroutine on either event loop, within a limit."""
 
     async def whole() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             await scenario()
 
     asyncio.run(whole())

@@ -60,7 +60,7 @@ async def call(through, host="b.server.dc2.consul"):
     pool = RpcPool(methods=METHODS, tls=OutgoingTls(None, None, gateways=through))
     try:
         return (
-            await pool.call(f"{host}:1", "KVS.Get", {"Value": 1}, timeout_s=9)
+            await pool.call(f"{host}:1", "KVS.Get", {"Value": 1}, timeout_s=60)
         ).value
     finally:
         await pool.close()

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import idle_time
 import msgspec
 import pytest
 from gossip_peers import LOCAL
@@ -26,7 +27,7 @@ from pyconsul.types.errors import ConsulError, StartError
 
 # Sent twice, as LOCAL has it, news of a member may reach only that member.
 QUICK = msgspec.structs.replace(LOCAL, gossip_interval=0.02, retransmit_mult=4)
-# Too hasty for a busy machine, but where somebody has to fail.
+# For the tests in which a member must fail.
 HASTY = msgspec.structs.replace(QUICK, probe_interval=0.1, probe_timeout=0.05)
 SERF = msgspec.structs.replace(
     CONSUL, leave_propagate_delay_s=0.05, broadcast_timeout_s=1.0
@@ -91,7 +92,7 @@ async def until(true: Callable[[], Any], limit: float = 10.0) -> None:
 
 
 def run(scenario: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(scenario(), 30))
+    idle_time.run(asyncio.wait_for(scenario(), 30))
 
 
 def test_joins_sees_and_leaves() -> None:

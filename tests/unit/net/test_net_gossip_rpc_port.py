@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import idle_time
 import msgspec
 import pytest
 import uvloop
@@ -33,7 +34,7 @@ QUICK = msgspec.structs.replace(
     probe_interval=0.1,
     probe_timeout=0.05,
     gossip_interval=0.02,
-    # On a busy machine, a flood must reach the byte limit before the timeout.
+    # A flood must reach the byte limit before the timeout.
     tcp_timeout=15.0,
 )
 
@@ -117,7 +118,7 @@ def test_a_pool_gossips_without_udp():
                 await asyncio.sleep(0.01)
             assert first.port.outgoing == second.port.outgoing == 1
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_broken_connection_is_replaced():
@@ -132,7 +133,7 @@ def test_a_broken_connection_is_replaced():
                 await asyncio.sleep(0.01)
             assert first.sees("s.dc2")
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_who_refuses_says_why():
@@ -143,7 +144,7 @@ def test_who_refuses_says_why():
                 await first.pool.join([second.address])
             assert first.pool.member("s.dc2") is None
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_server_without_areas_is_told_apart():
@@ -160,7 +161,7 @@ def test_a_server_without_areas_is_told_apart():
             await RpcPortTransport("dc1", "dc2", 8300).connect("127.0.0.1", port)
         listener.close()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 @pytest.mark.parametrize(
@@ -174,7 +175,7 @@ def test_what_is_no_hello_ends_the_connection(data: bytes):
         with pytest.raises((OSError, EOFError)):
             await read_hello(reader)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_frames_are_read_as_written():
@@ -185,7 +186,7 @@ def test_frames_are_read_as_written():
         assert await read_hello(reader) == hello
         assert await read_frame(reader) == b"next"
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 @pytest.mark.parametrize("is_complete", [False, True], ids=["unfinished", "waiting"])
@@ -210,7 +211,7 @@ def test_a_flood_of_large_messages_is_bounded_and_a_member_still_joins(is_comple
             for writer in writers:
                 writer.transport.abort()
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_hello_can_be_rejected_after_its_connection_closed() -> None:

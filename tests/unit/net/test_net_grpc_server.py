@@ -9,6 +9,7 @@ import socket
 import struct
 import sys
 
+import idle_time
 import pytest
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
@@ -72,7 +73,7 @@ def test_a_window_that_settings_opens_is_used():
             client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
             assert (await next_event(DataReceived)).data == framed(b"hello")
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_an_unknown_method_is_rejected_before_the_request_ends():
@@ -83,7 +84,7 @@ def test_an_unknown_method_is_rejected_before_the_request_ends():
                 b"grpc-message": b"unknown method /a/Other",
             }
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 @pytest.mark.parametrize(
@@ -101,7 +102,7 @@ def test_a_client_that_is_identified_too_late_learns_the_limit(
             assert text in trailers[b"grpc-message"]
 
     monkeypatch.setattr(grpc_server, "_IDENTITY_BYTES", 1000)
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def test_a_connection_whose_call_sends_no_message_is_closed():
@@ -110,7 +111,7 @@ def test_a_connection_whose_call_sends_no_message_is_closed():
             with pytest.raises((AssertionError, ConnectionError)):
                 await next_event(TrailersReceived)
 
-    asyncio.run(main())
+    idle_time.run(main())
 
 
 def drop_all_packets(sock):
@@ -156,4 +157,4 @@ def test_the_connection_of_a_vanished_client_is_closed(
             idle_transport.abort()
             await idle_closed.wait()
 
-    asyncio.run(main())
+    idle_time.run(main())

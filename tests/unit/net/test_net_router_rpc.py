@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any
 
+import idle_time
 import pytest
 from pool_fakes import lone_pools
 
@@ -191,7 +192,7 @@ def on_cluster(
             await cluster.stop()
 
     def main() -> None:
-        asyncio.run(work())
+        idle_time.run(work())
 
     main.__name__ = test.__name__
     return main

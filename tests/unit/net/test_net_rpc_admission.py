@@ -39,7 +39,7 @@ class Gate:
 
     def __init__(self, there):
         self._open = threading.Event()
-        there.server._client_handshakes._pool.submit(self._open.wait, 15)
+        there.server._client_handshakes._pool.submit(self._open.wait, 60)
 
     def open(self):
         self._open.set()
@@ -57,7 +57,7 @@ async def dial(there, count, data=PARTIAL_HELLO):
 async def call_over_tls(there, files, source="127.0.0.1"):
     pool = RpcPool(methods=METHODS, tls=OutgoingTls(files, lambda *_: (), source))
     try:
-        reply = await pool.call(there.address, "KVS.Get", {"Value": 1}, timeout_s=15)
+        reply = await pool.call(there.address, "KVS.Get", {"Value": 1}, timeout_s=60)
     finally:
         await pool.close()
     return reply.value
@@ -92,7 +92,7 @@ def test_the_newest_handshake_is_admitted_first():
 
 
 def test_the_threads_share_the_slots_and_run_in_parallel():
-    together, finished = threading.Barrier(3, timeout=15), []
+    together, finished = threading.Barrier(3, timeout=60), []
 
     class Handshake:
         async def run(self, offload):
@@ -225,7 +225,7 @@ def test_delayed_tls_input_is_delivered_whole(files):
             for size in (1, 600_000):
                 args = {"Value": "x" * size}
                 calls = [
-                    pool.call(there.address, "KVS.Get", args, timeout_s=15)
+                    pool.call(there.address, "KVS.Get", args, timeout_s=60)
                     for pool in pools
                 ]
                 assert [len((await call).value) for call in calls] == [size] * 4

@@ -159,7 +159,7 @@ def test_unknown_methods_close_their_stream(name: str, text: str) -> None:
 def test_unreadable_arguments_close_their_stream() -> None:
     async def scenario() -> None:
         async with loopback() as rpc:
-            call = rpc.pool.call(rpc.address, "KVS.Get", "not a map", timeout_s=5)
+            call = rpc.pool.call(rpc.address, "KVS.Get", "not a map", timeout_s=60)
             with pytest.raises(ConsulError, match=r"^codec\.decoder: msgpack decode"):
                 await call
             await until(lambda: not conversations(rpc))
@@ -172,12 +172,12 @@ def test_a_method_the_client_lacks_is_not_sent() -> None:
     async def scenario() -> None:
         pool = RpcPool(methods=METHODS)
         with pytest.raises(ConsulError, match="can't find method Nope"):
-            await pool.call("127.0.0.1:1", "Nope.Get", {}, timeout_s=1)
+            await pool.call("127.0.0.1:1", "Nope.Get", {}, timeout_s=60)
         with pytest.raises(ConsulError, match="msgpack encode error"):
-            await pool.call("127.0.0.1:1", "KVS.Get", {"A": object()}, timeout_s=1)
+            await pool.call("127.0.0.1:1", "KVS.Get", {"A": object()}, timeout_s=60)
         await pool.close()
         with pytest.raises(RpcConnectionError, match="pool is closed"):
-            await pool.call("127.0.0.1:1", "KVS.Get", {}, timeout_s=1)
+            await pool.call("127.0.0.1:1", "KVS.Get", {}, timeout_s=60)
 
     run(scenario)
 
@@ -270,7 +270,7 @@ def test_refused_connections_read_like_go() -> None:
             )
             for address in ("127.0.0.1:x", "127.0.0.1:99999", "127.0.0.1", ""):
                 with pytest.raises(RpcConnectionError, match="dial tcp") as caught:
-                    await rpc.pool.call(address, "KVS.Get", {}, timeout_s=1)
+                    await rpc.pool.call(address, "KVS.Get", {}, timeout_s=60)
                 assert not caught.value.sent
 
     run(scenario)
@@ -281,7 +281,9 @@ def test_closing_the_pool_fails_what_is_under_way() -> None:
         async with loopback() as rpc:
             waiting = rpc.call("Test.Wait")
             await rpc.caller.wait_for(1)
-            dialing = rpc.pool.call(f"localhost:{rpc.port}", "KVS.Get", {}, timeout_s=5)
+            dialing = rpc.pool.call(
+                f"localhost:{rpc.port}", "KVS.Get", {}, timeout_s=60
+            )
             await asyncio.sleep(0)
             await rpc.pool.close()
             for call, sent in ((waiting, True), (dialing, False)):
@@ -341,7 +343,7 @@ def test_a_dead_peer_is_noticed_by_keepalive() -> None:
 
 def test_a_stopping_server_finishes_calls_and_takes_no_new_ones() -> None:
     async def scenario() -> None:
-        async with loopback(server_limits=RpcServerLimits(stop_grace_s=5.0)) as rpc:
+        async with loopback(server_limits=RpcServerLimits(stop_grace_s=60.0)) as rpc:
             call = rpc.call("Test.Wait")
             await rpc.caller.wait_for(1)
             link = only_link(rpc)

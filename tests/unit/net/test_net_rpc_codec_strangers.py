@@ -12,6 +12,7 @@ from typing import Any, cast
 import msgpack
 import pytest
 from rpc_arguments import args_reader
+from scale import scaled
 
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import FramingError, MessageReader
@@ -78,7 +79,9 @@ def with_at(value: Any, path: tuple[Any, ...], new: Any) -> Any:
 def test_wrong_types_are_refused_and_never_crash(name: str):
     method = METHODS[name]
     refused = 0
-    for call in [call for call in OURS if call["method"] == name][:2]:
+    for call in [call for call in OURS if call["method"] == name][
+        : scaled(2, 2, quick=1)
+    ]:
         _, request = values_of(call["request_hex"])
         _, answer = values_of(call["response_hex"])
         args = args_reader(method)(request)

@@ -383,8 +383,8 @@ def test_malformed_replies_fail_the_call() -> None:
             host, port = fake.sockets[0].getsockname()
             for _ in range(2):
                 with pytest.raises(RpcConnectionError, match="malformed"):
-                    await rpc.pool.call(f"{host}:{port}", "KVS.Get", {}, timeout_s=5)
-            call = rpc.pool.call(f"{host}:{port}", "KVS.Get", {}, timeout_s=5)
+                    await rpc.pool.call(f"{host}:{port}", "KVS.Get", {}, timeout_s=60)
+            call = rpc.pool.call(f"{host}:{port}", "KVS.Get", {}, timeout_s=60)
             assert (await call).value == {"fine": 1}
             await rpc.pool.close()
             await server

@@ -29,7 +29,7 @@ from pyconsul.types.messages import DeregisterRequest, TxnOp, TxnRequest, TxnSer
 from pyconsul.types.records import NodeService
 from pyconsul_support.limits import Limit
 
-SEEDS = scaled(4, 500)
+SEEDS = scaled(4, 500, quick=2)
 NARROW = """
 node_prefix "" { policy = "read" }
 node "n1" { policy = "deny" }

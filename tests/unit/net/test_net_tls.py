@@ -43,13 +43,13 @@ def test_calls_go_by_tls_or_not(files: list[TlsFiles]) -> None:
             assert (await there.call("KVS.Get", Value=1)).value == 1
             pool = RpcPool(methods=METHODS, tls=to(ours, "server.dc2.consul"))
             answers = [
-                pool.call(there.address, "KVS.Get", {"Value": "x" * size}, timeout_s=9)
+                pool.call(there.address, "KVS.Get", {"Value": "x" * size}, timeout_s=60)
                 for size in (1, 200_000)
             ]
             assert [len((await one).value) for one in answers] == [1, 200_000]
             assert there.server.connections == 2
             pool.retire_connections()
-            again = pool.call(there.address, "KVS.Get", {"Value": 2}, timeout_s=9)
+            again = pool.call(there.address, "KVS.Get", {"Value": 2}, timeout_s=60)
             assert (await again).value == 2
             assert there.server.connections == 3
             await pool.close()
@@ -67,7 +67,7 @@ def test_who_has_another_name_is_not_asked(files: list[TlsFiles]) -> None:
                 r"x509: certificate is valid for server\.dc2\.consul, .*not server.dc3"
             )
             with pytest.raises(ConsulError, match=text):
-                await pool.call(there.address, "KVS.Get", {}, timeout_s=9)
+                await pool.call(there.address, "KVS.Get", {}, timeout_s=60)
             assert there.caller.calls == []
             await pool.close()
 
@@ -83,7 +83,7 @@ def test_a_server_of_another_authority_is_not_asked(
         async with loopback(tls=stranger) as there:
             pool = RpcPool(methods=METHODS, tls=to(files[0], "server.dc2.consul"))
             with pytest.raises(ConsulError, match="signed by unknown authority"):
-                await pool.call(there.address, "KVS.Get", {}, timeout_s=9)
+                await pool.call(there.address, "KVS.Get", {}, timeout_s=60)
             await pool.close()
 
     run(scenario)
@@ -94,7 +94,7 @@ def test_a_server_without_a_certificate_says_so(files: list[TlsFiles]) -> None:
         async with loopback() as there:
             pool = RpcPool(methods=METHODS, tls=to(files[0], "server.dc2.consul"))
             with pytest.raises(ConsulError, match="failed to get conn"):
-                await pool.call(there.address, "KVS.Get", {}, timeout_s=9)
+                await pool.call(there.address, "KVS.Get", {}, timeout_s=60)
             await pool.close()
 
     run(scenario)

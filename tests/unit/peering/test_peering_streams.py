@@ -14,7 +14,7 @@ import pytest
 from endpoints_fakes import run
 from msgspec.structs import replace
 from peering_world import Network, Site, connect, peered, until
-from scale import scaled
+from scale import sampled, scaled
 
 from pyconsul.agent.metrics.peering_gauges import report_peerings
 from pyconsul.agent.metrics.registry import Metrics
@@ -271,7 +271,7 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("is_spread", [False, True])
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", sampled(SHAPES, 0, -1))
 def test_imports_are_charged_at_least_the_memory_that_they_use(shape, is_spread):
     async def main():
         east, west, network = await peered()

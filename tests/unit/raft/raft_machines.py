@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+import idle_time
 import msgspec
 
 from pyconsul.net.disk.store import LogStore, MemoryStore
@@ -26,8 +27,7 @@ from pyconsul.types.errors import ConsulError
 FAST = Settings(
     election_timeout=0.3, heartbeat_interval=0.03, lease_timeout=0.25, cache_entries=8
 )
-# Where nobody but the first leader is to lead: all servers share one loop, and a
-# busy machine or a large archive keeps it from heartbeats for longer than FAST has.
+# The first leader must stay in office, even if a slow disk delays the responses.
 PATIENT = Settings(
     election_timeout=2.0, heartbeat_interval=0.1, lease_timeout=1.8, cache_entries=8
 )
@@ -103,6 +103,7 @@ class Machine:
                 "transport": self.transport,
                 "settings": settings,
                 "snapshot_limits": SnapshotLimits(trailing_logs=5),
+                "clock": asyncio.get_running_loop().time,
                 "rng": random.Random(ord(self.name)),
                 **options,
             },
@@ -132,7 +133,7 @@ class Machine:
 
 
 def go(main: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(main, 90))
+    idle_time.run(asyncio.wait_for(main, 90))
 
 
 async def until(condition: Callable[[], bool]) -> None:

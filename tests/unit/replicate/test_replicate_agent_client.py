@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import idle_time
 import pytest
 
 from pyconsul_client.errors import ApiError, TransportError
@@ -48,7 +49,7 @@ def serve(answers: list[bytes], work: Work, *, keep: bool = True) -> list[bytes]
             server.close()
             await asyncio.sleep(0)
 
-    asyncio.run(run())
+    idle_time.run(run())
     return asked
 
 
@@ -122,4 +123,4 @@ def test_nobody_there() -> None:
         with pytest.raises(TransportError, match="refused"):
             await agent.get("/v1/kv/a")
 
-    asyncio.run(run())
+    idle_time.run(run())

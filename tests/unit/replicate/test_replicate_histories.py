@@ -199,7 +199,7 @@ class History:
         return is_healthy
 
 
-@pytest.mark.parametrize("seed", range(scaled(4, 500)))
+@pytest.mark.parametrize("seed", range(scaled(4, 500, quick=1)))
 @pytest.mark.parametrize("mode", ["one-way", "two-way"])
 def test_no_key_is_lost_and_reports_are_true(monkeypatch, mode, seed):
     flags = ["-conflict=last"] if mode == "two-way" else []

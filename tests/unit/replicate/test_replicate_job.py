@@ -8,6 +8,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+import idle_time
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -26,12 +27,12 @@ def run(work: Coroutine[Any, Any, None]) -> None:
         async with asyncio.timeout(20):
             await work
 
-    asyncio.run(limited())
+    idle_time.run(limited())
 
 
 async def until(ready: Callable[[], bool]) -> None:
     while not ready():  # noqa: ASYNC110
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.002)
 
 
 async def with_follower(
@@ -48,7 +49,7 @@ async def with_follower(
         await asyncio.gather(task, return_exceptions=True)
 
 
-@settings(max_examples=scaled(12, 40), deadline=None)
+@settings(max_examples=scaled(12, 40, quick=5), deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 300))
 def test_whatever_fails_nothing_is_lost_or_repeated(seed: int, count: int) -> None:
     rng = random.Random(seed)

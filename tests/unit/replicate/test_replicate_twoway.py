@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+import idle_time
 import pytest
 from replicate_fakes import FakeAgent, make_job, make_two_way, two
 
@@ -24,12 +25,12 @@ def run(work: Coroutine[Any, Any, None]) -> None:
         async with asyncio.timeout(30):
             await work
 
-    asyncio.run(limited())
+    idle_time.run(limited())
 
 
 async def until(ready: Callable[[], bool]) -> None:
     while not ready():  # noqa: ASYNC110
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
 
 
 async def with_following(job: TwoWayJob, work: Callable[[], Awaitable[None]]) -> None:

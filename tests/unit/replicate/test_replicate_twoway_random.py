@@ -248,7 +248,7 @@ def run(
     return asyncio.run(work())
 
 
-@settings(max_examples=scaled(30, 150), deadline=None)
+@settings(max_examples=scaled(30, 150, quick=10), deadline=None)
 @given(SEEDS, POLICIES, st.integers(5, 120), st.booleans(), st.booleans())
 def test_one_instance_that_crashes(
     seed: int, policy: str, steps: int, trouble: bool, follows: bool
@@ -265,7 +265,7 @@ def test_one_instance_that_crashes(
             assert there not in site.history[key]
 
 
-@settings(max_examples=scaled(30, 150), deadline=None)
+@settings(max_examples=scaled(30, 150, quick=10), deadline=None)
 @given(
     SEEDS,
     POLICIES,

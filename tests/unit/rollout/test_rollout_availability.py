@@ -216,7 +216,9 @@ def test_a_waiting_host_does_not_give_a_new_number_to_its_old_secret():
     assert waiting.running[COUNTED] == ("fix",)
 
 
-@pytest.mark.parametrize("seed", sorted({*range(scaled(2, 1000)), *FOUND_FAULTS}))
+@pytest.mark.parametrize(
+    "seed", sorted({*range(scaled(2, 1000, quick=1)), *FOUND_FAULTS})
+)
 def test_restarted_hosts_run_with_current_membership_in_any_state(seed):
     random, cache = Random(seed), (True, SEALED)[seed % 2]
     fleet = Fleet(

@@ -10,7 +10,7 @@ from pyconsul_client.rollout.verdict import judge
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
 RULES = Rules(timeout_s=10, stable_s=1, steps=(Step(1, bake_s=40), Step(2, bake_s=20)))
-seeds = pytest.mark.parametrize("seed", range(scaled(3, 100)))
+seeds = pytest.mark.parametrize("seed", range(scaled(3, 100, quick=1)))
 
 
 def crash_loop(seed=0, survivors=0):

@@ -18,7 +18,7 @@ from pyconsul_toolkit.rollout.rules import Rules, Step
 
 pytestmark = pytest.mark.long
 
-SEEDS = scaled(2, 1000)
+SEEDS = scaled(2, 1000, quick=1)
 FOUND_FAULTS = 417, 525, 871, 924
 PLANS = [(), (Step(1, bake_s=20),), (Step(1, bake_s=10), Step(50, True, 15))]
 

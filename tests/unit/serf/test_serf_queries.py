@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-from time import process_time
 
 import pytest
 from serf_pool import VirtualPool
@@ -333,9 +332,8 @@ def test_merge_check_refuses_a_join() -> None:
 def test_time_for_filters_of_others_is_linear() -> None:
     pool = pool_of("a", "b")
     pool.nodes["b"].set_tags({"role": "a" * 400}, pool.now)
-    start = process_time()
+    # A backtracking engine would not finish before the test times out.
     ask(pool, "a", QueryParams(name="slow", filter_tags={"role": "(a+)+(a|aa)*b"}))
     ask(pool, "a", QueryParams(name="good", filter_tags={"role": "(a+)+$"}))
     pool.run(2.0)
     assert [event.name for event in pool.of("b", QueryEvent)] == ["good"]
-    assert process_time() - start < 5

@@ -3,6 +3,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from scale import sampled
 from state_help import Log, image
 
 from pyconsul.state.store import StateStore
@@ -278,7 +279,7 @@ def test_a_check_ends_sessions_however_it_is_spelled():
     assert log.store.all_sessions() == []
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), 0))
 def test_the_cached_list_of_services_equals_a_new_one(seed, monkeypatch):
     monkeypatch.setattr(catalog, "_CHANGED_NAMES_MAX", 2)
     chance, log, reused, last = random.Random(seed), Log(), 0, None

@@ -66,10 +66,13 @@ def test_every_version_of_the_rules_has_a_recording():
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_a_recorded_log_gives_the_recorded_state(path):
+@pytest.mark.parametrize(
+    "part", [slice(3), pytest.param(slice(3, None), marks=pytest.mark.long)]
+)
+def test_a_recorded_log_gives_the_recorded_state(path, part):
     recording = load(path)
     rules = RULES[recording["rules"]]
-    for seed, history in enumerate(recording["histories"]):
+    for seed, history in list(enumerate(recording["histories"]))[part]:
         expected = contents([history["snapshot"]])
         store, outcomes = replay(history, rules)
         assert outcomes == history["outcomes"], f"seed {seed}"

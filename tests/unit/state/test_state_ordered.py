@@ -34,7 +34,7 @@ def filled(model: dict[str, int]) -> OrderedTable[int]:
     st.sampled_from(["/", "a", "//", "ab"]),
     st.sampled_from([2, 3, 1024]),
 )
-@settings(max_examples=scaled(100, 400), deadline=None)
+@settings(max_examples=scaled(100, 400, quick=25), deadline=None)
 def test_it_agrees_with_a_plain_dict(
     first: dict[str, int],
     steps: list[tuple[int, str, str]],

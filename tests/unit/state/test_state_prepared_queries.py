@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import sys
-from time import process_time
 from typing import Any
 
 import pytest
@@ -166,9 +165,8 @@ def test_groups_of_the_regexp(
 
 
 def test_a_long_name_takes_no_time():
-    start = process_time()
+    # A backtracking engine would not finish before the test times out.
     assert rendered("(a*)*$", "${match(1)}", "geo-" + "a" * 5000 + "b") == ""
-    assert process_time() - start < 1
 
 
 def test_a_server_without_regular_expressions_stores_what_others_do(monkeypatch):

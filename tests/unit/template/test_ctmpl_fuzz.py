@@ -40,7 +40,7 @@ PIECES = st.sampled_from(
     ]
 )
 SAFE = settings(
-    max_examples=scaled(60, 300),
+    max_examples=scaled(60, 300, quick=25),
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     derandomize=True,

@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from scale import scaled
 from template_fakes import FakeViews, entry, pair
 
 from pyconsul_client.queries import Queries
@@ -75,7 +76,7 @@ def change(views, chance):
             views.get(QUERIES.kv_key(name)).ready = False
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(scaled(30, 300, quick=len(UNCACHEABLE) + 2)))
 def test_every_render_equals_a_full_render(seed, monkeypatch):
     chance, views = random.Random(seed), FakeViews()
     body = chance.sample(STATEMENTS, 4) + UNCACHEABLE[seed : seed + 1]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
 from typing import Any
 
+import idle_time
 import pytest
 from template_process import until
 
@@ -169,10 +169,11 @@ async def test_a_failed_command_says_why(
 
 
 def test_a_timeout_ends_the_whole_process_group(tmp_path: Path) -> None:
-    pid = tmp_path / "pid"
-    text = f"sleep 600 & echo $! > {pid}; wait"
+    pid, ready = tmp_path / "pid", tmp_path / "ready"
+    text = f"sleep 600 & echo $! > {pid}; > {ready}; wait"
+    command = Command(("/bin/sh", "-c", text), 0.05)
     with pytest.raises(CommandError, match="killed"):
-        asyncio.run(run_command(Command(("/bin/sh", "-c", text), 0.5), {}))
+        idle_time.run(run_command(command, {}), start_when=ready.exists)
     state = Path(f"/proc/{pid.read_text().strip()}/stat")
 
     def ended() -> bool:

@@ -44,7 +44,7 @@ class SlowData:
 
 
 @pytest.mark.parametrize("generate", [jinja_files, go_files])
-@pytest.mark.parametrize("seed", range(scaled(25, 3000)))
+@pytest.mark.parametrize("seed", range(scaled(25, 3000, quick=5)))
 def test_every_way_to_render_gives_the_same_bytes(
     generate, seed, tmp_path, monkeypatch
 ):

@@ -81,12 +81,13 @@ def strings_in(node: ast.AST) -> Iterator[str]:
 
 
 def flag_in(name: str, text: str) -> bool:
-    return re.search(rf"(?m)^--?{name}(=|$)", text) is not None
+    return name in text and bool(re.search(rf"(?m)^--?{name}(=|$)", text))
 
 
 def key_in(name: str, text: str) -> bool:
     return all(
-        re.search(rf'(?<![\w-]){part}"?\s*[={{:]', text) for part in name.split(".")
+        re.search(rf'{part}(?<![\w-]{part})"?\s*[={{:]', text)
+        for part in name.split(".")
     )
 
 

@@ -159,6 +159,7 @@ def test_an_order_that_is_none_is_refused(forks: Forks) -> None:
     child.end()
 
 
+@pytest.mark.repetition(of="test_a_stopped_child_dies_with_the_tests")
 def test_nothing_outlives_a_process_that_is_killed() -> None:
     done = script("os.kill(os.getpid(), signal.SIGKILL)")
     assert done.returncode == -signal.SIGKILL

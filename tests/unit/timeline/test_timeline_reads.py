@@ -1,15 +1,14 @@
 """``Internal.Timeline``: the health of services over time, and the list of changes."""
 
 import asyncio
-import gc
 import shutil
-import time
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from random import Random
 
 import pytest
+from call_counter import CallCounter
 from endpoints_fakes import Cluster
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
@@ -272,11 +271,10 @@ def test_2000_failing_services_are_read_in_short_steps():
     authz = token(
         'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
     )
-    gc.collect()
-    times = [time.thread_time()]
-    lazy = world.start(slots=144, authz=authz, limit=1000)
-    times += [time.thread_time() for _ in lazy.work]
-    assert max(after - before for before, after in pairwise(times)) < 0.05
+    with CallCounter() as calls:
+        lazy = world.start(slots=144, authz=authz, limit=1000)
+        counts = [0, *(calls.count for _ in lazy.work)]
+    assert max(after - before for before, after in pairwise(counts)) < 20_000
     result = world.read(slots=144, limit=10_000)
     assert (len(result.lanes), result.omitted_lanes) == (LANES_MAX, 2000 - LANES_MAX)
     assert result.next_until

@@ -13,7 +13,9 @@ from pyconsul_template.logs import Formatter
 def line_of(request, monkeypatch):
     # The real writer passes long lines to a thread.
     written = []
-    monkeypatch.setattr(StreamWriter, "write", lambda _, line: written.append(line))
+    monkeypatch.setattr(
+        StreamWriter, "write", lambda _, line, *__: written.append(line)
+    )
 
     def line_of(text):
         if request.param == "ToolLogger":

@@ -47,7 +47,8 @@ def test_objects_that_replace_others_do_not_accumulate(monkeypatch):
     async def young_after_a_check():
         replace_objects(objects)
         assert len(gc.get_objects(0)) > 15_000  # CPython has not counted them.
-        await asyncio.sleep(0.001)
+        for _ in range(2):  # The pacer's timer is due in every iteration.
+            await asyncio.sleep(0)
         return len(gc.get_objects(0))
 
     async def run():

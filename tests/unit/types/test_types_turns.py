@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from asyncio import Future
 
 import pytest
@@ -23,7 +22,7 @@ def steps(count: int, done: list[int]) -> SlicedWork[str]:
 def clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every look at the time is a millisecond after the last."""
     now = iter(range(1_000_000))
-    monkeypatch.setattr(time, "perf_counter", lambda: next(now) / 1000)
+    monkeypatch.setattr(timeslice.time, "perf_counter", lambda: next(now) / 1000)
 
 
 @pytest.mark.usefixtures("clock")

@@ -8,6 +8,7 @@ import time
 from typing import Any
 from urllib.parse import unquote
 
+import idle_time
 import pytest
 from http_fakes import FakeCaller, FakeCell, make_face, opened
 
@@ -224,8 +225,12 @@ async def test_text_stays_text(caller) -> None:
     assert request.route is not None
 
 
-async def test_a_page_waits_until_it_differs(caller, monkeypatch) -> None:
+def test_a_page_waits_until_it_differs(caller, monkeypatch) -> None:
     monkeypatch.setattr(page_cache, "MIN_RENDER_INTERVAL_S", 0.0)
+    idle_time.run(wait_for_a_different_page(caller))
+
+
+async def wait_for_a_different_page(caller) -> None:
     app = site(caller)
     page = (await ask(app, "GET /ui/dc1/services")).body.decode()
     (index,) = re.findall(r'data-index="(\w+)"', page)

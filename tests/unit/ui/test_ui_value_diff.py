@@ -1,9 +1,9 @@
 """Diffs of KV values: exact when they fit, and bounded for any input."""
 
-import time
 from random import Random
 
 import pytest
+from call_counter import CallCounter
 
 from pyconsul.ui.kv.text_diff import changes
 from pyconsul.ui.kv.value_diff import compare
@@ -59,13 +59,14 @@ def test_invisible_and_binary_changes_are_shown(old, new, added):
 
 def test_costly_values_are_bounded():
     noise = Random(1).randbytes
-    began = time.process_time()
     assert compare(b"\n" * 500_000, b"", 16, 240) is None
     assert len(compare(noise(500_000), noise(500_000), 16, 240).lines) == 16
     # Without a limit, difflib compares these lines 80 million times.
     old, new = ["x", *"a" * 700, "y"], [*"ab" * 700]
     result = list(old)
-    for start, end, lines in reversed(changes(old, new)):
+    with CallCounter() as calls:
+        found = changes(old, new)
+    assert calls.count < 3_000_000
+    for start, end, lines in reversed(found):
         result[start:end] = lines
     assert result == new
-    assert time.process_time() - began < 3

@@ -1,12 +1,13 @@
 """``pyconsul watch`` against a stub agent on 127.0.0.1."""
 
+import itertools
 import json
 import signal
 from pathlib import Path
 
 import pytest
 from watch_mains import watch_main
-from watch_process import PAIR, Command, asked_from
+from watch_process import PAIR, Command, asked_from, until
 
 from pyconsul_client.watches.payload import dumps, event_index, shape
 
@@ -103,21 +104,26 @@ def test_without_a_shell_words_stay_apart(agent, tmp_path):
         assert command.end(signal.SIGTERM) == 0
 
 
-def test_failing_and_hanging_handlers_do_not_end_the_watch(agent, tmp_path):
-    script = """
-    echo run $CONSUL_INDEX
-    case $CONSUL_INDEX in 4) ;; 5) exit 3 ;; *) sleep 60 ;; esac
-    """
-    agent.put("/v1/kv/w", [PAIR | {"Flags": 9}], index=4)
-    words = ("-type=key", "-key=w", "-handler-timeout=300ms", script)
-    with Command(tmp_path, *words) as command:
-        command.until("run 4")
-        agent.put("/v1/kv/w", [PAIR], index=5)
-        command.until("Error executing handler: exit status 3\n", command.err)
-        agent.put("/v1/kv/w", [PAIR | {"Flags": 1}], index=6)
-        command.until("Error executing handler: timed out\n", command.err)
-        agent.put("/v1/kv/w", [PAIR | {"Flags": 2}], index=7)
-        command.until("run 7")
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["exit 3"], "exit status 3"),
+        (["-handler-timeout=50ms", "sleep 60"], "timed out"),
+    ],
+)
+def test_failing_and_hanging_handlers_do_not_end_the_watch(
+    agent, tmp_path, words, error
+):
+    indexes = itertools.count(5)
+
+    def has_failed_twice():
+        index = next(indexes)
+        agent.put("/v1/kv/w", [PAIR | {"Flags": index}], index=index)
+        return command.err.read_text().count(f"Error executing handler: {error}\n") > 1
+
+    # A failure for the first result would end the watch.
+    with Command(tmp_path, "-type=key", "-key=w", "-skip-first", *words) as command:
+        until(has_failed_twice, command.err.read_text)
         assert command.end() == 0
 
 

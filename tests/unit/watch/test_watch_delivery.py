@@ -21,7 +21,7 @@ from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
 from pyconsul_watch.seen_events import SeenFile
 
-SEEDS = range(scaled(5, 500))
+SEEDS = range(scaled(5, 500, quick=2))
 
 
 class Source:

@@ -145,10 +145,15 @@ def execute(monkeypatch, random, names, outages, doomed=()):
     return run(main), output, commands
 
 
-@pytest.mark.parametrize("seed", range(scaled(20, 500)))
+@pytest.mark.parametrize("seed", range(scaled(20, 500, quick=5)))
 def test_every_command_runs_once_to_its_end(seed, monkeypatch):
     random = Random(seed)
-    names = [f"n{n}" for n in range(random.randint(1, 6) if seed % 20 else 200)]
+    names = [
+        f"n{n}"
+        for n in range(
+            random.randint(1, 6) if seed % 20 else scaled(200, 200, quick=70)
+        )
+    ]
     doomed = set(random.sample(names, random.randint(0, 1)))
     outages, end = [], 0.0
     for _ in range(random.randint(1, 3)):

@@ -232,6 +232,7 @@ def test_a_slow_reader_gets_whole_lines(agent, tmp_path):
 # -- -debounce, -skip-first, -on-error --------------------------------------------
 
 
+@pytest.mark.long  # The burst must end before a real timer expires.
 def test_changes_in_a_burst_are_one(agent, tmp_path):
     put(agent, 0, 5)
     words = ("-debounce=5s", *KEY, "cat; echo run $CONSUL_INDEX")
@@ -248,6 +249,7 @@ def test_changes_in_a_burst_are_one(agent, tmp_path):
         assert command.end() == 0
 
 
+@pytest.mark.long  # The burst must end before a real timer expires.
 def test_there_and_back_in_a_burst_is_nothing(agent, tmp_path):
     put(agent, 0, 5)
     words = ("-debounce=5s:60s", *KEY, "echo run $CONSUL_INDEX")

@@ -3,20 +3,21 @@
 import asyncio
 import itertools
 import sys
-import time
+from types import SimpleNamespace
 
 from pyconsul.lib import gil
 
 
 def compute(sharer, seconds, progress):
-    while (now := time.thread_time()) < seconds:
-        progress[0] = now
+    while progress[0] < seconds:
+        progress[0] += 0.001
         sharer.checkpoint()
 
 
 def test_the_loop_runs_although_the_interpreter_never_switches_threads(monkeypatch):
     monkeypatch.setattr(gil, "_WAIT_MAX_S", 30)  # The machine can be busy.
     progress, seen = [0.0], [0.0]
+    monkeypatch.setattr(gil, "time", SimpleNamespace(thread_time=lambda: progress[0]))
 
     async def observe():
         loop = asyncio.get_running_loop()
