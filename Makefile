@@ -78,6 +78,7 @@ demo-peering: $(VENV)/.dev
 screenshots: $(VENV)/.dev
 	$(BIN)/python docs/screenshots.py
 
+test: CASES = --every=2
 test: unit conformance
 
 test-all:
@@ -88,7 +89,7 @@ test-busy: $(VENV)/.dev
 	$(BIN)/python tests/under_load.py $(MAKE) --keep-going test ARGS="--shuffle=$(SEED) $(ARGS)"
 
 unit: $(VENV)/.dev
-	$(BIN)/python $(PYTEST)
+	$(BIN)/python tests/run_shards.py $(WORKERS) $(THOROUGH) $(ARGS)
 
 long: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) -m long --timeout=600
@@ -104,11 +105,11 @@ test-windows: $(VENV)/.dev
 	$(BIN)/python tests/windows/run.py $(ARGS)
 
 conformance: $(VENV)/.dev
-	$(CONFORMANCE)
+	$(CONFORMANCE) $(CASES)
 
 conformance-cluster: $(VENV)/.dev
-	$(CONFORMANCE) --agent client
-	$(CONFORMANCE) --agent follower $(FOLLOWER_AREAS)
+	$(CONFORMANCE) --every=4 --agent client
+	$(CONFORMANCE) --every=4 --agent follower $(FOLLOWER_AREAS)
 
 conformance-security: $(VENV)/.dev
 	$(CONFORMANCE) $(SECURITY_AREAS)

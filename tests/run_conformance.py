@@ -40,7 +40,6 @@ BEFORE_WAIT_ENDS_S = 15
 """A blocking query waits for 20 s, so an earlier response was not a timeout."""
 RACING = {"session-lock-delay", "session-ttl"}
 """These cases must send a request before a one-second timer of the agent expires."""
-CLUSTER_STRIDE = 4
 
 
 def selected(listing: str) -> tuple[set[str], set[str]]:
@@ -77,13 +76,13 @@ def chosen(
     ]
 
 
-def sample(folder: Path, names: list[str]) -> list[str]:
-    """Return every few cases of each area, and those that `make test` leaves out."""
+def sample(folder: Path, names: list[str], part: slice) -> list[str]:
+    """Return a slice of the cases of each area, and those in ``RACING``."""
     areas: dict[str, list[str]] = {}
     for name in names:
         case = json.loads((folder / f"{name}.json").read_bytes())
         areas.setdefault(case["area"], []).append(name)
-    kept = RACING.union(*(cases[::CLUSTER_STRIDE] for cases in areas.values()))
+    kept = RACING.union(*(cases[part] for cases in areas.values()))
     return [name for name in names if name in kept]
 
 
@@ -167,7 +166,8 @@ def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     command = [*KIT, ",".join(listings), "-v", "--start", start, "--cli", cli]
     last = ""
     with tempfile.TemporaryDirectory() as cases:
-        copy_cases(folder, names, Path(cases), is_timed=options.thorough)
+        is_timed = options.thorough or bool(options.agent)
+        copy_cases(folder, names, Path(cases), is_timed=is_timed)
         command += ["--cases", cases, "--jobs", str(options.jobs)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
             assert kit.stdout is not None
@@ -204,8 +204,12 @@ def main() -> int:
     parser.add_argument(
         "--thorough",
         action="store_true",
-        help="check the response times, and run every case instead of a sample",
+        help="check the response times, and ignore --every",
     )
+    parser.add_argument(
+        "--every", type=int, default=1, metavar="N", help="only every Nth case"
+    )
+    parser.add_argument("--offset", type=int, default=0, help="where --every starts")
     options = parser.parse_args()
     listing = (HERE / "conformance_areas.txt").read_text(encoding="utf-8")
     areas, left_out = selected(listing)
@@ -223,9 +227,8 @@ def main() -> int:
         ]
         if options.thorough or options.only:
             return names
-        if options.agent:
-            return sample(folder, names)
-        return [name for name in names if name not in RACING]
+        names = sample(folder, names, slice(options.offset, None, options.every))
+        return [name for name in names if options.agent or name not in RACING]
 
     if options.newer and not options.newer.is_dir():
         parser.error(f"--newer: {options.newer} is not a directory")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
@@ -19,6 +20,7 @@ SHOWN_CPU_S = 5.0
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record-times", action="store_true", help=f"update {TIMES.name}")
     parser.addoption("--shuffle", type=int, metavar="SEED", help="use a random order")
+    parser.addoption("--shard", metavar="I/N", help="run one of N shares of the files")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -28,6 +30,24 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.dist = "loadfile"
         config.option.loadscopereorder = False
     config.pluginmanager.register(FileTimes())
+
+
+@cache
+def ranks() -> dict[Path, int]:
+    times = recorded_times()
+    names = sorted(times, key=times.get, reverse=True)
+    quick = (name for name in names if name.startswith(("tests/unit", "tests/sim")))
+    return {TIMES.parents[1] / name: at for at, name in enumerate(quick)}
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config):
+    """Ignore the files of other shards. The shards take turns, longest file first."""
+    if not config.option.shard or not collection_path.match("test_*.py"):
+        return None
+    own, count = map(int, config.option.shard.split("/"))
+    return (
+        ranks().get(collection_path, len(collection_path.name)) % count != own or None
+    )
 
 
 @pytest.hookimpl(trylast=True)

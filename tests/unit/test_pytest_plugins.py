@@ -51,6 +51,24 @@ def test_unlisted_skips_and_failed_teardowns_fail_the_run(tmp_path):
     assert "FAILED test_a.py::test_unlisted" in done.stdout
 
 
+def test_the_shards_run_each_file_once_and_report_a_failure(tmp_path):
+    (tmp_path / "test_a.py").write_text("def test_good(): pass")
+    (tmp_path / "test_bb.py").write_text("def test_bad(): assert False")
+    variables = {
+        "PYTHONPATH": str(TESTS / "support"),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    done = subprocess.run(
+        [sys.executable, TESTS / "run_shards.py", "2", "-pfile_times"],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 1, done.stderr
+    assert done.stdout.count("\n1 passed in") == done.stdout.count("\n1 failed in") == 1
+
+
 def test_every_test_file_belongs_to_a_stage_of_ci():
     directories = {
         path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")
