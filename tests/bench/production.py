@@ -114,7 +114,7 @@ ROWS = [
     Row("Health under churn", with_churn(wrk(HEALTH)), "server"),
     Row("KV PUT", wrk(KV, "PUT", VALUE)),
     Row("KV PUT, busy neighbours", with_busy_neighbours(wrk(KV, "PUT", VALUE))),
-    Row("KV PUT, 1 connection", wrk(KV, "PUT", VALUE, connections=1), optional=True),
+    Row("KV PUT, 1 connection", wrk(KV, "PUT", VALUE, connections=1)),
     *(
         Row(
             f"KV PUT, {count} connection{'s' * (count > 1)}, at a server",
