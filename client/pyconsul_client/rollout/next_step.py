@@ -6,7 +6,7 @@ import shlex
 from typing import NamedTuple
 
 from .overview import Overview
-from .stamps import EARLY, Mark, key_source
+from .stamps import EARLY, Mark, key_source, secrets_among
 
 
 class NextStep(NamedTuple):
@@ -30,8 +30,10 @@ def command_line(words: str, prefix: str, label: str = "") -> str:
 
 def next_step(overview: Overview) -> NextStep:
     """Return the usual way out of the rollout's state."""
+    behind = [host for host in overview.hosts if host.has_backlog]
+    is_rotating = any(secrets_among(host.next_sources) for host in behind)
     # A key that changes all the time would outdate the version before it is pasted.
-    label = "" if any(host.has_backlog for host in overview.hosts) else overview.label
+    label = "" if behind and not is_rotating else overview.label
 
     def step(purpose: str, words: str, label: str = label) -> NextStep:
         return NextStep(purpose, command_line(words, overview.prefix, label))
@@ -53,6 +55,9 @@ def next_step(overview: Overview) -> NextStep:
         return step(purpose, overview.retry_command)
     if overview.halt and any(map(key_source, overview.unreleased)):
         first = "Repair the unhealthy hosts. " * bool(overview.unavailable)
+        if is_rotating and overview.halt == "failed":
+            purpose = "The hosts try a new secret, and then retry the keys with it"
+            return step(f"{purpose}. Wait, or restore the released keys", "revert")
         return step(f"{first}Write a fix, or restore the released keys", "revert")
     if overview.halt:
         return step("Correct the change, or try it again", overview.retry_command)
@@ -84,6 +89,9 @@ def next_step(overview: Overview) -> NextStep:
         )
     if any(overview.failure_among(host.next_sources) for host in overview.hosts):
         return step("A failed change gets another trial. To undo it", "revert")
+    if (overview.unavailable or overview.obstacle) and _is_release_risky(overview):
+        purpose = "This version is not proven. Its trial continues automatically"
+        return step(f"{purpose}. Wait for the result", "status -watch", "")
     if overview.phase == "running" and overview.unavailable and overview.unreleased:
         return step(
             "Hosts are unhealthy. If this version is the fix, release it", "release"
@@ -105,3 +113,13 @@ def next_step(overview: Overview) -> NextStep:
             "No action is needed. If this version is bad, undo it", "revert -previous"
         )
     return step("No action is needed. After the next change, run", "wait", "")
+
+
+def _is_release_risky(overview: Overview) -> bool:
+    """Return whether healthy hosts wait for a change that has no healthy canary."""
+    healthy = {host.host: host for host in overview.hosts if not host.is_unavailable}
+    members = overview.trial.members.values() if overview.trial else ()
+    if members and all(m.has_passed and m.host in healthy for m in members):
+        return False
+    unreleased = overview.shared.ledger.unreleased
+    return any(unreleased(h.next_sources) for h in healthy.values() if not h.is_early)

@@ -245,9 +245,7 @@ class Overview(Struct, frozen=True):
             is_stuck = waiting and all(
                 host.waits_for == "trial" and host.is_unavailable for host in waiting
             )
-            return "the hosts are unhealthy with and without the change" * bool(
-                is_stuck
-            )
+            return "no healthy host can try the change" * bool(is_stuck)
         if trial.awaits == "probe" and trial.probe_was_failing:
             return "the fleet-wide probe has been failing since before the change"
         return {

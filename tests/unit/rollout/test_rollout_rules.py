@@ -139,6 +139,9 @@ def test_keys_are_shown_as_failed_during_the_trial_of_a_secret(is_revoked):
     fleet.put_secret(VERSIONED, "rotated")
     fleet.broken = {"0"} if is_revoked else set()
     assert not fleet.run(60, lambda: next_step(fleet.overview).action != "revert")
+    purpose, command = next_step(fleet.overview)
+    assert "retry the keys" in purpose
+    assert f"-version={fleet.overview.label} " in command
     assert (fleet.overview.word, [*fleet.overview.trial.changed]) == (
         "failed",
         [VERSIONED],
@@ -224,3 +227,14 @@ def test_hosts_recover_from_a_rotation_without_overlap_in_any_bake_time(
     fleet.put_secret(VERSIONED, "rotated")
     fleet.broken = {"0"}
     assert fleet.run(30, lambda: all(host.is_healthy for host in fleet.hosts))
+
+
+@pytest.mark.parametrize("back_in", [None, 1])
+def test_the_status_advises_no_release_after_a_canary_was_killed(back_in):
+    fleet = Fleet(3, SLOW)
+    fleet.put("bad 1")
+    assert fleet.run(10, lambda: ("bad 1",) in fleet.running())
+    canary = next(host for host in fleet.hosts if host.core.turn)
+    canary.stop(is_graceful=False, back_in=back_in)
+    assert not fleet.run(80, lambda: next_step(fleet.overview).action == "release")
+    assert fleet.overview.word == "failed"
