@@ -54,7 +54,8 @@ def is_backing_off(connection: socket.socket | None) -> bool:
     if sys.platform == "linux" and connection is not None:
         with suppress(OSError, ValueError):  # uvloop raises the latter after a close.
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
-            return info[_TCPI_BACKOFF] > 0
+            # QEMU's user mode returns only four bytes (observed with 7.2).
+            return len(info) > _TCPI_BACKOFF and info[_TCPI_BACKOFF] > 0
     return False
 
 
