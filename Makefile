@@ -18,7 +18,8 @@
 #   make compare    the tools, compared with earlier releases and the original programs
 #   make test-image builds the container image and runs clusters from it (as root)
 #   make dist       self-contained archives, a .deb and an .rpm, in dist/
-#   make test-dist  tests that build in a root without Python
+#   make test-dist  tests that build in roots without Python, with and without glibc
+#   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
 #   make lint       ruff, and pyright for Linux and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
@@ -53,7 +54,7 @@ BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-windows test-image test-hosts dist dist-pins test-dist test-dist-full differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-mesh soak clean
 
 $(VENV)/.runtime: pyproject.toml
@@ -146,6 +147,12 @@ test-dist-full: $(VENV)/.dev
 # It needs root, mmdebstrap, iproute2 and nftables. ARGS=--short runs CI's part.
 test-hosts: $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m hosts $(ARGS)
+
+# This target is not part of CI. It also needs gcc-aarch64-linux-gnu and Linux 6.7.
+test-dist-arm64: $(VENV)/.dev
+	$(BIN)/python -m standalone --variant=basic --formats=tree
+	$(BIN)/python -m standalone --arch=arm64
+	$(BIN)/python -m pytest -q $(ARGS) tests/distribution/arm64/check_*.py
 
 # The tests of code that calls a dependency, with its lowest allowed version.
 lowest: $(LOWEST)/.dev

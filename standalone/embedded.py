@@ -26,16 +26,25 @@ class Library(NamedTuple):
     authors: str = ""
 
 
-def libraries(package: str, sboms: Iterable[Path]) -> list[Library]:
-    """Return a package's libraries, from its CycloneDX SBOMs and ``embedded.toml``."""
+def libraries(
+    package: str, sboms: Iterable[Path], holders: dict[str, str]
+) -> list[Library]:
+    """Return a package's libraries.
+
+    Each field comes from a CycloneDX SBOM, ``embedded.toml`` or ``holders``, in that
+    order of preference.
+    """
     declared = DECLARED.get(package.lower(), {})
     found = {one for path in sboms for one in _read_sbom(package, path)}
-    names = {one.name for one in found}
-    found |= {Library(package, name) for name in declared.keys() - names}
-    return sorted(
-        one if one.license else one._replace(**declared.get(one.name, {}))
-        for one in found
-    )
+    additional = {name for name, fields in declared.items() if "license" in fields}
+    additional -= {one.name for one in found}
+    found |= {Library(package, name) for name in additional}
+
+    def completed(one: Library) -> Library:
+        fields = {"authors": holders.get(one.name, "")} | declared.get(one.name, {})
+        return one._replace(**{k: v for k, v in fields.items() if not getattr(one, k)})
+
+    return sorted(map(completed, found))
 
 
 def write_standard_texts(found: list[Library], build_tools: Path, target: Path) -> None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 from importlib.metadata import PathDistribution
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from . import embedded
-from .common import FILES, ROOT, BuildError, copy, regular_files, write
-from .inputs import LIBRARIES, NOTICES
+from . import embedded, glibc, holders, inputs, launchers
+from .architectures import Architecture
+from .cache import cached
+from .common import FILES, HERE, ROOT, BuildError, copy, regular_files, write
 
 # A wheel's SBOM lists the libraries that are compiled into it.
 _NOTICE = re.compile(r"licen[cs]e|copying|notice|authors|sboms/", re.IGNORECASE)
@@ -26,27 +28,39 @@ class Component(NamedTuple):
     texts: dict[str, Path]
 
 
-def collect(
-    records: dict[str, Any], site_packages: Path, build_tools: Path, target: Path
-) -> None:
-    """Write the lists and the texts that ``files/licenses.txt`` describes."""
-    components = [*_conda_components(records), *wheel_components(site_packages)]
+def collected(variant: str, arch: Architecture) -> Path:
+    """Return a directory with what ``files/licenses.txt`` describes."""
+    return cached(
+        f"{arch.name}-{variant}-licenses",
+        (path for path in regular_files(HERE) if path.suffix != ".pyc"),
+        "Collecting the licences",
+        partial(_collect, variant, arch),
+    )
+
+
+def _collect(variant: str, arch: Architecture, target: Path) -> None:
+    wheels, notices = inputs.wheels(variant, arch), inputs.notice_packages()
+    components = [*_conda_components(arch), *wheel_components(wheels)]
+    crates = holders.by_crate(notices.glob("info/**/THIRDPARTY.yml"))
     libraries: list[embedded.Library] = []
     for component in components:
         if not (component.texts and component.license):
             raise BuildError(f"{component.name} has no licence text or licence name")
         for name, path in component.texts.items():
             copy(path, target / component.name / name)
-        if source := NOTICES.get(component.name.lower()):
-            for name, path in _conda_texts(records[source]).items():
+        if source := inputs.NOTICES.get(component.name.lower()):
+            for name, path in _conda_texts(notices, source).items():
                 copy(path, target / component.name / "notices" / name)
         sboms = (target / component.name).glob("sboms/*.json")
-        libraries += embedded.libraries(component.name, sboms)
-    embedded.write_standard_texts(libraries, build_tools, target / "spdx")
+        libraries += embedded.libraries(component.name, sboms, crates)
+    embedded.write_standard_texts(libraries, inputs.build_tools(), target / "spdx")
     rows = [row[:4] for row in (Component._fields, *components)]
     _write_table(target / "components.tsv", rows)
     _write_table(target / "embedded.tsv", [embedded.Library._fields, *libraries])
     copy(FILES / "licenses.txt", target / "README.txt")
+    copy(inputs.PINS / arch.name / "conda.txt", target / "conda-pins.txt")
+    copy(inputs.PINS / arch.name / f"{variant}.txt", target / "wheel-pins.txt")
+    _describe_glibc_source(arch, target / "glibc")
 
 
 def wheel_components(site_packages: Path) -> Iterator[Component]:
@@ -68,17 +82,26 @@ def wheel_components(site_packages: Path) -> Iterator[Component]:
         yield Component(wheel.name, wheel.version, _license(wheel), "PyPI", texts)
 
 
-def _conda_components(records: dict[str, Any]) -> Iterator[Component]:
-    for name in ("python", *LIBRARIES):
-        record, texts = records[name], _conda_texts(records[name])
-        yield Component(
-            name, record["version"], record["license"], "conda-forge", texts
-        )
+def _conda_components(arch: Architecture) -> Iterator[Component]:
+    prefix, origin = inputs.conda_packages(arch), "conda-forge"
+    records = inputs.conda_records(prefix)
+    for name in ("python", *inputs.LIBRARIES):
+        record, texts = records[name], _conda_texts(prefix, name)
+        yield Component(name, record["version"], record["license"], origin, texts)
+    texts = _files(glibc.sysroot(arch) / "usr/share/licenses/glibc")
+    yield Component("glibc", glibc.source(arch)[0], "LGPL-2.1-or-later", origin, texts)
 
 
-def _conda_texts(record: dict[str, Any]) -> dict[str, Path]:
-    package = Path(record["extracted_package_dir"])
-    return _files(package / "info/licenses") | _files(package / "share/licenses")
+def _conda_texts(prefix: Path, package: str) -> dict[str, Path]:
+    return _files(prefix / "info" / package / "licenses")
+
+
+def _describe_glibc_source(arch: Architecture, target: Path) -> None:
+    version, url = glibc.source(arch)
+    macros = " ".join(f"'{macro}'" for macro in launchers.macros(arch, "pyconsul"))
+    text = (FILES / "glibc-source.txt").read_text()
+    write(target / "SOURCE.txt", text.format(version=version, url=url, macros=macros))
+    copy(launchers.SOURCE, target / launchers.SOURCE.name)
 
 
 def _write_table(path: Path, rows: Iterable[Iterable[str]]) -> None:

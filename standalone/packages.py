@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from string import Template
 
+from .architectures import of_binary
 from .common import (
     COMMANDS,
     FILES,
@@ -26,7 +27,7 @@ class _Template(Template):
     delimiter = "@@"  # The shell uses $, and RPM uses %.
 
 
-def archive(tree: Path, target: Path) -> None:
+def archive(tree: Path, target: Path) -> Path:
     """Write a tar file of the tree, compressed according to the suffix."""
     # The link comes last, so that unpacking over an older build selects the new
     # runtime only when it is complete.
@@ -47,15 +48,17 @@ def archive(tree: Path, target: Path) -> None:
             names.name,
             XZ_OPT="-6 -T0",
         )
+    return target
 
 
 def deb(tree: Path, output: Path, revision: int, *, compress: bool = True) -> Path:
     """Write a .deb into the directory ``output``, and return its path."""
-    target = output / f"pyconsul_{VERSION}-{revision}_amd64.deb"
+    arch = of_binary(tree / "bin/pyconsul").name
+    target = output / f"pyconsul_{VERSION}-{revision}_{arch}.deb"
     with _staged(tree, "lib/systemd/system") as root:
         copy(tree / "LICENSE", root / "usr/share/doc/pyconsul/copyright")
         size = sum(path.stat().st_size for path in regular_files(root)) // 1024
-        control = _render("control", revision=revision, size=size)
+        control = _render("control", revision=revision, size=size, arch=arch)
         write(root / "DEBIAN/control", control)
         for name, script in _scripts(tree).items():
             write(root / "DEBIAN" / name, script, 0o755)
@@ -66,7 +69,8 @@ def deb(tree: Path, output: Path, revision: int, *, compress: bool = True) -> Pa
 
 def rpm(tree: Path, output: Path, revision: int, *, compress: bool = True) -> Path:
     """Write an .rpm into the directory ``output``, and return its path."""
-    target = output / f"pyconsul-{VERSION}-{revision}.x86_64.rpm"
+    machine = of_binary(tree / "bin/pyconsul").machine
+    target = output / f"pyconsul-{VERSION}-{revision}.{machine}.rpm"
     with _staged(tree, "usr/lib/systemd/system") as root:
         spec = root.with_name("pyconsul.spec")
         write(spec, _render(spec.name, revision=revision, root=root, **_scripts(tree)))
@@ -75,9 +79,10 @@ def rpm(tree: Path, output: Path, revision: int, *, compress: bool = True) -> Pa
             "_dbpath": root.with_name("database"),
             "_rpmdir": output,
             "_rpmfilename": target.name,
-            "_binary_payload": "w2.xzdio" if compress else "w0.gzdio",
+            "_binary_payload": "w2T0.xzdio" if compress else "w0.gzdio",
         }
-        run("rpmbuild", "-bb", *(f"--define={k} {v}" for k, v in macros.items()), spec)
+        defines = (f"--define={name} {value}" for name, value in macros.items())
+        run("rpmbuild", "-bb", f"--target={machine}-linux", *defines, spec)
     return target
 
 
@@ -91,7 +96,8 @@ def _staged(tree: Path, unit_directory: str) -> Generator[Path]:
         root = Path(scratch, "root")
         home = root / PREFIX.lstrip("/")
         home.parent.mkdir(parents=True)
-        run("cp", "-al", tree, home)
+        # A hard link changes a file's ctime, which makes a concurrent tar fail.
+        run("cp", "-a", "--reflink=auto", tree, home)
         (home / "runtimes/current").unlink()
         (home / "runtimes").rename(home / "packaged")
         for unit in tree.glob("share/units/*.service"):

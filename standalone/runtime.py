@@ -2,26 +2,14 @@
 
 from __future__ import annotations
 
-import re
-import tempfile
+from functools import partial
 from pathlib import Path
 
-from . import inputs, licenses
-from .common import (
-    GLIBC_MINOR,
-    HERE,
-    PYTHON,
-    ROOT,
-    SITE_PACKAGES,
-    STDLIB,
-    BuildError,
-    copy,
-    fingerprint,
-    remove,
-    run,
-)
+from . import glibc, inputs
+from .architectures import Architecture
+from .cache import cached
+from .common import PYTHON, SITE_PACKAGES, STDLIB, copy, remove, run
 
-_CACHE = ROOT / "build/standalone"
 _UNUSED_MODULES = """
     **/__pycache__ *.orig _sysconfigdata_*conda* config-* curses dbm ensurepip idlelib
     lib2to3 pydoc_data site-packages sqlite3 test tkinter turtle* venv
@@ -33,49 +21,28 @@ _UNUSED_IN_WHEELS = "bin **/*.c **/*.pxd **/*.pxi **/*.pyi **/*.pyx"
 _HOST_ZONES = "/usr/share/zoneinfo:/usr/lib/zoneinfo:/usr/share/lib/zoneinfo"
 
 
-def cached_base(variant: str) -> Path:
-    """Return a directory with ``runtime``, ``licenses`` and ``build-tools``."""
-    base = _CACHE / f"{variant}-{fingerprint(HERE)}"
-    if not base.exists():
-        _CACHE.mkdir(parents=True, exist_ok=True)
-        remove(_CACHE.glob(f"{variant}-*"))
-        with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
-            _build_base(variant, Path(scratch, "conda"), Path(scratch, "base"))
-            Path(scratch, "base").rename(base)
-    return base
+def cached_base(variant: str, arch: Architecture) -> Path:
+    """Return a runtime without pyconsul and without bytecode."""
+    conda, wheels = inputs.conda_packages(arch), inputs.wheels(variant, arch)
+    return cached(
+        f"{arch.name}-{variant}-runtime",
+        (__file__, glibc.__file__, conda, wheels),
+        "Stripping and checking the binaries",
+        partial(_build_base, arch, conda, wheels),
+    )
 
 
-def compile_bytecode(runtime: Path, *directories: Path) -> None:
-    """Write bytecode that stays valid when copying changes the files' timestamps."""
-    options = ("-q", "--invalidation-mode=unchecked-hash", "-s", runtime)
-    run(runtime / "bin/python3", "-IB", "-m", "compileall", *options, *directories)
-
-
-def check_glibc(binary: Path) -> None:
-    """Reject a program or library that the oldest supported glibc cannot load."""
-    versions = re.findall(r"Name: GLIBC_2\.(\d+)", run("readelf", "-V", binary))
-    if (minor := max(map(int, versions), default=0)) > GLIBC_MINOR:
-        raise BuildError(f"{binary} needs glibc 2.{minor}, not 2.{GLIBC_MINOR}")
-
-
-def _build_base(variant: str, conda: Path, base: Path) -> None:
-    runtime = base / "runtime"
-    site_packages = runtime / SITE_PACKAGES
-    records = inputs.install_conda_packages(conda)
+def _build_base(arch: Architecture, conda: Path, wheels: Path, runtime: Path) -> None:
     _copy_python(conda, runtime)
-    inputs.install_wheels("build", base / "build-tools")
-    inputs.install_wheels(variant, site_packages)
+    copy(wheels, runtime / SITE_PACKAGES)
     for pattern in _UNUSED_IN_WHEELS.split():
-        remove(site_packages.glob(pattern))
-    licenses.collect(records, site_packages, base / "build-tools", base / "licenses")
-    for binary in (
-        runtime / "bin/python3",
-        *runtime.rglob("*.so"),
-        *runtime.rglob("*.so.*"),
-    ):
-        run("strip", "--strip-unneeded", binary)
-        check_glibc(binary)
-    compile_bytecode(runtime, runtime / STDLIB)
+        remove((runtime / SITE_PACKAGES).glob(pattern))
+    libraries = [*runtime.rglob("*.so"), *runtime.rglob("*.so.*")]
+    binaries = [runtime / "bin/python3", *libraries]
+    for binary in binaries:
+        glibc.check(binary, arch, {library.name for library in libraries})
+    glibc.copy_libraries(arch, runtime / "glibc")
+    run(arch.tool("strip"), "--strip-unneeded", *binaries, *runtime.glob("glibc/*"))
 
 
 def _copy_python(conda: Path, runtime: Path) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import io
 import tempfile
 import zipfile
 from pathlib import Path
 
+from . import bytecode, inputs, launchers, licenses
+from .architectures import Architecture
 from .common import (
-    COMMANDS,
     FILES,
     ROOT,
     SITE_PACKAGES,
@@ -18,8 +21,8 @@ from .common import (
     run,
     write,
 )
-from .inputs import PINS
-from .runtime import cached_base, check_glibc, compile_bytecode
+from .progress import report
+from .runtime import cached_base
 
 # The manual's relative links expect these next to its own directory.
 _LINKED_FROM_MANUAL = (
@@ -29,34 +32,21 @@ _LINKED_FROM_MANUAL = (
     "SECURITY.md",
     "contrib",
 )
-_SCRIPT = """\
-import os
-
-# The launcher has renamed these variables to hide them from CPython.
-for name in ("PYTHONEXECUTABLE", "__PYVENV_LAUNCHER__"):
-    if (value := os.environ.pop("_PYCONSUL_" + name, None)) is not None:
-        os.environ[name] = value
-
-from {module} import {function}
-
-raise SystemExit({function}())
-"""
 
 
-def build(variant: str, tree: Path) -> None:
+def build(variant: str, tree: Path, arch: Architecture) -> None:
     """Replace ``tree`` with a build of the working copy."""
-    base = cached_base(variant)
+    report(f"Building {tree}")
+    base, notices = cached_base(variant, arch), licenses.collected(variant, arch)
     remove([tree])
     runtime = tree / "runtimes/new"
-    copy(base / "runtime", runtime)
-    _add_project(base / "build-tools", runtime, tree)
-    for name, entry_point in COMMANDS.items():
-        _add_command(name, entry_point, runtime, tree)
+    copy(base, runtime)
+    _add_project(runtime, tree)
+    bytecode.add(runtime)
+    launchers.add(arch, runtime, tree)
     make_current(runtime)
 
-    copy(base / "licenses", tree / "share/licenses")
-    copy(PINS / "conda.txt", tree / "share/licenses/conda-pins.txt")
-    copy(PINS / f"{variant}.txt", tree / "share/licenses/wheel-pins.txt")
+    copy(notices, tree / "share/licenses")
     for name in _LINKED_FROM_MANUAL:
         copy(ROOT / name, tree / "share/doc" / name)
     (tree / "share/doc/docs").symlink_to("pyconsul")
@@ -89,34 +79,19 @@ def _add_units(tree: Path) -> None:
         write(tree / "share/systemd" / unit.name, text)
 
 
-def _add_project(build_tools: Path, runtime: Path, tree: Path) -> None:
-    site_packages = runtime / SITE_PACKAGES
+@functools.cache
+def _project_wheel() -> bytes:
+    hatchling = (inputs.native_python(), "-PS", "-m", "hatchling", "build")
+    tools = str(inputs.build_tools())
     with tempfile.TemporaryDirectory() as scratch:
-        hatchling = (runtime / "bin/python3", "-BPS", "-m", "hatchling")
-        run(
-            *hatchling,
-            "build",
-            "-t",
-            "wheel",
-            "-d",
-            scratch,
-            PYTHONPATH=str(build_tools),
-        )
-        with zipfile.ZipFile(next(Path(scratch).glob("*.whl"))) as wheel:
-            wheel.extractall(site_packages)
+        run(*hatchling, "-t", "wheel", "-d", scratch, PYTHONPATH=tools)
+        return next(Path(scratch).glob("*.whl")).read_bytes()
+
+
+def _add_project(runtime: Path, tree: Path) -> None:
+    site_packages = runtime / SITE_PACKAGES
+    with zipfile.ZipFile(io.BytesIO(_project_wheel())) as wheel:
+        wheel.extractall(site_packages)
     (data,) = site_packages.glob("pyconsul*.data")
     (data / "data/share").rename(tree / "share")
     remove([data])
-    compile_bytecode(runtime, *site_packages.glob("pyconsul*"))
-
-
-def _add_command(name: str, entry_point: str, runtime: Path, tree: Path) -> None:
-    module, function = entry_point.split(":")
-    script = _SCRIPT.format(module=module, function=function)
-    write(runtime / "scripts" / name, script)
-    (runtime / "bin" / name).symlink_to("python3")
-    launcher = tree / "bin" / name
-    launcher.parent.mkdir(exist_ok=True)
-    options = ("-O2", "-s", f'-DCOMMAND="{name}"', "-Wl,--wrap=__libc_start_main")
-    run("cc", *options, "-o", launcher, FILES / "launcher.c")
-    check_glibc(launcher)

@@ -10,11 +10,16 @@ import readme_examples
 from scale import scaled, soak_only
 from typed_docs import blocks, script
 
-from .roots import MOUNT
+from . import scenarios
+from .roots import MOUNT, with_each_libc, without_glibc
 
 pytestmark = pytest.mark.timeout(300)
 
+# The upgrade tests already run all the programs on the host's glibc.
+LIBCS = ["musl", pytest.param("glibc", marks=soak_only())]
 
+
+@pytest.mark.parametrize("root", LIBCS, indirect=True)
 def test_the_readme_examples_run_including_the_secure_cluster(root):
     root.add_programs("curl dig mktemp uname")
     output = root.run(f"""
@@ -57,31 +62,17 @@ SUPERVISORS = [
 
 
 @pytest.mark.parametrize(("tool", "flags"), SUPERVISORS)
+@pytest.mark.parametrize("root", LIBCS, indirect=True)
 def test_a_tool_as_pid_1_restarts_reaps_and_stops_its_child(root, tool, flags):
-    root.path("in.ctmpl").write_text('limit={{ key "app/limit" }}')
-    root.path("app").write_text("""
-        if [ -e variables ]; then . ./variables; fi
-        trap 'echo "stopped $limit"; exit 0' INT TERM
-        (sleep 0.2 & echo $! > orphan)
-        touch started-$limit
-        while :; do sleep 0.1; done
-    """)
-    steps = f"""
-        start_agent
-        pyconsul kv put app/limit 1 >&2
-        (
-            trap 'kill -TERM 1' EXIT
-            eventually test -e started-1
-            cat /proc/1/comm
-            eventually test ! -e /proc/$(cat orphan)
-            pyconsul kv put app/limit 2 >&2
-            eventually test -e started-2
-        ) &
-        exec {tool} {flags}
-    """
-    assert root.run(steps, "--as-pid-1") == f"{tool[:15]}\nstopped 1\nstopped 2\n"
+    scenarios.check_pid_1(root, tool, flags)
 
 
+@without_glibc
+def test_the_watchdog_stops_the_job_of_a_killed_lock_holder(root):
+    scenarios.check_watchdog(root)
+
+
+@pytest.mark.parametrize("root", LIBCS, indirect=True)
 def test_the_hosts_cas_are_trusted(root):
     for name in ("ssl", "pki"):
         root.path(f"etc/{name}").symlink_to(f"/tmp/{name}")
@@ -132,7 +123,7 @@ LOCALES = [
 ]
 AWKWARD_NAMES = """
     PYTHONHOME PYTHONPATH PYTHONINSPECT PYTHONIOENCODING PYTHONMALLOC PYTHONUTF8
-    PYTHONTZPATH VIRTUAL_ENV LD_LIBRARY_PATH SSL_CERT_FILE TZ PATH PWD
+    PYTHONTZPATH VIRTUAL_ENV LD_LIBRARY_PATH LD_PRELOAD SSL_CERT_FILE TZ PATH PWD
     HOME IFS SHLVL _ spring.profile a-b 1st größe PYTHONEXECUTABLE __PYVENV_LAUNCHER__
 """
 CHILD = "/bin/cp /proc/self/environ seen"
@@ -159,7 +150,8 @@ def generated_environment(seed):
     return variables | LOCALES[seed % len(LOCALES)]
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 20)))
+@with_each_libc
+@pytest.mark.parametrize("seed", range(scaled(1, 20)))
 def test_the_childs_environment_arrives_untouched(root, seed):
     root.path("template.hcl").write_text("""
         template { contents = "text", destination = "/tmp/out" }

@@ -3,12 +3,14 @@
 import csv
 import json
 import re
+import subprocess
 from importlib.metadata import distributions
 
 import pytest
 from scale import soak_only
-from standalone import embedded, inputs, licenses, runtime
-from standalone.common import SITE_PACKAGES, BuildError, write
+from standalone import embedded, inputs, licenses
+from standalone.architectures import native
+from standalone.common import SITE_PACKAGES, BuildError, copy, write
 
 from .roots import DIST
 
@@ -27,6 +29,7 @@ SIGNATURES = {
 NOTICES = {
     "bcrypt": "package_name: blowfish",
     "cryptography": "package_name: asn1",
+    "glibc": "GNU LESSER GENERAL PUBLIC LICENSE",
     "google-re2": "Wenzel Jakob",
     "httptools": "Fedor Indutny",
     "libgcc": "GNU GENERAL PUBLIC LICENSE",
@@ -52,8 +55,10 @@ def table(path):
 
 def test_every_package_is_listed_with_its_licence(variant, directory):
     rows = table(directory / "components.tsv")
-    conda = inputs.pinned_versions("conda")
-    expected = inputs.pinned_versions(variant)
+    conda = inputs.pinned_versions(f"{native().name}/conda")
+    expected = inputs.pinned_versions(f"{native().name}/{variant}")
+    source = (directory / "glibc/SOURCE.txt").read_text()
+    (expected["glibc"],) = re.findall(r"https://.*/glibc-(2\.28-.+)\.src\.rpm", source)
     expected |= {name: conda[name] for name in ("python", *inputs.LIBRARIES)}
     assert {row["name"].lower(): row["version"] for row in rows} == expected
     assert all(any((directory / row["name"]).iterdir()) for row in rows)
@@ -85,6 +90,24 @@ def test_every_library_has_its_licence_texts(directory):
         assert any(notice in path.read_text() for path in files), package
 
 
+def test_every_library_has_authors_or_copyright_holders(directory):
+    rows = table(directory / "embedded.tsv")
+    assert [row for row in rows if not row["authors"]] == [], "see embedded.toml"
+    assert [row for row in rows if "yyyy" in row["authors"]] == []
+    (blowfish,) = (row["authors"] for row in rows if row["name"] == "blowfish")
+    assert "Graydon Hoare" in blowfish
+    assert "Mozilla Foundation" in blowfish
+
+
+@soak_only()
+def test_a_launcher_can_be_relinked_as_described(tree, tmp_path):
+    copy(tree / "share/licenses/glibc", tmp_path / "bin")
+    (tmp_path / "runtimes").symlink_to(tree / "runtimes")
+    command = (tmp_path / "bin/SOURCE.txt").read_text().splitlines()[-1]
+    script = f"{command} && ./pyconsul version"
+    subprocess.run(["sh", "-c", script], cwd=tmp_path / "bin", check=True)
+
+
 def test_a_new_wheel_with_compiled_code_stops_the_build(tmp_path):
     write(tmp_path / "new-1.dist-info/METADATA", "Name: new\nVersion: 1\n")
     write(tmp_path / "new-1.dist-info/WHEEL", "Root-Is-Purelib: false\n")
@@ -96,7 +119,7 @@ def test_a_new_wheel_with_compiled_code_stops_the_build(tmp_path):
 def test_a_library_without_a_known_licence_stops_the_build(tmp_path, terms):
     sbom = tmp_path / "sbom.json"
     sbom.write_text(json.dumps({"components": [{"name": "new", "licenses": terms}]}))
-    found = embedded.libraries("psutil", [sbom])
-    build_tools = runtime.cached_base("basic") / "build-tools"
+    found = embedded.libraries("psutil", [sbom], {})
+    build_tools = inputs.build_tools()
     with pytest.raises(BuildError, match="new in psutil has the unknown licence"):
         embedded.write_standard_texts(found, build_tools, tmp_path)

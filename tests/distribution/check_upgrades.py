@@ -7,10 +7,11 @@ import pytest
 import readme_examples
 from scale import soak_only
 from standalone import packages
+from standalone.architectures import native
 from standalone.common import SITE_PACKAGES, VERSION, remove, write
 from standalone.tree import make_current
 
-from .roots import DIST
+from .roots import DIST, with_each_libc
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -71,15 +72,6 @@ REMOVAL = """
     [ ! -e /opt/pyconsul -a ! -L /usr/bin/pyconsul ]
     grep HashiCorp /usr/bin/envconsul
 """
-BASE_PACKAGE = """\
-Package: base
-Status: install ok installed
-Version: 1
-Architecture: all
-Maintainer: none
-Description: the files of this root
-Provides: libc6 (= 2.28), passwd
-"""
 
 
 @pytest.fixture(scope="module")
@@ -101,26 +93,19 @@ def builds(public, tree):
 
 @pytest.fixture
 def host(root):
-    root.add_programs("curl dirname getent groupadd rmdir tar tr useradd")
-    root.path("etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
-    root.path("etc/group").write_text("root:x:0:\n")
+    root.add_administration()
     root.path("usr/bin/envconsul").write_text("HashiCorp")
     return root
 
 
-def add_dpkg(host):
-    host.add_programs("diff dpkg dpkg-deb dpkg-split ldconfig start-stop-daemon")
-    host.path("var/lib/dpkg/status").write_text(BASE_PACKAGE)
-
-
 @soak_only()
 def test_apt_installs_the_deb_with_valid_units_and_removes_it(host):
-    add_dpkg(host)
+    host.add_dpkg()
     host.add_programs("apt dig kill mktemp systemd-analyze uname")
     for directory in ("/usr/share/dpkg", "/usr/lib/apt/methods"):
         shutil.copytree(directory, host.path(directory))
     host.add_file("/lib/systemd/system/sysinit.target")
-    shutil.copy(DIST / f"pyconsul_{VERSION}-1_amd64.deb", host.directory)
+    shutil.copy(DIST / f"pyconsul_{VERSION}-1_{native().name}.deb", host.directory)
     output = host.run_as_root(f"""
         PATH=/usr/bin
         rm /usr/bin/envconsul
@@ -136,11 +121,14 @@ def test_apt_installs_the_deb_with_valid_units_and_removes_it(host):
 
 
 def test_upgrading_the_deb_breaks_no_running_program(host, builds):
-    add_dpkg(host)
+    host.add_dpkg()
     for number, tree in builds.items():
+        changed = (tree / "LICENSE").stat().st_ctime_ns
         packages.deb(tree, host.directory, number, compress=False)
+        # The build archives the same tree concurrently, and tar detects this change.
+        assert (tree / "LICENSE").stat().st_ctime_ns == changed
     functions = """
-        install_build() { dpkg --force-unsafe-io --install /pyconsul_*-$1_amd64.deb; }
+        install_build() { dpkg --force-unsafe-io --install /pyconsul_*-$1_*.deb; }
         remove_package() { dpkg --purge pyconsul; }
     """
     host.run_as_root(functions + UPGRADE + REMOVAL)
@@ -148,19 +136,19 @@ def test_upgrading_the_deb_breaks_no_running_program(host, builds):
 
 @soak_only()
 def test_upgrading_the_rpm_breaks_no_running_program(host, builds):
-    host.add_programs("rpm")
-    shutil.copytree("/usr/lib/rpm", host.path("usr/lib/rpm"), symlinks=True)
+    host.add_rpm()
     for number, tree in builds.items():
         packages.rpm(tree, host.directory, number, compress=False)
     functions = """
         rpm() { command rpm --dbpath /var/lib/rpm --noplugins --nodeps "$@"; }
-        install_build() { rpm --upgrade --replacepkgs /pyconsul-*-$1.x86_64.rpm; }
+        install_build() { rpm --upgrade --replacepkgs /pyconsul-*-$1.*.rpm; }
         remove_package() { rpm --erase pyconsul; }
     """
     host.run_as_root(functions + UPGRADE + REMOVAL)
 
 
 @soak_only()
+@with_each_libc
 def test_unpacking_a_newer_archive_breaks_no_running_program(host, builds):
     for number, tree in builds.items():
         packages.archive(tree, host.path(f"{number}.tar"))

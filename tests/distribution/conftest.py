@@ -1,11 +1,11 @@
+"""Every test run loads this file, so only the fixtures import the build's code."""
+
 import os
 import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
-
-from .roots import DIST, Root
 
 
 @pytest.fixture(scope="package")
@@ -20,12 +20,17 @@ def public():
 
 @pytest.fixture(scope="package")
 def tree(public):
+    from .roots import DIST
+
     subprocess.run(["cp", "-RP", DIST / "basic/pyconsul", public], check=True)
     return public / "pyconsul"
 
 
 @pytest.fixture
-def root(public, tree):
+def root(public, tree, request):
+    from .roots import MuslRoot, Root
+
+    create = {"glibc": Root, "musl": MuslRoot}[getattr(request, "param", "glibc")]
     with tempfile.TemporaryDirectory(dir=public) as directory:
         os.chmod(directory, 0o755)
-        yield Root(Path(directory), tree)
+        yield create(Path(directory), tree)
