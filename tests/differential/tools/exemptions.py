@@ -68,6 +68,14 @@ def has_drained(history, seen):
     return "drained" in seen.get("signals", ()) or history.setup["script"] == "pipeline"
 
 
+def is_killed_after_one_signal(history, seen):
+    return history.last != "stop" or seen.get("signals") == ["SIGTERM"]
+
+
+def has_written_no_settings(history, seen):
+    return "settings:" not in str(seen.get("files"))
+
+
 # -- Differences from the original programs
 
 
@@ -123,7 +131,7 @@ def script_gives_the_exit_status(history):
     )
 
 
-@exempt(SUPERVISORS, "0.3-exec", "signals")
+@exempt(SUPERVISORS, "0.3-exec", "signals", requires=is_killed_after_one_signal)
 def application_outlives_its_script_and_the_timeout(history):
     """A child has unlimited time after a forwarded SIGTERM, unlike its leftovers."""
     return script_does_not_forward(history) and sigterm_with_a_drain_beyond_the_timeout(
@@ -199,11 +207,10 @@ def start_without_a_readable_service(history):
 
 @exempt("template", "0.4", f"status {OUTPUT}", lasts=True)
 def start_without_a_readable_key(history):
-    """The empty list counts as denied, so the whole file waits."""
+    """The empty list counts as denied, so the whole file waits, or the run fails."""
     lists = history.setup["settings"] in ("ls", "tree")
-    return (
-        lists and not history.setup["split"] and _starts_with_only_hidden_keys(history)
-    )
+    affects_others = not history.setup["split"] or history.last == "once"
+    return lists and affects_others and _starts_with_only_hidden_keys(history)
 
 
 @exempt(
@@ -211,11 +218,15 @@ def start_without_a_readable_key(history):
     "0.3 0.3-exec original",
     f"status calls data handler job {OUTPUT}",
     ends=True,
+    requires=has_written_no_settings,
 )
 def start_with_a_denied_prefix(history):
     """The prefix counts as empty. The checkout waits, as for a wrong token."""
     setup = history.setup
-    is_whole_file = setup.get("settings") in ("ls", "tree") and setup["split"]
+    is_whole_file = setup.get("settings") in ("ls", "tree") and (
+        setup["split"]
+        or (setup["backends"] == "catalog" and history.instances <= {("billing", 1)})
+    )
     needs_prefix = (
         is_whole_file or "overrides" in setup or setup.get("type") == "keyprefix"
     )
