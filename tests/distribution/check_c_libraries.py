@@ -1,11 +1,14 @@
 """The launcher prefers the host's glibc, and otherwise uses the bundled one."""
 
+import re
+
 import pytest
 from scale import soak_only
 from standalone.architectures import native
+from standalone.common import ROOT, VERSION
 
 from . import debian
-from .roots import MOUNT, archive, without_glibc
+from .roots import DIST, MOUNT, without_glibc
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -90,6 +93,10 @@ def test_the_test_agent_starts(root):
 
 @soak_only()
 @without_glibc
-def test_busybox_unpacks_the_archive(root):
-    steps = "tar -C /opt -xf /a.tar.xz; /opt/pyconsul/bin/pyconsul version"
-    root.run_as_root(steps, "--ro-bind", archive("basic"), "/a.tar.xz")
+def test_the_manuals_installation_commands_work_with_busybox(root):
+    page = (ROOT / "docs/getting-started/install.md").read_text()
+    steps = re.search(r"(?m)(^    .+\n)+", page)[0].replace("amd64", native().name)
+    output = root.run_as_root(
+        f"PATH=/bin; cd /dist\n{steps}", "--ro-bind", DIST, "/dist"
+    )
+    assert f"pyconsul v{VERSION}" in output
