@@ -66,6 +66,7 @@ def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
             supported=LATEST.version,
             is_new_log=not server.state.virtual_ips.is_old_log,
             consul_rules_since=server.state.consul_rules_since,
+            consul_entries_since=server.state.consul_entries_since,
         )
     )
 

@@ -7,7 +7,11 @@ from collections.abc import Callable
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.state import commands
 from pyconsul.state.rules.entries_consul import is_from_consul
-from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
+from pyconsul.state.tables.config_entries import (
+    CONFIG_ENTRY,
+    decode_record,
+    unpack_record,
+)
 from pyconsul.state.tables.declared import (
     AUTH_METHODS,
     BINDING_RULES,
@@ -17,6 +21,7 @@ from pyconsul.state.tables.declared import (
     TOKENS,
 )
 from pyconsul.types.gomsgpack import unpack
+from pyconsul.types.wire_fields import HASH
 
 
 def _has(*fields: bytes) -> Callable[[bytes], bool]:
@@ -27,6 +32,21 @@ def _has_hash(command: bytes) -> bool:
     if b"\xa4Hash" not in command:
         return False
     return is_from_consul(decode_record(unpack(command[1:]), restrict=False))
+
+
+def is_consul_entry(command: bytes) -> bool:
+    """Return whether Consul 1.18 or later wrote a config entry command, for any reason.
+
+    Its ``Hash`` is 0 if it replicates from pyconsul, and its API gateway controller
+    names no datacenter. pyconsul omits ``Hash``, except in the replication of 0.2.
+    """
+    if b"\xa4Hash" not in command:
+        return False
+    _, request = unpack_record(unpack(command[1:]))
+    is_conditional = str(request.get("Op")).endswith("-cas")
+    return HASH in request["Entry"] and (
+        is_conditional or bool(request.get("Datacenter"))
+    )
 
 
 def _has_peer_or_token(command: bytes) -> bool:

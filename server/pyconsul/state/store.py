@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state import apply_acl_mesh, commands
-from pyconsul.state.consul_commands import IS_FROM_CONSUL
+from pyconsul.state.consul_commands import IS_FROM_CONSUL, is_consul_entry
 from pyconsul.state.memdb.journal import Discarded, RecordChange
 from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.memdb.ordered import OrderedTable
@@ -39,6 +39,7 @@ from pyconsul.state.tables.case_conflicts import CaseConflict, DroppedRecord
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.catalog_reads import CatalogReads, Meta, Tags
 from pyconsul.state.tables.chain_validation import check_change, with_failover_callers
+from pyconsul.state.tables.config_entries import CONFIG_ENTRY
 from pyconsul.state.tables.declared import SCHEMAS
 from pyconsul.state.tables.peerings import PEERINGS
 from pyconsul.state.tables.virtual_ips import (
@@ -104,6 +105,8 @@ class StateStore:
         """
         self.consul_rules_since = 1
         """The first Raft index to which ``state/rules/consul`` applies."""
+        self.consul_entries_since = 1
+        """The first Raft index at which ``is_consul_entry`` recognizes commands."""
         self.on_dropped: Callable[[Sequence[DroppedRecord]], None] | None = None
         """A callback that receives the records that a snapshot restore had to drop.
 
@@ -187,6 +190,10 @@ class StateStore:
                 and index >= self.consul_rules_since
                 and (number != kind or IS_FROM_CONSUL[kind](command))
             )
+            if kind == CONFIG_ENTRY:
+                is_recent = index >= self.consul_entries_since
+                journal.is_consul_entry = is_recent and is_consul_entry(command)
+                journal.as_consul |= journal.is_consul_entry
             result = handler(index, memoryview(command)[1:])
         except CommandError as error:
             journal.rollback()

@@ -80,6 +80,8 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """Whether Consul or a release after pyconsul 0.2 began the log."""
     consul_rules_since: int = 0
     """The first Raft index that ``state/rules/consul`` applies to, or 0 if unknown."""
+    consul_entries_since: int = 0
+    """The same for the rules that 0.5 added for the config entry commands of Consul."""
 
 
 class HealthSummary(Record, frozen=True, kw_only=True):

@@ -153,19 +153,22 @@ def test_the_rules_of_a_data_directory_are_determined_once(tmp_path):
         World().rules.open(raft, bootstrap=True)
 
 
+def reporting(**indexes):
+    return "1.22.0", {"Status.LogRules": LogRulesStatus(initial=2, **indexes)}
+
+
+def start_indexes(world):
+    return world.state.consul_rules_since, world.state.consul_entries_since
+
+
 @pytest.mark.parametrize(
     ("leader", "since"),
     [
-        (CONSUL, 1),
-        (current(2), 41),
-        (AT_9A3411B, 41),
-        (
-            (
-                "1.22.0",
-                {"Status.LogRules": LogRulesStatus(initial=2, consul_rules_since=7)},
-            ),
-            7,
-        ),
+        (CONSUL, (1, 1)),
+        (current(2), (41, 41)),
+        (AT_9A3411B, (41, 41)),
+        (reporting(consul_rules_since=7), (7, 41)),
+        (reporting(consul_rules_since=7, consul_entries_since=9), (7, 9)),
     ],
 )
 def test_a_new_server_applies_consuls_rules_from_where_the_leader_does(
@@ -181,21 +184,24 @@ def test_a_new_server_applies_consuls_rules_from_where_the_leader_does(
         await learned.wait()
         restarted = World()
         restarted.rules.open(tmp_path, bootstrap=False)
-        assert world.state.consul_rules_since == since
-        assert restarted.state.consul_rules_since == since
+        assert start_indexes(world) == start_indexes(restarted) == since
 
     asyncio.run(main())
 
 
-def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path):
+@pytest.mark.parametrize("stored", [None, 7])
+def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path, stored):
+    if stored:
+        (tmp_path / "consul-rules").write_text(f"{stored}\n")
     (tmp_path / "log-rules").write_text("2\n")
     for last_index in (90, 500):
         world = World()
         world.rules.open(tmp_path, bootstrap=True)
-        assert world.state.consul_rules_since > 90
+        assert stored or world.state.consul_rules_since > 90
+        assert world.state.consul_entries_since > 90
         world.last_log_index = last_index
         world.rules.on_log_loaded()
-        assert world.state.consul_rules_since == 91
+        assert start_indexes(world) == (stored or 91, 91)
 
     (tmp_path / "consul-rules").write_text("")
     with pytest.raises(StartError, match="consul-rules is damaged"):

@@ -8,6 +8,7 @@ from state_help import Log, image
 from pyconsul.lib.protobuf import message, number, text
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
+from pyconsul.state.consul_commands import marked
 from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot_records import split_state
@@ -21,6 +22,7 @@ from pyconsul.state.tables.declared import (
 )
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.state.tables.resources import RESOURCES
+from pyconsul.state.tables.virtual_ips import ENABLED_KEY, GATEWAYS_KEY
 from pyconsul.types.acl import ACLAuthMethod, ACLToken
 from pyconsul.types.catalog_keys import LOCAL, Scope
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -182,12 +184,73 @@ def test_the_last_entry_is_rejected_only_if_consul_wrote_and_rejects_it(
     is_accepted, requests
 ):
     for datacenter in ("dc1", ""):  # pyconsul 0.2 replicated without a datacenter.
-        log, results = Log(), []
-        for kind, body in requests:
-            sent = {"Entry": body["Entry"] | {"Hash": 7}, "Datacenter": datacenter}
-            command = b"\x16" + pack(pack(kind) + pack(body | sent))
-            results.append(log.apply(command) is True)
+        log = Log()
+        sent = (command_of(request, datacenter, Hash=7) for request in requests)
+        results = [log.apply(command) is True for command in sent]
         assert results == [True] * (len(requests) - 1) + [is_accepted or not datacenter]
+
+
+def command_of(request, datacenter="dc1", **fields):
+    kind, body = request
+    sent = {"Entry": body["Entry"] | fields, "Datacenter": datacenter}
+    return b"\x16" + pack(pack(kind) + pack(body | sent))
+
+
+SPLITS = [{"Weight": 50, "Service": name} for name in ("Web", "edge")]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *("terminating-gateway", "api-gateway", "http-route", "tcp-route"),
+        *("jwt-provider", "inline-certificate", "file-system-certificate"),
+        "bound-api-gateway",
+    ],
+)
+@pytest.mark.parametrize(
+    ("dependent", "is_checked"),
+    [
+        (entry("service-intentions", "Web", Sources=[L7]), True),
+        (resolver("edge", Redirect={"Service": "Web"}), True),
+        (entry("service-splitter", "up", Splits=SPLITS), True),
+        (resolver("up", Redirect={"Service": "Web"}), False),
+    ],
+)
+def test_an_invalid_chain_blocks_other_kinds_only_in_consuls_new_commands(
+    kind, dependent, is_checked
+):
+    requests = [
+        *(entry("service-defaults", name, Protocol="http") for name in ("edge", "up")),
+        *(HTTP, dependent, entry(kind, "edge")),
+        entry("service-defaults", "web", Protocol="tcp"),
+    ]
+    for since, fields, is_rejected in (
+        (1, {"Hash": 7}, is_checked),
+        (1000, {"Hash": 7}, False),
+        (1, {}, False),
+    ):
+        log = Log()
+        log.store.consul_entries_since = since
+        for request in requests:
+            assert log.apply(command_of(request, Hash=7)) is True
+        for op in ("upsert", "delete"):
+            result = log.apply(marked(command_of(entry(kind, "edge", op), **fields)))
+            assert isinstance(result, CommandError) is is_rejected
+
+
+@pytest.mark.parametrize(("since", "address"), [(1, None), (1000, "240.0.0.1")])
+def test_a_gateway_that_consul_replicates_again_gets_no_virtual_ip(since, address):
+    """A secondary can store the entry before its leader enables virtual IPs."""
+    log = Log()
+    log.store.consul_entries_since = since
+    gateway = entry("terminating-gateway", "out", Services=[{"Name": "legacy"}])
+    log.apply(command_of(gateway, "dc2", Hash=7))
+    for key in (ENABLED_KEY, GATEWAYS_KEY):
+        body = {"Op": "upsert", "Entry": {"Key": key, "Value": "true"}}
+        log.apply(commands.encode_plain(SYSTEM_METADATA.number, body))
+    assert log.apply(command_of(gateway, "dc2", Hash=0)) is True
+    assigned = log.store.virtual_ips.find("legacy")
+    assert (assigned and assigned.address) == address
 
 
 @pytest.mark.parametrize(("last", "count"), [("db", 2), ("api", 0)])
@@ -197,9 +260,8 @@ def test_a_splitter_cycle_that_consul_stored_is_named(last, count):
     for name, service in (("db", "Web"), ("web", "Web"), ("web", last)):
         splits = [{"Weight": 100, "Service": service}]
         requests.append(entry("service-splitter", name, Splits=splits))
-    for kind, body in requests:
-        sent = {"Entry": body["Entry"] | {"Hash": 7}, "Datacenter": "dc1"}
-        assert log.apply(b"\x16" + pack(pack(kind) + pack(body | sent))) is True
+    for request in requests:
+        assert log.apply(command_of(request, Hash=7)) is True
     assert len([*unacceptable_records(log.store, "dc1")]) == count
 
 

@@ -17,13 +17,17 @@ from endpoints_fakes import Cluster, run, settle
 from http_fakes import opened
 
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
+from pyconsul.endpoints.connect.api_gateway_status import APIGatewayStatus
 from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.state.consul_commands import marked
 from pyconsul.state.consul_limits import unacceptable_records
+from pyconsul.state.tables.config_entries import encode_config_entry, entry_from_wire
+from pyconsul.types.config_entries import ConfigEntryRequest
 from pyconsul.types.errors import CommandError
 
 CASES = recordings.cases()
@@ -82,6 +86,7 @@ def replayed(leader, consul_rules_since=1):
     async def main():
         api, found = Api(acl=True, clock=clock), {}
         api.state.consul_rules_since = consul_rules_since
+        api.state.consul_entries_since = consul_rules_since
         log.reverse()
         for name, result in results.items():
             while log and log[-1][0] <= result["index"]:
@@ -143,6 +148,28 @@ def test_a_leader_marks_its_commands_only_while_consul_is_a_member():
         return [(item[0], b"Protocol\xa4http" in item) for item in api.log.commands]
 
     assert run(main) == [(22, False), (22 | 128, True)]
+
+
+def test_a_leader_delays_a_gateway_status_that_a_consul_follower_would_reject():
+    case = CASES["an intention's wrong protocol blocks gateways and routes"]
+    http, intention, _, tcp, gateway = (item["body"] for item in case[:5])
+
+    async def main():
+        api = Api(acl=False)
+        api.server.older_servers.on_members(MemberEvent(kind="join", members=[CONSUL]))
+        for entry in (http, intention, gateway):
+            assert (await api.request("PUT", "config", entry))[0] == 200
+        # Only an earlier Consul leader would have accepted the TCP protocol.
+        write = ConfigEntryRequest(entry=entry_from_wire(tcp["Kind"], tcp))
+        await api.log.propose(marked(encode_config_entry(write)))
+        for counts in ((2, 0), (0, 2)):
+            before, read = len(api.log.commands), api.state.api_gateway_entries()
+            rejections = await APIGatewayStatus(api.server)._reconcile(read.value)
+            assert (len(rejections), len(api.log.commands) - before) == counts
+            await api.request("DELETE", "config/service-intentions/Web")
+        api.server.stop()
+
+    run(main)
 
 
 def test_an_unknown_verb_never_enters_the_log():

@@ -55,6 +55,8 @@ CONSUL_RULES_FILE = "consul-rules"
 
 An earlier release applied the entries before it, and their effect must not change.
 """
+CONSUL_ENTRIES_FILE = "consul-entry-rules"
+"""The same for the rules that 0.5 added for the config entry commands of Consul."""
 POLL_S = 5.0
 """Seconds between checks of whether the cluster can upgrade its log rules.
 
@@ -79,9 +81,12 @@ class _Start(NamedTuple):
     rules: Rules
     is_old_log: bool
     consul_rules_since: int
+    consul_entries_since: int
 
 
-_NEW_LOG = _Start(DEFAULT, is_old_log=False, consul_rules_since=1)
+_NEW_LOG = _Start(
+    DEFAULT, is_old_log=False, consul_rules_since=1, consul_entries_since=1
+)
 _NEVER = 1 << 62
 
 
@@ -110,9 +115,11 @@ def _write(
     rules: Rules | None,
     is_old_log: bool = True,
     consul_rules_since: int = 0,
+    consul_entries_since: int = 0,
 ) -> None:
     if rules is not None and consul_rules_since:
         _write_index(path.with_name(CONSUL_RULES_FILE), consul_rules_since)
+        _write_index(path.with_name(CONSUL_ENTRIES_FILE), consul_entries_since)
     if rules is not None and not is_old_log:
         replace_file(path.with_name(NEW_LOG_FILE), b"", lasting=True)
     text = _UNKNOWN if rules is None else rules.version
@@ -146,7 +153,13 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     """
     try:
         if not path.exists():
-            _write(path, rules, is_old_log=False, consul_rules_since=1)
+            _write(
+                path,
+                rules,
+                is_old_log=False,
+                consul_rules_since=1,
+                consul_entries_since=1,
+            )
         text = path.read_text(errors="replace").strip()
     except OSError as error:
         raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
@@ -182,7 +195,7 @@ class LogRules:
         self._datacenter = datacenter
         self._learning = Tasks()
         self._upgrading = Tasks()
-        self._index_file: Path | None = None
+        self._directory: Path | None = None
 
     def open(self, directory: Path | None, *, bootstrap: bool) -> None:
         """Select the version of the rules by which this server applies its Raft log.
@@ -197,8 +210,9 @@ class LogRules:
         path = None if directory is None else directory / FILE
         if path is not None:
             rules = _read_or_create(path, rules)
-            self._index_file = path.with_name(CONSUL_RULES_FILE)
-            self._state.consul_rules_since = _read_index(self._index_file)
+            state, self._directory = self._state, directory
+            state.consul_rules_since = _read_index(path.parent / CONSUL_RULES_FILE)
+            state.consul_entries_since = _read_index(path.parent / CONSUL_ENTRIES_FILE)
         is_old_log = path is not None and not path.with_name(NEW_LOG_FILE).exists()
         self._state.start_with(rules, is_old_log=is_old_log)
         if rules is None:
@@ -207,14 +221,22 @@ class LogRules:
 
     def on_log_loaded(self) -> None:
         """At the first start after an upgrade, record where the earlier log ends."""
-        state, path = self._state, self._index_file
-        if path and state.initial_rules and state.consul_rules_since == _NEVER:
-            state.consul_rules_since = self._driver.last_log_index + 1
-            try:
-                _write_index(path, state.consul_rules_since)
-            except OSError as error:
-                message = f"cannot write {path}: {format_os_error(error)}"
-                raise StartError(message) from None
+        state, directory = self._state, self._directory
+        if directory is None or state.initial_rules is None:
+            return
+        if state.consul_rules_since == _NEVER:
+            state.consul_rules_since = self._save_end(directory / CONSUL_RULES_FILE)
+        if state.consul_entries_since == _NEVER:
+            state.consul_entries_since = self._save_end(directory / CONSUL_ENTRIES_FILE)
+
+    def _save_end(self, path: Path) -> int:
+        """Write the index after the last log entry to a file, and return it."""
+        index = self._driver.last_log_index + 1
+        try:
+            _write_index(path, index)
+        except OSError as error:
+            raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
+        return index
 
     def close(self) -> None:
         """Cancel the tasks that select and upgrade the rules for Raft commands."""
@@ -239,6 +261,7 @@ class LogRules:
                         await asyncio.to_thread(_write, path, *start)
                     self._state.start_with(start.rules, is_old_log=start.is_old_log)
                     self._state.consul_rules_since = start.consul_rules_since
+                    self._state.consul_entries_since = start.consul_entries_since
                     driver.resume_applying()
                     return
             except (ConsulError, OSError) as error:
@@ -265,10 +288,10 @@ class LogRules:
     async def _initial_rules_of(self, address: str) -> _Start | None:
         if (status := await self._status_of(address)) is not None:
             rules, since = RULES.get(status.initial), status.consul_rules_since
-            if rules is None or since == _NEVER:
+            if rules is None or _NEVER in (since, status.consul_entries_since):
                 return None
-            since = since or await self._next_index_of(address)
-            return _Start(rules, not status.is_new_log, since)
+            entries = status.consul_entries_since or await self._next_index_of(address)
+            return _Start(rules, not status.is_new_log, since or entries, entries)
         if self._build_of(address) != UNVERSIONED_BUILD:
             return _NEW_LOG
         since = await self._next_index_of(address)
@@ -280,8 +303,8 @@ class LogRules:
         except ConsulError as error:
             if UNKNOWN_METHOD_PREFIX not in str(error):
                 raise
-            return _Start(V1, True, since)
-        return _Start(V2, True, since)
+            return _Start(V1, True, since, since)
+        return _Start(V2, True, since, since)
 
     async def _next_index_of(self, address: str) -> int:
         """Return the index after the entries that an earlier release has applied."""

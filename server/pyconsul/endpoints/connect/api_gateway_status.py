@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 
 from msgspec.structs import replace
 
+from pyconsul.endpoints.connect.config_entry_changes import check_with_consul
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
-from pyconsul.lib.timeslice import await_sliced
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.mesh.api_gateways import reconcile
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state.features import API_GATEWAYS
 from pyconsul.state.tables.config_entries import encode_config_entry
-from pyconsul.types.config_entries import ConfigEntry, entry_key
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest, entry_key
+from pyconsul.types.errors import BadRequestError, ConsulError
 
 _log = logging.getLogger("server.api_gateways")
 _LOCAL_GATEWAYS = replace(API_GATEWAYS, replicated=False)
@@ -64,11 +66,18 @@ class APIGatewayStatus:
             for cell in read.cells:
                 cell.subscribe(self)
             try:
+                rejections: list[BadRequestError] = []
                 if read.value:
-                    await self._reconcile(read.value)
+                    rejections = await self._reconcile(read.value)
                     await asyncio.sleep(_PAUSE_S + len(read.value) * _PAUSE_PER_ENTRY_S)
-                updates.succeeded()
-                await self._changed.wait()
+                if rejections:
+                    updates.failed(rejections[0])
+                else:
+                    updates.succeeded()
+                # Consul can also leave the cluster, which changes no entry.
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_RETRY_S if rejections else None):
+                        await self._changed.wait()
             except ConsulError as error:
                 updates.failed(error)
                 await asyncio.sleep(_RETRY_S)
@@ -76,8 +85,22 @@ class APIGatewayStatus:
                 for cell in read.cells:
                     cell.unsubscribe(self)
 
-    async def _reconcile(self, entries: list[ConfigEntry]) -> None:
-        server = self._server
+    async def _reconcile(self, entries: list[ConfigEntry]) -> list[BadRequestError]:
+        """Write the changes that Consul accepts, and return the others' errors."""
+        server, rejections = self._server, list[BadRequestError]()
+
+        def acceptable(batch: list[ConfigEntryRequest]) -> SlicedWork[list[bytes]]:
+            commands: list[bytes] = []
+            for write in batch:
+                try:
+                    if server.older_servers.has_consul:
+                        yield
+                        gone = write.op == "delete"
+                        check_with_consul(server, write.entry, gone=gone)
+                    commands.append(encode_config_entry(write))
+                except BadRequestError as error:
+                    rejections.append(error)
+            return commands
 
         def protocol_of(service: str) -> str:
             chain = CompileRequest(
@@ -89,5 +112,6 @@ class APIGatewayStatus:
         writes = await await_sliced(reconcile(by_key, protocol_of, time.time_ns()))
         for at in range(0, len(writes), _BATCH):
             server.older_servers.check_feature(_LOCAL_GATEWAYS)
-            commands = map(encode_config_entry, writes[at : at + _BATCH])
+            commands = await await_sliced(acceptable(writes[at : at + _BATCH]))
             await asyncio.gather(*map(server.log.propose, commands))
+        return rejections

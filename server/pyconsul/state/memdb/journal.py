@@ -40,6 +40,7 @@ class Journal:
         "discarded",
         "ended_sessions",
         "indexes",
+        "is_consul_entry",
         "undo",
         "watch",
     )
@@ -50,6 +51,8 @@ class Journal:
         self.undo: list[Undo] | None = None
         self.as_consul = False
         """Whether ``state/rules/consul`` applies to the current command."""
+        self.is_consul_entry = False
+        """Whether the current config entry command also gets the rules of 0.5."""
         self.ended_sessions: list[tuple[Session, Sequence[str]]] = []
         self.changes: list[RecordChange] = []
         """The records that the current command changed, for the change history."""

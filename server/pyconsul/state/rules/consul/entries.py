@@ -26,6 +26,11 @@ REFERS_TO_INDEX = "references"
 _EXPORTS, _INGRESS = "exported-services", "ingress-gateway"
 _INTENTIONS, _JWT = "service-intentions", "jwt-provider"
 _ROUTING = (ROUTER, SPLITTER, RESOLVER)
+_CHECKED_LIKE_DEFAULTS = (
+    *("terminating-gateway", "api-gateway", "bound-api-gateway", "http-route"),
+    *("tcp-route", _JWT, "inline-certificate", "file-system-certificate"),
+)
+"""No chain reads these kinds, but Consul checks their names as services (observed)."""
 
 
 def referenced_services(entry: ConfigEntry) -> set[str]:
@@ -56,10 +61,13 @@ class Entries:
         entry = self._table.find((kind, name))
         return entry.fields if entry else {}
 
-    def check_change(self, entry: ConfigEntry, *, gone: bool) -> None:
+    def check_change(
+        self, entry: ConfigEntry, *, gone: bool, all_kinds: bool = False
+    ) -> None:
         """Raise ``CommandError`` if Consul rejects a write or deletion.
 
         The table must not have the change yet. Call this once for each ``Entries``.
+        ``all_kinds`` adds the checks that 0.4 lacks, which its logs must not get.
         """
         kind, name = entry.kind, entry.name
         old = self._table.find((kind, name))
@@ -75,7 +83,9 @@ class Entries:
         if kind == PROXIES:
             for other in self._table.all():
                 self.check(other)
-        elif kind in (DEFAULTS, *_ROUTING):
+        elif kind in (DEFAULTS, *_ROUTING) or (
+            all_kinds and kind in _CHECKED_LIKE_DEFAULTS
+        ):
             self._check_chain(name)
             for other in self._table.all():
                 if other.kind == _INTENTIONS:  # Also those of unrelated services.
