@@ -24,14 +24,15 @@ class Extensions:
     """The generator for a sidecar, which can call its upstream ``callee``.
 
     It avoids what Consul cannot apply: the location ``Last`` (after the router),
-    a mesh service as an outbound authorizer, an outbound authorizer if an upstream
-    listens on a Unix socket, and a gRPC callee without HTTP/2.
+    a mesh service as an outbound authorizer, and a gRPC callee without HTTP/2.
+    ``inbound_authz`` is for a proxy on which Consul can fail to add any outbound
+    authorizer: it is transparent, or an upstream listens on a Unix socket.
     """
 
-    def __init__(self, seed, protocol, callee, has_socket):
+    def __init__(self, seed, protocol, callee, inbound_authz):
         self.random = Random(f"extensions {seed}")
         self.protocol, self.callee = protocol, callee
-        self.is_http, self.has_socket = protocol != "tcp", has_socket
+        self.is_http, self.inbound_authz = protocol != "tcp", inbound_authz
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -92,7 +93,7 @@ class Extensions:
         is_http = self.is_http and self.pick(False, True)
         position = {"Location": "First"}
         more = self.some(ListenerType=self.direction(), InsertOptions=position)
-        if self.has_socket:
+        if self.inbound_authz:
             more.pop("ListenerType", None)
         service = self.http_service if is_http else self.grpc_service
         config = service(more.get("ListenerType") != "outbound")

@@ -509,7 +509,8 @@ class _Setup:
         is_plain = "Datacenter" not in upstream and not self.shares_clusters
         is_plain &= "protocol" not in map(str.lower, upstream["Config"])
         callee = upstream["DestinationName"] if is_plain else ""
-        if items := Extensions(self.seed, self.protocol, callee, has_socket).build():
+        inbound_authz = has_socket or self.is_transparent
+        if items := Extensions(self.seed, self.protocol, callee, inbound_authz).build():
             name = {"Kind": "service-defaults", "Name": "web"}.items()
             entry = next(body for _, body in self.requests if name <= body.items())
             entry["EnvoyExtensions"] = items
