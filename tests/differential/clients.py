@@ -23,6 +23,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote
 
+import programs
 from foreign import eventually
 from real_consul import NewConsul
 from recorded_xds import differences
@@ -41,6 +42,8 @@ SETTLE_S = 90
 """After a start, an alias check of Consul can stay critical for a minute."""
 _KEY = "c2l4dGVlbiBieXRlIGtleQ=="
 _ACL = {"enabled": True, "default_policy": "deny", "enable_token_persistence": True}
+_PROBES = {"probe_interval": "10s", "probe_timeout": "5s"}
+"""A busy host must not cause a failed member."""
 _OF_ONE_NODE = ("Node", "CreateIndex", "ModifyIndex")
 
 
@@ -76,7 +79,7 @@ class Client(RunningAgent):
             "data_dir": str(folder / node),
             "retry_join": [f"127.0.0.1:{server.ports['serf_lan']}"],
             "retry_interval": "1s",
-            "gossip_lan": {"gossip_interval": "20ms"},
+            "gossip_lan": _PROBES | {"gossip_interval": "100ms"},
             "disable_update_check": True,
             "enable_script_checks": True,
             "acl": _ACL,
@@ -221,7 +224,9 @@ def run(seed, port):
 
         acl = _ACL | {"tokens": {"initial_management": ROOT, "agent": ROOT}}
         config = folder / "server.json"
-        config.write_text(json.dumps({"acl": acl, "encrypt": _KEY}))
+        config.write_text(
+            json.dumps({"acl": acl, "encrypt": _KEY, "gossip_lan": _PROBES})
+        )
         server = owned(NewConsul(folder, "-dev", f"-config-file={config}"))
         server.management_token = ROOT
         eventually(lambda: server.request("GET", "/v1/acl/tokens")[0] == 200)
@@ -238,6 +243,7 @@ def main():
     options = parser.parse_args()
     if not NewConsul.PROGRAM[0]:
         parser.error("set CONSUL_NEW to the path of Consul 1.20")
+    programs.install()
     failed = 0
     with ThreadingHTTPServer(("127.0.0.1", 0), _Application) as application:
         application.handle_error = lambda *_: None  # TCP checks only connect.
@@ -245,6 +251,7 @@ def main():
         for seed in range(options.first, options.first + options.count):
             found = run(seed, application.server_port)
             failed += bool(found)
+            print(f"seed {seed}: {len(found)} differences", flush=True)
             for problem in found:
                 print(f"seed {seed}: {problem}", flush=True)
         application.shutdown()

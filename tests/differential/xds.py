@@ -110,6 +110,8 @@ def main():
             if rejections(ours, extended, folder, quiet_s=0.4):  # Endpoints can lag.
                 found += rejections(ours, extended, folder, quiet_s=3)
             cases.append(case)
+            if seed % 10 == 0:
+                print(f"seed {seed}: {len(cases)} set-ups", flush=True)
             failed += bool(found)
             for problem in found:
                 print(f"seed {seed}: {problem}", flush=True)

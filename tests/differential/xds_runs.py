@@ -18,6 +18,9 @@ from differential.xds_setups import LOCAL, REMOTE, UPSTREAMS
 DEADLINE_S = 30.0
 _SERVICES = (*UPSTREAMS, "web", "legacy", "bank", "mail")
 _QUERY = {"Name": "nearest", "Service": {"Service": "mail"}}
+# The timers of -dev cost CPU time while idle, and fail members on a busy host.
+_SLOW = 'gossip_interval = "1s" probe_interval = "30s" probe_timeout = "20s"'
+_GOSSIP = f"-hcl=gossip_lan {{ {_SLOW} }} gossip_wan {{ {_SLOW} }}"
 
 
 class Datacenters:
@@ -26,7 +29,7 @@ class Datacenters:
     def __init__(self, stack, folder, kind=RunningAgent):
         def start(name, *flags):
             flags += ("-dev", "-log-level=warn", '-hcl=primary_datacenter = "dc1"')
-            agent = kind(folder, f"-datacenter={name}", *flags, node=name)
+            agent = kind(folder, f"-datacenter={name}", _GOSSIP, *flags, node=name)
             stack.callback(agent.stop, signal.SIGKILL)  # A graceful leave is slow.
             return agent
 
@@ -81,10 +84,11 @@ class Datacenters:
             await asyncio.sleep(0.1)
             count = sum(len(envoy.responses) for envoy in envoys.values())
             if count != seen:
-                seen, changed = count, time.monotonic()
                 result = {name: self._read(envoy) for name, envoy in envoys.items()}
                 if is_final and is_final(result):
                     break
+                # No response arrives during the comparison, so that is not quiet time.
+                seen, changed = count, time.monotonic()
             has_started = all(
                 envoy.resources["listeners"] or envoy.outcome
                 for envoy in envoys.values()
