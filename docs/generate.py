@@ -65,6 +65,9 @@ This page is generated from `agent/metrics/catalog.py` by `make docs`.
 The tables omit the `consul.` prefix. Labels are shown in braces, and timers are in
 milliseconds. In Prometheus, `.` and `-` become `_`, and timers and samples are
 summaries. On Linux, the Prometheus output also has the standard `process_*` metrics.
+
+The `members.*` and `state.*` gauges also have a series without labels, which has the
+total. To count each record once in a sum, select `{datacenter!=""}`.
 """
 RPC_METHODS = """\
 # RPC methods

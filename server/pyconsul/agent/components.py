@@ -157,7 +157,9 @@ class Components:
         side.on_leader_change.append(self._on_leader_change)
         side.on_failure.append(self._on_failure)
         self._collectors = Collectors(agent.telemetry)
-        self._collectors.add_pools(pools.named(), pools.segments.members)
+        self._collectors.add_pools(
+            pools.named(), pools.segments.members, self._config.datacenter
+        )
         self._cert_expiry = CertExpiryMonitor(lambda: self._config)
         self._cert_expiry.sources += [self._auto_certificate, agent.leaves.certificates]
         self._cert_expiry.sources += ca_sources

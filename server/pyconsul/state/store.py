@@ -6,6 +6,7 @@ I/O. See ``docs/design/state.md``.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import (
     Callable,
     Collection,
@@ -533,6 +534,10 @@ class StateStore:
             "config_entries": len(tables.config),
             "peerings": len(self.table(PEERINGS)),
         }
+
+    def config_entry_counts(self) -> Counter[str]:
+        """Return the number of config entries of each kind."""
+        return Counter(kind for kind, _ in self._config.rows)
 
     def importing_scopes(self) -> list[Scope]:
         """Return the scopes of the peers whose catalogs have nodes, sorted by name."""

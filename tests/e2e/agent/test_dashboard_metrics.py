@@ -1,9 +1,11 @@
 """The metrics that public dashboards read have true values in a running cluster."""
 
+import re
 import socket
 
 import pytest
 
+from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul.net.rpc.framing import encode_pair
 from pyconsul.testing import run_cluster
 
@@ -57,6 +59,32 @@ def test_a_sum_over_the_servers_counts_each_write_once(cluster):
     assert growth("rpc_query") >= WRITES
     resolved = growth("acl_token_cache_hit") + growth("acl_token_cache_miss")
     assert growth("acl_ResolveToken_count") == resolved >= 2 * WRITES
+
+
+def test_counts_are_reported_with_and_without_the_datacenter(cluster):
+    for kind in ("service-defaults", "service-resolver"):
+        cluster.leader.request("PUT", "/v1/config", {"Kind": kind, "Name": "web"})
+    expected = {
+        "consul_members_servers 3",
+        'consul_members_servers{datacenter="dc1"} 3',
+        'consul_members_clients{datacenter="dc1"} 1',
+        "consul_state_nodes 4",
+        'consul_state_nodes{datacenter="dc1"} 4',
+        "consul_state_config_entries 2",
+        'consul_state_config_entries{datacenter="dc1",kind="service-defaults"} 1',
+        'consul_state_config_entries{datacenter="dc1",kind="mesh"} 0',
+    }
+    cluster.leader.wait_for(
+        PATH, lambda text: expected <= {*text.split("\n")}, seconds=60
+    )
+
+
+def test_the_emitted_labels_are_the_declared_ones(cluster):
+    text = cluster.leader.request("GET", PATH)
+    for name, metric in METRICS.items():
+        if lines := re.findall(f"\nconsul_{re.sub('[.-]', '_', name)}[ {{].*", text):
+            labels = set(re.findall(r'(\w+)="', "".join(lines))) - {"quantile"}
+            assert labels == set(metric.labels), name
 
 
 def test_an_unknown_method_is_a_request_error(cluster):

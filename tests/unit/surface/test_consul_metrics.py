@@ -4,10 +4,11 @@
 """
 
 import fnmatch
+import json
 import re
 
 import pytest
-from consul_names import inventory, manual_table
+from consul_names import ROOT, inventory, manual_table
 
 from pyconsul.agent.metrics.catalog import METRICS
 from pyconsul.agent.metrics.process import process_metrics
@@ -38,3 +39,14 @@ def test_the_manual_lists_exactly_the_missing_metrics():
 @pytest.mark.parametrize("dashboard", ["datadog", "zabbix", "grafana"])
 def test_a_dashboard_lacks_only_the_metrics_of_the_first_two_rows(dashboard):
     assert set(CONSUL[dashboard]) - emitted() <= listed(2)
+
+
+def test_the_manual_lists_exactly_the_missing_labels():
+    path = ROOT / "tests/data/consul-1.20/metric-labels.json"
+    recorded, missing = json.loads(path.read_text()), {}
+    for name, metric in METRICS.items():
+        labels = recorded.get(for_prometheus([name]).pop(), ())
+        if lacking := [label for label in labels if label not in metric.labels]:
+            missing[name] = lacking
+    rows = manual_table("Missing labels")
+    assert missing == {name: labels for names, labels, _ in rows for name in names}

@@ -40,6 +40,7 @@ from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.peering_gauges import report_peerings
 from pyconsul.agent.metrics.raft_gauges import RaftGauges
 from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.agent.metrics.state_gauges import report_usage
 from pyconsul.agent.metrics.telemetry import report_limit
 from pyconsul.agent.tls_files import AgentTls, tls_files
 from pyconsul.calls.acl_cache import CachingAclResolver
@@ -514,8 +515,7 @@ class ServerDelegate:
 
         def collect(metrics: Metrics) -> None:
             gauge = metrics.gauge
-            for name, count in self.state.usage().items():
-                gauge(f"state.{name}", count)
+            report_usage(metrics, self.state, server.options.datacenter)
             peerings = self.state.table(PEERINGS).all()
             report_peerings(metrics, map(server.peering.describe, peerings))
             gauge("session_ttl.active", len(server.session_timers))

@@ -241,17 +241,20 @@ _RAFT = {
 }
 _PEER = ("peer_id", "peer_name")
 _STATE = {
-    "state.nodes": _gauge("Nodes in the catalog."),
-    "state.services": _gauge("Distinct service names in the catalog."),
-    "state.service_instances": _gauge("Service instances in the catalog."),
-    "state.billable_service_instances": _gauge(
-        "Service instances other than proxies, gateways and the `consul` service."
+    "state.nodes": _gauge("Nodes in the catalog.", "datacenter"),
+    "state.services": _gauge("Distinct service names in the catalog.", "datacenter"),
+    "state.service_instances": _gauge(
+        "Service instances in the catalog.", "datacenter"
     ),
-    "state.kv_entries": _gauge("Keys in the KV store."),
-    "state.sessions": _gauge("Sessions."),
-    "state.prepared_queries": _gauge("Prepared queries."),
-    "state.config_entries": _gauge("Config entries."),
-    "state.peerings": _gauge("Cluster peerings."),
+    "state.billable_service_instances": _gauge(
+        "Service instances other than proxies, gateways and the `consul` service.",
+        "datacenter",
+    ),
+    "state.kv_entries": _gauge("Keys in the KV store.", "datacenter"),
+    "state.sessions": _gauge("Sessions.", "datacenter"),
+    "state.prepared_queries": _gauge("Prepared queries.", "datacenter"),
+    "state.config_entries": _gauge("Config entries.", "datacenter", "kind"),
+    "state.peerings": _gauge("Cluster peerings.", "datacenter"),
     "peering.healthy": _gauge(
         "0 if a peering has had no stream for two minutes, otherwise 1. Only the "
         "leader reports the `peering` metrics, for `ACTIVE` and `FAILING` peerings.",
@@ -268,8 +271,8 @@ _STATE = {
     "session_ttl.active": _gauge("Sessions whose TTL the leader tracks."),
 }
 _GOSSIP = {
-    "members.servers": _gauge("Servers that are alive."),
-    "members.clients": _gauge("Client agents that are alive."),
+    "members.servers": _gauge("Servers that are alive.", "datacenter"),
+    "members.clients": _gauge("Client agents that are alive.", "datacenter"),
     "serf.members": _gauge("Members of a gossip pool, in any state.", "network"),
     "serf.failed": _gauge("Members that have failed.", "network"),
     "serf.left": _gauge("Members that have left.", "network"),

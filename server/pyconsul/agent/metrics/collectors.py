@@ -83,6 +83,7 @@ class Collectors:
         self,
         pools: Mapping[str, GossipPool],
         members: Callable[[], Sequence[Member]],
+        datacenter: str,
     ) -> None:
         """Register gauges for the named gossip pools and datacenter member counts."""
         collectors = self.collectors
@@ -95,7 +96,7 @@ class Collectors:
                 member.tags for member in members() if member.status is Status.ALIVE
             ]
 
-        collectors.append(member_gauges(tags))
+        collectors.append(member_gauges(tags, datacenter))
 
     def on_lan(self, event: MemberEvent | UserEvent) -> None:
         """Count a membership event or user event of the LAN pool in the metrics."""
