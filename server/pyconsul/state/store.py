@@ -772,7 +772,7 @@ class StateStore:
 
     def entries_in_consul(self, datacenter: str) -> Entries:
         """Return the config entries with the checks that Consul makes of them."""
-        return Entries(self._config, datacenter)
+        return Entries(self._config, datacenter, is_strict=True)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False

@@ -238,6 +238,15 @@ def test_an_invalid_chain_blocks_other_kinds_only_in_consuls_new_commands(
             assert isinstance(result, CommandError) is is_rejected
 
 
+@pytest.mark.parametrize("since", [1, 1000])
+def test_a_default_subset_makes_a_redirect_to_a_peer_circular(since):
+    log = Log()
+    log.store.consul_entries_since = since
+    subsets = {"Subsets": {"v1": {}}, "DefaultSubset": "v1"}
+    request = resolver("db", Redirect={"Service": "db", "Peer": "east"}, **subsets)
+    assert (log.apply(command_of(request, Hash=7)) is True) is (since > 1)
+
+
 @pytest.mark.parametrize(("since", "address"), [(1, None), (1000, "240.0.0.1")])
 def test_a_gateway_that_consul_replicates_again_gets_no_virtual_ip(since, address):
     """A secondary can store the entry before its leader enables virtual IPs."""

@@ -70,7 +70,7 @@ def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> Non
         return
     try:
         entries = server.state.entries_in_consul(server.options.datacenter)
-        entries.check_change(entry, gone=gone, all_kinds=True)
+        entries.check_change(entry, gone=gone)
         if not gone:
             check_nested_headers(server.state, entry)
     except CommandError as error:

@@ -196,9 +196,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
             return False
         is_deletion = request.op in ("delete", "delete-cas")
         if self.journal.as_consul:
-            Entries(self, request.datacenter).check_change(
-                entry, gone=is_deletion, all_kinds=self.journal.is_consul_entry
-            )
+            is_strict = self.journal.is_consul_entry
+            entries = Entries(self, request.datacenter, is_strict=is_strict)
+            entries.check_change(entry, gone=is_deletion)
         if is_deletion:
             if self.delete(index, key):
                 self._check(request, old)

@@ -87,7 +87,10 @@ def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
 class Chain:
     """The chain of one service; raises ``CommandError`` if it is invalid."""
 
-    def __init__(self, find: Find, service: str, datacenter: str) -> None:
+    def __init__(
+        self, find: Find, service: str, datacenter: str, *, is_strict: bool = False
+    ) -> None:
+        self._is_strict = is_strict
         self._find, self._root, self._local = find, service, datacenter
         self._protocol = self._first_service = ""
         self._splitters: set[str] = set()
@@ -198,11 +201,13 @@ class Chain:
         while target.identity not in self._resolved:
             if not target.peer:
                 self._use_protocol(target.service)
-            if target in passed:
+            # 0.4 accepted a loop that reaches a peer's service with another subset.
+            step = target.identity if self._is_strict else target
+            if step in passed:
                 raise CommandError(
                     f'detected circular resolver redirect of "{target.service}"'
                 )
-            passed.add(target)
+            passed.add(step)
             resolver = self.resolvers.get(target.service, {})
             redirect = as_map(resolver.get("Redirect"))
             onward = target.redirected(redirect, self._local)

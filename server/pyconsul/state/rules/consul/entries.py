@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 
 from pyconsul.entry_kinds.malformed import as_map, maps_in
 from pyconsul.state.memdb.schema import Table
@@ -43,10 +43,16 @@ def referenced_services(entry: ConfigEntry) -> set[str]:
 
 
 class Entries:
-    """The config entries of a table as Consul sees them while one of them changes."""
+    """The config entries of a table as Consul sees them while one of them changes.
 
-    def __init__(self, table: Table[ConfigEntry], datacenter: str) -> None:
-        self._table, self._datacenter = table, datacenter
+    ``is_strict`` adds the checks that 0.4 lacks, which its logs must not get.
+    """
+
+    def __init__(
+        self, table: Table[ConfigEntry], datacenter: str, *, is_strict: bool = False
+    ) -> None:
+        self._table, self._is_strict = table, is_strict
+        self._compile = partial(Chain, datacenter=datacenter, is_strict=is_strict)
         self._changed: dict[tuple[str, str], Plain] = {}
         self._chains: dict[str, Chain] = {}
 
@@ -61,13 +67,10 @@ class Entries:
         entry = self._table.find((kind, name))
         return entry.fields if entry else {}
 
-    def check_change(
-        self, entry: ConfigEntry, *, gone: bool, all_kinds: bool = False
-    ) -> None:
+    def check_change(self, entry: ConfigEntry, *, gone: bool) -> None:
         """Raise ``CommandError`` if Consul rejects a write or deletion.
 
         The table must not have the change yet. Call this once for each ``Entries``.
-        ``all_kinds`` adds the checks that 0.4 lacks, which its logs must not get.
         """
         kind, name = entry.kind, entry.name
         old = self._table.find((kind, name))
@@ -84,7 +87,7 @@ class Entries:
             for other in self._table.all():
                 self.check(other)
         elif kind in (DEFAULTS, *_ROUTING) or (
-            all_kinds and kind in _CHECKED_LIKE_DEFAULTS
+            self._is_strict and kind in _CHECKED_LIKE_DEFAULTS
         ):
             self._check_chain(name)
             for other in self._table.all():
@@ -136,7 +139,7 @@ class Entries:
 
     def _check_chain(self, service: str) -> Chain:
         if service not in self._chains:
-            chain = self._chains[service] = Chain(self.find, service, self._datacenter)
+            chain = self._chains[service] = self._compile(self.find, service)
             if not self._exported.isdisjoint((service, "*")):
                 for resolver in chain.resolvers.values():
                     _check_export(service, resolver)
@@ -147,7 +150,7 @@ class Entries:
         """Keep an exported TCP service's destinations, whose names peers verify."""
         if chain.protocol in HTTP_FAMILY:
             return
-        stored = Chain(self._find_stored, service, self._datacenter)
+        stored = self._compile(self._find_stored, service)
         if new := chain.services - stored.services:
             raise CommandError(
                 f'peer exported service "{service}" uses protocol "{chain.protocol}" '
