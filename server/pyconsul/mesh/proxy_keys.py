@@ -41,12 +41,15 @@ def normalized(config: Mapping[str, Any] | None) -> Plain:
 def normalized_upstream(config: Mapping[str, Any] | None) -> Plain:
     """Return an upstream's normalized ``Config``, which can also use camel case.
 
-    ``PassiveHealthCheck`` overrides ``passive_health_check``, as in Consul (observed).
+    ``PassiveHealthCheck`` overrides ``passive_health_check``, and ``Limits``
+    overrides ``limits``, as in Consul (observed).
     """
     result = normalized(config)
     for name in UPSTREAM_KEYS if result else ():
         if _plain(name) in result:
             result[name] = result.pop(_plain(name))
+    if config and "Limits" in config:
+        result["limits"] = config["Limits"]
     return result
 
 

@@ -25,6 +25,28 @@ def test_proxies_get_consuls_configuration_and_envoy_accepts_it(tmp_path):
         for number, case in enumerate(CASES[:COUNT] + CASES[-len(REGRESSIONS) :]):
             assert problems(ours, case, tmp_path, DEADLINE_S) == [], number
         check_query_with_only_a_custom_cluster(ours)
+        check_central_settings_that_conflict(ours)
+
+
+def check_central_settings_that_conflict(ours):
+    """A registration's ``Limits`` win, and a port has only one exposed path."""
+    paths = [{"Path": path, "ListenerPort": 22000} for path in ("/a", "/b")]
+    entry = {"Kind": "service-defaults", "Name": "web", "Expose": {"Paths": paths}}
+    entry["UpstreamConfig"] = {"Defaults": {"Limits": {"MaxConnections": 9}}}
+    upstream = {"DestinationName": "db", "LocalBindPort": 9000}
+    upstream["Config"] = {"Limits": {"max_connections": 3}}
+    proxy = {"DestinationServiceName": "web", "Upstreams": [upstream]}
+    service = {"Kind": "connect-proxy", "Name": "p", "Port": 20000, "Proxy": proxy}
+    requests = [["/v1/config", entry], ["/v1/agent/service/register", service]]
+    setup = {"requests": requests, "proxies": {"p": "connect-proxy"}, "node": "dc1"}
+    with ours.applied(setup):
+        got = ours.resources(
+            setup, lambda got: len(got["p"]["listeners"]) >= 3, DEADLINE_S
+        )["p"]
+    exposed = [name for name in got["listeners"] if name.startswith("exposed")]
+    assert exposed == ["exposed_path_a:0.0.0.0:22000"]
+    limits = [item["thresholds"] for item in maps(got) if "thresholds" in item]
+    assert limits == [[{"max_connections": 3}]]
 
 
 def check_query_with_only_a_custom_cluster(ours):

@@ -271,13 +271,13 @@ def _exposed(inputs: Inputs, proxy: Proxy) -> list[Exposed]:
         )
         for exposed in proxy.settings.expose.paths or ()
     ]
-    usable: list[Exposed] = []
+    usable: dict[int, Exposed] = {}
     for exposed in configured:  # Config entries accept any number as a port.
-        if 0 < exposed.port <= PORT_MAX and 0 <= exposed.local <= PORT_MAX:
-            usable.append(exposed)
-        else:
+        if not (0 < exposed.port <= PORT_MAX and 0 <= exposed.local <= PORT_MAX):
             inputs.report(f"exposed path {exposed.path!r} has an invalid port")
-    return [*usable, *proxy.checked]
+        elif usable.setdefault(exposed.port, exposed) != exposed:
+            inputs.report(f"exposed path {exposed.path!r} needs its own ListenerPort")
+    return [*usable.values(), *proxy.checked]
 
 
 def _uses_local_cluster(exposed: Exposed, proxy: Proxy) -> bool:
