@@ -12,6 +12,7 @@ from pathlib import Path
 
 from running_agent import free_port
 
+from differential.known import avoid_splitter_crash
 from differential.recordings import record
 from differential.runs import RELOAD, Runner
 from differential.servers import PROGRAMS, MixedCluster
@@ -45,6 +46,8 @@ def compare_state(runner, options):
         if counts["operations"] >= options.operations:
             break
         operations = sequence(seed)
+        if runner.cluster.leader.program == "consul":  # pyconsul rejects the write.
+            avoid_splitter_crash(operations)
         if options.reload and seed % options.reload == 0:
             operations.append(RELOAD)
         found = runner.run(operations)

@@ -11,6 +11,7 @@ from random import Random
 SWAP = "swap"
 PROBE = {"Method": "POST", "Header": {"X-Probe": ["1"]}, "Body": "ping"}
 """The only request for which the application reports that it is healthy."""
+TTL_OUTPUT = "said"
 RECOVERY_TOKENS = ("recovery-one", "recovery-two")
 FILE_SERVICE = {"name": "filed", "port": 81, "check": {"ttl": "1h"}}
 _SERVICES = ("web", "db", "Mixed-1")
@@ -108,7 +109,10 @@ class _Steps:
         return [f"{path}?enable={self.pick('true', 'true&reason=disk', 'false')}", None]
 
     def result(self):
-        body = {"Status": self.pick("passing", "warning", "critical"), "Output": "said"}
+        body = {
+            "Status": self.pick("passing", "warning", "critical"),
+            "Output": TTL_OUTPUT,
+        }
         return [f"check/update/{self.pick(*self.ttl_checks)}", body]
 
     def other(self):

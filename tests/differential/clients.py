@@ -34,6 +34,7 @@ from differential.client_steps import (
     PROBE,
     RECOVERY_TOKENS,
     SWAP,
+    TTL_OUTPUT,
     generate,
 )
 from differential.servers import PROGRAMS, ROOT
@@ -131,6 +132,8 @@ def _comparable(records):
             record.pop(field, None)
         if record.get("Type") not in ("ttl", "maintenance"):
             record.pop("Output", None)  # Each program has its own wording.
+        elif record["Type"] == "ttl" and record["Output"] != TTL_OUTPUT:
+            record["Output"] = ""  # Only Consul keeps the output of a replaced check.
         if "Service" in record:
             _remove_derived(record)
         result[record.get("CheckID") or record["ID"]] = record
@@ -240,22 +243,24 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=20, help="the number of seeds")
+    parser.add_argument("--only", type=int, nargs="+", help="run only these seeds")
     options = parser.parse_args()
     if not NewConsul.PROGRAM[0]:
         parser.error("set CONSUL_NEW to the path of Consul 1.20")
     programs.install()
+    seeds = options.only or range(options.first, options.first + options.count)
     failed = 0
     with ThreadingHTTPServer(("127.0.0.1", 0), _Application) as application:
         application.handle_error = lambda *_: None  # TCP checks only connect.
         threading.Thread(target=application.serve_forever, daemon=True).start()
-        for seed in range(options.first, options.first + options.count):
+        for seed in seeds:
             found = run(seed, application.server_port)
             failed += bool(found)
             print(f"seed {seed}: {len(found)} differences", flush=True)
             for problem in found:
                 print(f"seed {seed}: {problem}", flush=True)
         application.shutdown()
-    print(f"{failed} of {options.count} client agents differ")
+    print(f"{failed} of {len(seeds)} client agents differ")
     return 1 if failed else 0
 
 

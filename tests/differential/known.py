@@ -70,3 +70,13 @@ def can_keep_virtual_ips(operations):
                 role = new.get("Service"), new.get("Kind"), str(new.get("Connect"))
                 instances.setdefault(key.lower(), set()).add(role)
     return has_wildcard and any(len(roles) > 1 for roles in instances.values())
+
+
+def avoid_splitter_crash(operations):
+    """Give all splits the same header maps, because nesting others crashes Consul."""
+    for body in (operation.get("body") for operation in operations):
+        for split in (isinstance(body, dict) and body.get("Splits")) or ():
+            for field in ("RequestHeaders", "ResponseHeaders"):
+                if headers := split.get(field):
+                    for action in ("Add", "Set"):
+                        headers[action] = headers.get(action) or {"x-a": "a"}

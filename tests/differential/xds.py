@@ -92,6 +92,7 @@ def main():
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=200, help="the number of set-ups")
     parser.add_argument("--record", action="store_true", help="replace the recording")
+    parser.add_argument("--only", type=int, nargs="+", help="run only these seeds")
     options = parser.parse_args()
     if not NewConsul.PROGRAM[0]:
         parser.error("set CONSUL_NEW to the path of Consul 1.20")
@@ -100,7 +101,7 @@ def main():
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         consul = Datacenters(stack, folder / "consul", NewConsul)
         ours = Datacenters(stack, folder / "pyconsul")
-        seeds = range(options.first, options.first + options.count)
+        seeds = options.only or range(options.first, options.first + options.count)
         for seed in (*seeds, *REGRESSIONS) if options.record else seeds:
             case = record(consul, generate(seed), quiet_s=0.7)
             if found := problems(ours, case, folder):  # One side might have been slow.

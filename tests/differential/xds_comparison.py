@@ -304,6 +304,20 @@ def extensions_cover_all_traffic_except_exposed_paths(consul, ours, place):
 
 
 @intended
+def patches_skip_the_local_servers_of_extensions(consul, ours, _):
+    """Consul treats the cluster that an earlier extension added as outbound."""
+    if ours.get("type") in ("STATIC", "STRICT_DNS") and ": 9191" in _key(ours):
+        for field in _PATCHED_FIELDS - ours.keys():
+            consul.pop(field, None)
+
+
+@intended
+def custom_listeners_get_access_logs(consul, ours, place):
+    if '"port_value": 9019' in place.path and "access_log" not in consul:
+        ours.pop("access_log", None)
+
+
+@intended
 def required_scripts_fail_closed(consul, ours, place):
     if place.key == "default_source_code":
         wrapped = f"(function(...) {consul['inline_string']}\nend)()"

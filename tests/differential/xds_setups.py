@@ -463,6 +463,9 @@ class _Setup:
             )
             more = self.some(0.2, Datacenter="dc2", MeshGateway=self.pick(*_MODES))
             config = self.spelled(self.upstream_config())
+            if self.is_http and config.get("Protocol") == "tcp":
+                # With this spelling, Consul can fail to generate any listener.
+                config["protocol"] = config.pop("Protocol")
             upstreams.append({"DestinationName": name, "Config": config} | place | more)
         if self.chance(0.2):
             query = {"DestinationType": "prepared_query", "DestinationName": "nearest"}
