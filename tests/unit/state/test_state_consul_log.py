@@ -247,6 +247,23 @@ def test_a_default_subset_makes_a_redirect_to_a_peer_circular(since):
     assert (log.apply(command_of(request, Hash=7)) is True) is (since > 1)
 
 
+@pytest.mark.parametrize("since", [1, 1000])
+@pytest.mark.parametrize("service", ["web", "Web", ""])
+def test_a_splitter_in_another_case_lacks_the_subsets_of_its_own_name(since, service):
+    log = Log()
+    log.store.consul_entries_since = since
+    split = {"Weight": 100, "Service": service, "ServiceSubset": "v2"}
+    listener = LISTENER | {"Protocol": "http", "Services": [{"Name": "Web"}]}
+    requests = (
+        entry("proxy-defaults", "global", Config={"protocol": "http"}),
+        resolver("web", Subsets={"v2": {}}),
+        entry("service-splitter", "web", Splits=[split]),
+        entry("ingress-gateway", "edge", Listeners=[listener]),
+    )
+    results = [log.apply(command_of(one, Hash=7)) is True for one in requests]
+    assert results == [True, True, True, since > 1 or service != "web"]
+
+
 @pytest.mark.parametrize(("since", "address"), [(1, None), (1000, "240.0.0.1")])
 def test_a_gateway_that_consul_replicates_again_gets_no_virtual_ip(since, address):
     """A secondary can store the entry before its leader enables virtual IPs."""

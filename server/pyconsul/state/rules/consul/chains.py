@@ -67,7 +67,7 @@ def onward_services(kind: str, fields: Plain) -> set[str]:
     return {str(to["Service"]) for to in onward if to.get("Service")}
 
 
-def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
+def _load(find: Find, service: str, is_strict: bool) -> dict[str, dict[str, Plain]]:
     """Return the entries in a service's reach, by kind and referenced spelling."""
     router = find(ROUTER, service)
     names = {router.get("Name", service)} | onward_services(ROUTER, router)
@@ -78,6 +78,8 @@ def _load(find: Find, service: str) -> dict[str, dict[str, Plain]]:
             if fields := find(kind, name := todo.pop()):
                 entries[name] = fields
                 new = onward_services(kind, fields) - names
+                if is_strict:  # Consul does not follow an entry's own name (observed).
+                    new -= {fields.get("Name")}
                 names |= new
                 todo += sorted(new)
     names.add(service)
@@ -95,7 +97,7 @@ class Chain:
         self._protocol = self._first_service = ""
         self._splitters: set[str] = set()
         self._resolved: set[Target] = set()
-        loaded = _load(find, service)
+        loaded = _load(find, service, is_strict)
         self._loaded_splitters, self._defaults = loaded[SPLITTER], loaded[DEFAULTS]
         self.resolvers = loaded[RESOLVER]
         """The resolvers that Consul loads for the chain, even if it uses only some."""
