@@ -413,7 +413,7 @@ async def one_outage(seed, kind):
     return world, sent
 
 
-@pytest.mark.parametrize("seed", range(SEEDS // 4))
+@pytest.mark.parametrize("seed", range(scaled(1, 125)))
 @pytest.mark.parametrize("kind", ["failover", "restart", "maintenance", "brief passes"])
 def test_an_interrupted_outage_is_reported_and_resolved_once(kind, seed):
     world, sent = jumping_time.run(lambda: one_outage(seed, kind))
