@@ -32,7 +32,8 @@ ACL = f"""acl {{
 
 
 def until(condition):
-    deadline = time.monotonic() + 60
+    # In Consul, a policy change does not end a blocking query, which lasts a minute.
+    deadline = time.monotonic() + 100
     while True:
         try:
             assert condition()
@@ -433,8 +434,13 @@ def test_a_diff_reports_deleted_keys_but_not_hidden_ones(tenant, start, tmp_path
     tenant.add("a3")
     until(lambda: reported("removed") == ["a1", "b1"] and "a3" in reported("added"))
     tenant.allow("", without="key")
-    tenant.add("a4")
-    until(lambda: "ACLs hide all results" in (tmp_path / "log").read_text())
+
+    def is_hidden_after_a_write():
+        # Consul answers a running blocking query with the earlier permissions.
+        tenant.api("PUT", f"kv/{tenant.name}/a4", uuid.uuid4().hex)
+        return "ACLs hide all results" in (tmp_path / "log").read_text()
+
+    until(is_hidden_after_a_write)
     assert reported("removed") == ["a1", "b1"]
 
 
