@@ -412,7 +412,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "-skip=anti-entropy,backup,limits,lost-servers,gossip,rpc,clocks "
             "-skip=agent-tokens,dns,peerings,wan-gateways,wan-join,openssl "
             "-skip=connections,elections,server-errors,replication "
-            "-skip=operations,mesh-guards,mesh-settings,rollouts",
+            "-skip=operations,mesh-guards,mesh-settings,rollouts,crash-loop",
             out=("OK: 2 ok", "[ok] versions", "[ok] certificates"),
         ),
         Step(
