@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import programs
 import pytest
 from hypothesis import HealthCheck, settings
-from hypothesis.internal.conjecture import providers
 
 # Without bytecode every worker, and every program a test starts, would compile all
 # that it imports.
@@ -47,7 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
         settings.load_profile("quick")
         # Hypothesis would parse every imported module for constants to draw, so its
         # examples would also depend on the selection and the order of the tests.
-        providers.is_local_module_file = lambda _: False
+        if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):
+            providers.is_local_module_file = lambda _: False
 
 
 def pytest_collection_finish() -> None:
