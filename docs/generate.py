@@ -67,7 +67,8 @@ milliseconds. In Prometheus, `.` and `-` become `_`, and timers and samples are
 summaries. On Linux, the Prometheus output also has the standard `process_*` metrics.
 
 The `members.*` and `state.*` gauges also have a series without labels, which has the
-total. To count each record once in a sum, select `{datacenter!=""}`.
+total. A scraper such as Prometheus, whose `Accept` header names a `version`, does not
+get that series, so `sum()` counts each record once.
 """
 RPC_METHODS = """\
 # RPC methods

@@ -64,7 +64,8 @@ class _Info:
             or "application/openmetrics-text" in accept
             or accept == "text/plain;version=0.4.0"
         ):
-            text = self._agent.prometheus()
+            # Only scrapers name a version, and their sums would include the totals.
+            text = self._agent.prometheus(with_totals="version=" not in accept)
             if text is None:
                 return Response(200, b"", TEXT, _NO_PROMETHEUS)
             return Response(200, text.encode(), EXPOSITION)
