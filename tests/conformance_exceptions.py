@@ -19,10 +19,12 @@ from pathlib import Path
 import conformance_exemptions
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE / "conformance"))
+sys.path += [str(HERE / "conformance"), str(HERE / "support")]
 
+import server  # noqa: E402
 import steps  # noqa: E402
 from match import Comparison  # noqa: E402
+from running_agent import free_ports  # noqa: E402
 
 EXCEPTIONS = tomllib.loads((HERE / "conformance_exceptions.toml").read_text())[
     "exception"
@@ -133,6 +135,14 @@ class Runner(steps.Runner):
         return sorted(super()._problems(expect, as_recorded(answer, exceptions), how))
 
 
+class Launcher(server.Launcher):
+    """Avoids ephemeral ports, which another socket can get before the agent starts."""
+
+    def _free_ports(self):
+        return free_ports(len(server.PORT_NAMES))
+
+
 if __name__ == "__main__":
+    server.Launcher = Launcher
     steps.Runner = partial(Runner, listings=sys.argv.pop(1).split(","))
     runpy.run_path(str(HERE / "conformance" / "run.py"), run_name="__main__")

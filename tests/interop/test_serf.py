@@ -9,7 +9,6 @@ import asyncio
 import base64
 import json
 import shutil
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any
 import msgspec
 import pytest
 from gossip_peers import LOCAL
+from running_agent import free_port
 
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
@@ -43,23 +43,14 @@ SERF = msgspec.structs.replace(CONSUL, leave_propagate_delay_s=0.5)
 LIMIT_S = 60
 
 
-def free_port(host: str) -> int:
-    """Return a port nobody has, for UDP and TCP."""
-    with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-        tcp.bind((host, 0))
-        port: int = tcp.getsockname()[1]
-        udp.bind((host, port))
-        return port
-
-
 class Agent:
     """A running ``serf agent``."""
 
     def __init__(self, name: str, host: str, folder: Path) -> None:
         self.name = name
         self.host = host
-        self.port = free_port(host)
-        self._rpc = f"{host}:{free_port(host)}"
+        self.port = free_port()
+        self._rpc = f"{host}:{free_port()}"
         self._handler = folder / f"{name}.sh"
         self._handler.write_text(HANDLER)
         self._handler.chmod(0o755)

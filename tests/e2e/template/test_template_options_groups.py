@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running_agent import RunningAgent
+from running_agent import RunningAgent, free_port
 from template_process import Start, run, starter, until
 
 ONE = {"contents": "{{ key('a') }}", "destination": "out"}
@@ -272,12 +272,6 @@ def test_readiness_waits_for_a_command_until_it_calls_systemctl(tmp_path, start)
         (tmp_path / "ready").touch()
         one.said("finished")
         assert one.end() == 0
-
-
-def free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 def ready(port: int) -> int:
