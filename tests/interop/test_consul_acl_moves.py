@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -82,14 +81,12 @@ def test_no_token_is_lost(agents: Callable[..., Any], tmp_path: Path) -> None:
             "/v1/operator/raft/configuration",
             lambda found: [one["Leader"] for one in found["Servers"]] == [True],
         )
+        # Consul 1.7 starts with the legacy ACL system, which lacks this route.
+        new.eventually("/v1/acl/tokens", bool)
         return new
 
     theirs = server(RealConsul, "theirs", "-bootstrap-expect=1")
-    deadline = time.monotonic() + 30
-    while theirs.request("GET", "/v1/acl/tokens")[0] != 200:
-        # It begins with the system of before 1.4.
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    theirs.eventually("/v1/acl/tokens", lambda found: len(found) == 2)
     tokens: dict[str, str] = {}
     for name in ("policy", "role"):
         rules = f'key_prefix "{name}/" {{ policy = "write" }}'
@@ -114,6 +111,7 @@ def test_no_token_is_lost(agents: Callable[..., Any], tmp_path: Path) -> None:
 
     ours = move(theirs, RunningAgent, "ours")
     works(ours, tokens)
+    ours.eventually("/v1/acl/policies", lambda found: len(found) == 4)
     after = records(ours)
     added = after.pop("policy 00000000-0000-0000-0000-000000000002")
     assert added["Name"] == "builtin/global-read-only"
