@@ -9,13 +9,14 @@ import pytest
 from certificates import server_files
 from net_rpc_fakes import METHODS, PlainMethod, loopback, run
 
+from pyconsul.agent.main import loop_factory
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.rpc import dispatch
 from pyconsul.net.rpc.admission import HANDSHAKES_MAX, HandshakeQueue, Listener
 from pyconsul.net.rpc.pool import RpcPool
-from pyconsul.net.rpc.server import RpcServerLimits
+from pyconsul.net.rpc.server import TAG_GOSSIP, RpcServer, RpcServerLimits
 from pyconsul.net.tls import OutgoingTls
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
@@ -280,3 +281,29 @@ def test_a_connection_that_is_accepted_during_shutdown_is_closed():
     sockets = []
     asyncio.run(main())
     assert [one.fileno() for one in sockets] == [-1]
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_a_connection_that_arrives_during_the_stop_is_not_served(iterations):
+    serving = set()
+
+    class Gossip:
+        async def accept(self, reader, writer):
+            serving.add(writer)
+            try:
+                await asyncio.Future()
+            finally:
+                serving.remove(writer)
+
+    async def scenario():
+        server = RpcServer(None, gossip=Gossip(), methods=METHODS)
+        await server.start("127.0.0.1", 0)
+        with socket.create_connection(server.address) as client:
+            client.sendall(bytes([TAG_GOSSIP]))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await server.stop()
+            assert (serving, server.connections) == (set(), 0)
+
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+        runner.run(scenario())

@@ -184,6 +184,7 @@ class RpcServer:
         self._transports: dict[asyncio.BaseTransport, str] = {}
         self._links: set[ServerLink] = set()
         self._timer: asyncio.TimerHandle | None = None
+        self._is_stopped = False
 
     @property
     def connections(self) -> int:
@@ -214,6 +215,7 @@ class RpcServer:
         Simulations pass their own ``listen``, because they have no sockets.
         """
         self._loop = asyncio.get_running_loop()
+        self._is_stopped = False
         # Thousands of agents can send together, such as after a broadcast.
         self._reads = RequestQueue(self._loop)
         self._reads.limit()
@@ -252,10 +254,13 @@ class RpcServer:
             await asyncio.sleep(_POLL_S)
         if self._timer is not None:
             self._timer.cancel()
+        self._is_stopped = True
         for transport in list(self._transports):
             transport.close()
         self._server_handshakes.close()
         self._client_handshakes.close()
+        # uvloop omits connection_lost() if a transport's setup task is cancelled first.
+        await asyncio.sleep(0)
         await self._tasks.stop()
         # A peer that stops reading must not delay the shutdown.
         for _ in range(100):
@@ -280,6 +285,8 @@ class RpcServer:
         It is not allowed if its client has reached ``max_conns_per_client``. By
         default, the IP address identifies the client.
         """
+        if self._is_stopped:  # It was accepted just before the listener was closed.
+            return False
         ip = client or peer_address(transport.get_extra_info("peername"))
         limit = self.limits.max_conns_per_client
         if limit > 0 and self._by_ip[ip] >= limit:
