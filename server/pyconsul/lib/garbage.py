@@ -87,7 +87,7 @@ class CollectionPacer:
         if middle_runs > self._measure_at:
             self._measure_at = middle_runs + oldest
             self._collect_all_if_grown()
-        elif _young_objects() > young:
+        if _young_objects() > young:
             gc.collect(1 if young_runs > middle else 0)
 
     def _collect_all_if_grown(self) -> None:

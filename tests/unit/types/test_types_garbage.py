@@ -53,7 +53,8 @@ def test_objects_that_replace_others_do_not_accumulate(monkeypatch):
 
     async def run():
         with pacer():
-            gc.collect(1)
+            for _ in range(THRESHOLDS[2] + 1):  # The first check measures the heap.
+                gc.collect(1)
             assert await young_after_a_check() < THRESHOLDS[0]
             assert await young_after_a_check() < THRESHOLDS[0]
             with garbage.collection_paused():
