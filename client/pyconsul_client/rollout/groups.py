@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
-from os.path import commonprefix
 from typing import NamedTuple
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.strings import common_prefix
 
 SOURCES_BYTES_MAX = Limit(48 * 1024, "rollout_sources_bytes")
 """Bytes of a host's sources in the records of a rollout; the largest directories are
@@ -88,7 +88,7 @@ def _children(names: list[str], span: _Span) -> Iterator[_Span]:
         if (at := name.find(separator, skipped)) >= 0:
             end = bisect_left(names, name[:at] + chr(ord(separator) + 1), end, span.end)
         if end > start + 1:
-            common = commonprefix([name, names[end - 1]])  # noqa: RUF071
+            common = common_prefix(name, names[end - 1])
             name = _renamed(common[: max(common.rfind("/"), at) + 1], _PLURALS)
         yield _Span(name, start, end)
         start = end

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from os.path import commonprefix
 
 from msgspec.structs import replace
 
 from pyconsul.types.timeline.records import Change
 from pyconsul_support.limits import Limit
+from pyconsul_support.strings import common_prefix
 
 HEALTH_BYTES = Limit(16 << 20, "history_health_bytes")
 """Estimated memory of the check status changes in a server's history; the oldest are
@@ -121,7 +121,7 @@ class KeyBatch:
                 folder = key.partition("/")[0]
                 writes = self._prefixes.get(folder) or self._add_prefix(folder, change)
                 if not key.startswith(writes.name):
-                    writes.name = commonprefix((writes.name, key))  # noqa: RUF071
+                    writes.name = common_prefix(writes.name, key)
         writes.count += 1
         writes.last = change
 

@@ -359,5 +359,6 @@ def test_the_layers_of_a_packet_share_one_budget() -> None:
 
 
 def test_deeply_nested_msgpack_is_a_decode_error() -> None:
+    # From Python 3.14, only the size of the C stack limits the depth.
     with pytest.raises(DecodeError, match="nested too deeply"):
-        codec.decode_ping(b"\x81\xa1x" + b"\x91" * 50_000 + b"\xc0")
+        codec.decode_ping(b"\x81\xa1x" + b"\x91" * 5_000_000 + b"\xc0")

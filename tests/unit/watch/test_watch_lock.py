@@ -1,6 +1,5 @@
 """``pyconsul lock``: command lines that make no sense, and the guard."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -103,12 +102,8 @@ def test_a_guarded_child_that_is_deaf_is_killed():
     ) as deaf:
         deaf.stdout.readline()
         began = time.monotonic()
-        pid = os.fork()
-        if not pid:
-            guard.end(deaf.pid, 0.2)
-            os._exit(0)
+        guard.end(deaf.pid, 0.2)
         assert deaf.wait(60) == -signal.SIGKILL
-        os.waitpid(pid, 0)
         assert time.monotonic() - began >= 0.2
 
 
