@@ -67,8 +67,7 @@ milliseconds. In Prometheus, `.` and `-` become `_`, and timers and samples are
 summaries. On Linux, the Prometheus output also has the standard `process_*` metrics.
 
 The `members.*` and `state.*` gauges also have a series without labels, which has the
-total. A scraper such as Prometheus, whose `Accept` header names a `version`, does not
-get that series, so `sum()` counts each record once.
+total. To count each record once in a sum, select `{datacenter!=""}`.
 """
 RPC_METHODS = """\
 # RPC methods

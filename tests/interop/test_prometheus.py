@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import urllib.request
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -81,8 +80,3 @@ def test_services_and_the_agent_are_targets(agents: Any, tmp_path: Path) -> None
                 lambda: {(one["metric"], one["type"]) for one in ask(of_agent)},
                 kinds.issubset,
             )
-            # The agent's own service and the two above are each counted once.
-            for selector in ("", "%7Bdatacenter=%22dc1%22%7D"):
-                query = f"query?query=sum(consul_state_services{selector})"
-                total = eventually(partial(ask, query), lambda data: data["result"])
-                assert total["result"][0]["value"][1] == "3"

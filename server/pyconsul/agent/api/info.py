@@ -327,9 +327,9 @@ class FullAgent(Agent):
         """Return a function that subscribes a streaming response to the metrics."""
         return self.telemetry.stream()
 
-    def prometheus(self, *, with_totals: bool = True) -> str | None:
+    def prometheus(self) -> str | None:
         """Return the metrics in Prometheus format, or ``None`` if it is disabled."""
-        return self.telemetry.prometheus(with_totals=with_totals)
+        return self.telemetry.prometheus()
 
     async def diagnostics(self) -> dict[str, AgentReport]:
         """Return the diagnostic report of each agent that responds, by node name."""

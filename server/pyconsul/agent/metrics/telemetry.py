@@ -198,11 +198,8 @@ class Telemetry:
         run_to_end(self._collect())
         return self.metrics.usage
 
-    def prometheus(self, *, with_totals: bool = True) -> str | None:
-        """Return the metrics in Prometheus format, or ``None`` if it is disabled.
-
-        A total is the unlabelled series of a gauge that also has labelled ones.
-        """
+    def prometheus(self) -> str | None:
+        """Return the metrics in Prometheus format, or ``None`` if it is disabled."""
         retention = self.settings.retention_intervals
         if retention <= 0:
             return None
@@ -213,13 +210,6 @@ class Telemetry:
         if self._last is not None:
             recent += self._last.samples
         gauges = [*now.gauges, *self.metrics.without_host(now.gauges)]
-        if not with_totals:
-            labelled = {name for (name, labels), _ in gauges if labels}
-            gauges = [
-                ((name, labels), value)
-                for (name, labels), value in gauges
-                if labels or name not in labelled
-            ]
         return prometheus_text(gauges, counters, samples, recent)
 
     def stream(self) -> Callable[[StreamSink], None]:

@@ -218,7 +218,7 @@ class AgentApi(Protocol):
         """Return a function that streams metrics after each aggregation interval."""
         ...
 
-    def prometheus(self, *, with_totals: bool = True) -> str | None:
+    def prometheus(self) -> str | None:
         """Return the metrics in Prometheus text format, or ``None`` if it is off."""
         ...
 

@@ -64,8 +64,7 @@ class _Info:
             or "application/openmetrics-text" in accept
             or accept == "text/plain;version=0.4.0"
         ):
-            # Only scrapers name a version, and their sums would include the totals.
-            text = self._agent.prometheus(with_totals="version=" not in accept)
+            text = self._agent.prometheus()
             if text is None:
                 return Response(200, b"", TEXT, _NO_PROMETHEUS)
             return Response(200, text.encode(), EXPOSITION)
