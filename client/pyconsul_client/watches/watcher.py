@@ -354,10 +354,13 @@ class Watcher:
                 event_index(event)
         except ValueError:
             return data  # Malformed events are not stored; the filter reports them.
+        handled = {*(self._slot.ids or ())}
         try:
             self._slot.receive(events)
         except OSError as error:
             self._reports.wrong(f"Error saving the received events: {error}")
+        if skipped := {*(self._slot.ids or ())} - handled:
+            self._filter.skip([event for event in events if event["ID"] in skipped])
         ids = {event["ID"] for event in events}
         lost = [event for event in self._slot.pending() if event["ID"] not in ids]
         return [*lost, *events]

@@ -122,3 +122,16 @@ def test_only_a_state_file_gets_the_events_of_a_restart(tmp_path) -> None:
         client.eventually("/v1/event/list?missed", bool)
         assert payloads() == []
         assert payloads(f"-state-file={tmp_path}/seen") == [b"during"]
+
+        # Version 0.4 did not see that event, and has handled a newer one.
+        handled = server.put("/v1/event/fire/deploy", b"handled")["ID"]
+        client.eventually("/v1/event/list", bool)
+        server.put("/v1/event/fire/deploy", b"new")
+        client.eventually("/v1/event/list", lambda events: events[1:])
+        (name,) = json.loads((tmp_path / "seen").read_text())["events"]
+        old = tmp_path / "old"
+        old.write_text(json.dumps({"version": 1, "events": {name: [handled]}}))
+        assert payloads(f"-state-file={old}") == [b"new"]
+        server.put("/v1/event/fire/deploy", b"last")
+        client.eventually("/v1/event/list", lambda events: events[2:])
+        assert payloads(f"-state-file={old}") == [b"last"]

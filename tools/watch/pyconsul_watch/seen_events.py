@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -53,6 +53,8 @@ class Slot:
         self.ids = ids
         self.name = name
         self._file = file
+        self.needs_migration = False
+        """Whether a release that did not request ``?missed`` wrote this entry."""
 
     def add(self, ids: list[str]) -> None:
         """Record more event IDs; raise OSError if the file cannot be written."""
@@ -67,12 +69,22 @@ class Slot:
     def receive(self, events: list[Any]) -> None:
         """Keep events until ``add`` gets their IDs; raise OSError on failure."""
         pending = self._file.pending(self.name)
+        if self.needs_migration and events:
+            self.needs_migration = False
+            self._skip_superseded([event["ID"] for event in events], pending)
         known = {*(self.ids or ()), *pending}
         if new := {event["ID"]: event for event in events if event["ID"] not in known}:
             pending.update(new)
             for key in [*pending][:-IDS_MAX]:
                 del pending[key]
             self._file.write()
+
+    def _skip_superseded(self, ids: list[str], pending: Container[str]) -> None:
+        """Skip unseen events that would run after a newer one that is handled."""
+        handled = {*(self.ids or ())}
+        last = max((at for at, key in enumerate(ids) if key in handled), default=0)
+        if older := [key for key in ids[:last] if key not in pending]:
+            self.add(older)
 
     def release(self) -> None:
         """Mark this state file entry as no longer in use by its watch.
@@ -122,9 +134,10 @@ class SeenFile:
             (each for each in free if free[each] not in others),
             key=lambda each: (free[each] != handler, free[each] not in self._previous),
         )
-        owners[name] = handler
         ids = self._state.events.get(name)
         slot = self._claimed[name] = Slot(self, name, ids and [*ids])
+        slot.needs_migration = name not in owners
+        owners[name] = handler
         return slot
 
     def release(self, slot: Slot) -> None:
