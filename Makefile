@@ -34,7 +34,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 NEWEST := .venv-newest
-NEWEST_PYTHON ?= python3.13
+NEWEST_PYTHON ?= python3.15
 ARGS ?=
 SCALE ?= full
 # The tests start hundreds of programs, which start faster with cached bytecode.
@@ -85,7 +85,7 @@ test: unit conformance
 test-all:
 	$(MAKE) THOROUGH=--thorough test long e2e deployment conformance-cluster conformance-security
 
-# For another Python, also set PYTHON and VENV, such as VENV=.venv-3.14.
+# For another Python, also set PYTHON and VENV, such as VENV=.venv-3.15.
 test-busy: $(VENV)/.dev
 	$(BIN)/python tests/under_load.py $(MAKE) --keep-going test ARGS="--shuffle=$(SEED) $(ARGS)"
 
