@@ -149,6 +149,15 @@ def forwarded_drain_exceeds_half_the_timeout(history):
     )
 
 
+@exempt("template", "original", "signals")
+def forwarded_drain_exceeds_the_timeout(history):
+    """consul-template kills only the script, so the old application keeps running."""
+    return (
+        forwarded_drain_exceeds_half_the_timeout(history)
+        and history.setup["drain"] == "too-slow"
+    )
+
+
 @exempt(SUPERVISORS, "0.4", "signals")
 def application_logs_to_a_pipe(history):
     """The reader also gets the stop signal, so the application cannot finish."""
@@ -186,7 +195,7 @@ def route_to_an_unreadable_service(history):
     return is_routed and not only_service_becomes_unreadable(history)
 
 
-@exempt("template", "0.3 original", OUTPUT, ends=True)
+@exempt("template", "0.3 0.3-exec original", OUTPUT, ends=True)
 def only_service_becomes_unreadable(history):
     """The service counts as empty. The checkout waits, as for a wrong token."""
     setup = history.setup
@@ -303,6 +312,13 @@ def holder_is_stopped_behind_a_shell(history):
     return (
         has_shell and history.last == "end_holder" and history.steps[-1][1] != "finish"
     )
+
+
+@exempt("lock", "original", "signals")
+def holder_forwards_an_interrupt(history):
+    """Consul signals only the script. Every release of ours signals the group too."""
+    is_interrupted = history.steps[-1] == ["end_holder", "SIGINT"]
+    return is_interrupted and history.setup["script"] == "forwarding"
 
 
 @exempt("exec", "0.3 0.4", "job")

@@ -12,7 +12,7 @@ from differential.tools.replicate import Replicate
 from differential.tools.template import Template
 from differential.tools.watch import Watch
 
-SEEDS = range(200)
+SEEDS = (*range(200), 2056, 2058, 2065)
 """The seeds that have recordings in the repository, and that use every exemption."""
 TOOLS = {
     "template": Template,
