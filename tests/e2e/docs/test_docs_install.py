@@ -99,7 +99,8 @@ def install_with_the_pip_of_debian_12(argument, work):
     # Debian patches pip, so its own copy is used if this host has it.
     patched = Path("/usr/share/python-wheels/pip-23.0.1-py3-none-any.whl")
     pip = patched if patched.exists() else "pip==23.0.1"
-    shell(f"uv venv -q -p {sys.executable} v; uv pip install -q -p v {pip}", work)
+    shell("uv venv -q --no-python-downloads -p 3.11 v", work)  # That pip needs 3.11.
+    shell(f"uv pip install -q -p v {pip}", work)
     install = f"v/bin/pip install --no-compile {argument}; v/bin/pip check"
     shell(install, work, REPO=f"file://localhost{ROOT}")
 
