@@ -28,8 +28,10 @@ from scale import is_thorough
 from test_declared_permissions import split
 
 from pyconsul.testing import KINDS, Agent, Cluster, run_agent, run_cluster
+from pyconsul.ui.diagnoses import REFRESH_S
 
-WAIT_S = 20
+WAIT_S = 2 * REFRESH_S + 10
+"""The overview keeps a diagnosis that lacks a late report until its next refresh."""
 DIFFERENT = (
     # These describe the agent itself, or its own services and checks.
     "/debug/pprof/*",
@@ -120,7 +122,11 @@ def world(tmp_path_factory):
             "ui_config": {"enabled": True},
             "autopilot": {"cleanup_dead_servers": False},
             # On a loaded machine, the short timeouts would report false failures.
-            "gossip_lan": {"probe_timeout": "2s", "probe_interval": "3s"},
+            "gossip_lan": {
+                "probe_timeout": "2s",
+                "probe_interval": "3s",
+                "gossip_interval": "200ms",  # It determines the timeout of a query.
+            },
             "gossip_wan": {"probe_timeout": "2s", "probe_interval": "3s"},
         }
     )
