@@ -157,7 +157,8 @@ def test_idle_peers_do_not_keep_their_slots(files):
 def test_the_handshake_timeout_does_not_run_in_the_queue(files):
     async def scenario():
         loop = asyncio.get_running_loop()
-        async with loopback(tls=files) as there:
+        limits = RpcServerLimits(handshake_timeout_s=600, stop_grace_s=0)
+        async with loopback(tls=files, server_limits=limits) as there:
             gate = Gate(there)
             stalled = await dial(there, HANDSHAKES_MAX)
             sent = ssl.MemoryBIO()
@@ -166,7 +167,7 @@ def test_the_handshake_timeout_does_not_run_in_the_queue(files):
             reader, writer = await there.dial(b"\x03" + sent.read())
             await until(lambda: there.server.waiting_handshakes == 1)
             now = loop.time
-            loop.time = lambda: now() + 6  # The running handshakes time out.
+            loop.time = lambda: now() + 601  # The running handshakes time out.
             await until(lambda: there.server.connections == 1)
             gate.open()
             assert await reader.read(1) == b"\x16"
