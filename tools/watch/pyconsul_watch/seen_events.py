@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -79,10 +79,10 @@ class Slot:
                 del pending[key]
             self._file.write()
 
-    def _skip_superseded(self, ids: list[str], pending: Container[str]) -> None:
-        """Skip unseen events that would run after a newer one that is handled."""
-        handled = {*(self.ids or ())}
-        last = max((at for at, key in enumerate(ids) if key in handled), default=0)
+    def _skip_superseded(self, ids: list[str], pending: Collection[str]) -> None:
+        """Skip the unseen events that are older than a handled or pending one."""
+        known = {*(self.ids or ()), *pending}
+        last = max((at for at, key in enumerate(ids) if key in known), default=0)
         if older := [key for key in ids[:last] if key not in pending]:
             self.add(older)
 
