@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 from running_agent import free_port
@@ -77,6 +78,41 @@ def test_a_failed_command_survives_restarts(start, configure, tmp_path, kind):
     configure("cp d/out live", kind)
     start("-config=c.json").wrote("live", "1")
     until("no marker is left", lambda: not any(tmp_path.glob(MARKERS)))
+
+
+@pytest.mark.parametrize("has_attributes", [True, False])
+@pytest.mark.parametrize("homes", [("/dev/null",) * 3, ("a", "b", "c")], ids=str)
+def test_a_failed_command_needs_no_lasting_home(
+    start, configure, tmp_path, homes, has_attributes
+):
+    (tmp_path / "d").mkdir()
+    if not has_attributes:
+        fill_attributes(tmp_path / "d")
+    configure("find d -type f >> runs; test -e repaired")
+    for home, code in zip(homes, (14, 0, 0), strict=True):
+        tool = start("-once", "-config=c.json", HOME=str(tmp_path / home))
+        assert tool.process.wait(60) == code
+        (tmp_path / "repaired").touch()
+    assert (tmp_path / "runs").read_text() == "d/out\n" * 2
+    assert os.listdir(tmp_path / "d") == ["out"]
+
+
+def fill_attributes(directory):
+    """Use up the space for attributes, so that the file system rejects another."""
+    for size in (2000, 200, 0) if hasattr(os, "setxattr") else ():
+        with suppress(OSError):
+            for number in range(500):
+                os.setxattr(directory, f"user.{size}-{number}", bytes(size))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_creates_nothing_in_another_users_home(start, configure, tmp_path):
+    (home := tmp_path / "home").mkdir()
+    os.chown(home, 4242, 4242)
+    configure("false")
+    for _ in range(2):
+        assert start("-once", "-config=c.json", HOME=str(home)).process.wait(60) == 14
+    assert os.listdir(home) == []
 
 
 def test_a_command_that_ends_the_tool_is_resumed_once(start, configure, tmp_path):

@@ -1,7 +1,12 @@
 """Remember across a restart that a destination's command has not succeeded yet.
 
 After a restart, the file is up to date, so no render would run the command. The marker
-is in the state directory, because a service might load every file next to the output.
+must last as long as that file, but a service might load every file next to it. It is
+therefore stored in two places, either of which can be missing or temporary:
+
+- The state directory has an empty file.
+- The output's directory has an extended attribute. If its file system rejects that, it
+  has a hidden, empty subdirectory, which programs that load every file skip.
 """
 
 from __future__ import annotations
@@ -12,54 +17,91 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from pyconsul_support.platform import attributes
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
-from pyconsul_toolkit.state_directory import state_path
+from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
 
 log = logging.getLogger("pyconsul_template")
 
 
-def _legacy_path(plan: TemplatePlan) -> Path | None:
-    """Return where version 0.4 kept the marker."""
-    if plan.command is None or plan.target is None:
-        return None
-    directory, name = plan.target.path.parent, plan.target.path.name
-    if plan.source.pattern and not plan.atomic_dir:
-        directory, name = fixed_directory(plan.source.pattern), plan.source.pattern
-    digest = hashlib.sha256(os.fsencode(name)).hexdigest()
-    return directory / f".pyconsul-pending-{digest[:12]}"
+class _Marker:
+    """The places in which one destination's marker can be."""
 
+    def __init__(self, directory: Path, name: str) -> None:
+        self.directory = directory
+        self.attribute = f"pyconsul-pending-{_digest(name)[:12]}"
+        self.subdirectory = directory / f".{self.attribute}.d"
+        self.legacy_file = directory / f".{self.attribute}"
+        """Version 0.4 wrote this file."""
+        key = _digest(os.path.abspath(self.legacy_file))[:32]
+        self.state_file = state_path(os.environ, "pending-commands", key)
 
-def _path(plan: TemplatePlan) -> Path | None:
-    if (legacy := _legacy_path(plan)) is None:
-        return None
-    name = hashlib.sha256(os.fsencode(os.path.abspath(legacy))).hexdigest()[:32]
-    return state_path(os.environ, "pending-commands", name)
-
-
-def create(plan: TemplatePlan, level: int = logging.DEBUG) -> None:
-    """Record that the command of ``plan`` must run; log a failure at ``level``."""
-    if path := _path(plan):
+    def create_state_file(self) -> bool:
+        """Return whether the state directory now has the marker."""
+        if (path := self.state_file) is None or is_foreign(os.environ, path):
+            return False
         try:
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)  # An exclusive create follows no link.
-        except OSError as error:
+        except OSError:
+            return False
+        return True
+
+
+def _digest(name: str) -> str:
+    return hashlib.sha256(os.fsencode(name)).hexdigest()
+
+
+def _marker(plan: TemplatePlan) -> _Marker | None:
+    if plan.command is None or plan.target is None:
+        return None
+    if plan.source.pattern and not plan.atomic_dir:
+        return _Marker(fixed_directory(plan.source.pattern), plan.source.pattern)
+    return _Marker(plan.target.path.parent, plan.target.path.name)
+
+
+def create(plan: TemplatePlan, level: int = logging.DEBUG) -> None:
+    """Record that the command of ``plan`` must run; log a failure at ``level``."""
+    if (marker := _marker(plan)) is None:
+        return
+    is_stored = marker.create_state_file()
+    if attributes.add(marker.directory, marker.attribute):
+        return
+    # On Linux, a home directory might be a container's, which does not last.
+    if is_stored and (is_assigned(os.environ) or not attributes.ARE_SUPPORTED):
+        return
+    try:
+        marker.subdirectory.mkdir(exist_ok=True)
+    except OSError as error:
+        if not is_stored:
             text = "a restart would forget the pending command: %s; set STATE_DIRECTORY"
             log.log(level, text, error)
 
 
 def resume(plan: TemplatePlan) -> bool:
     """Return whether ``plan`` has a marker, and move one that version 0.4 left."""
-    if (legacy := _legacy_path(plan)) and os.path.lexists(legacy):
+    if (marker := _marker(plan)) is None:
+        return False
+    if os.path.lexists(marker.legacy_file):
         create(plan)
         with suppress(OSError):
-            legacy.unlink()
+            marker.legacy_file.unlink()
         return True
-    return os.path.lexists(_path(plan) or "")
+    return (
+        os.path.lexists(marker.state_file or "")
+        or attributes.has(marker.directory, marker.attribute)
+        or os.path.lexists(marker.subdirectory)
+    )
 
 
 def remove(plan: TemplatePlan) -> None:
     """Remove the marker of ``plan``, if it has one."""
-    if path := _path(plan):
+    if (marker := _marker(plan)) is None:
+        return
+    attributes.remove(marker.directory, marker.attribute)
+    with suppress(OSError):
+        marker.subdirectory.rmdir()
+    if marker.state_file:
         with suppress(OSError):
-            path.unlink()
+            marker.state_file.unlink()
