@@ -211,7 +211,7 @@ class Connection:
             return Response(403, {}, b"Permission denied")
         if path == "/v1/connect/ca/roots":
             return Response(200, {}, b'{"TrustDomain": "%d"}' % site.generation)
-        if path.endswith(("/timeline", "/identity")) and not self.world.is_pyconsul:
+        if path.endswith(self.world.missing_routes):
             return Response(404, {}, b"")
         reply = await site.handle(f"{method} {target}", body, TOKEN)
         if path == "/v1/txn" and reply.status == 200:
@@ -231,6 +231,7 @@ class World:
         self.flags, self.rng, self.is_pyconsul = flags, Random(seed), is_pyconsul
         self.is_two_way = any(flag.startswith("-conflict") for flag in flags)
         self.processes, self.deleted = [], set()
+        self.missing_routes = () if is_pyconsul else ("/timeline", "/identity")
         self._patch = monkeypatch
 
     async def __aenter__(self):

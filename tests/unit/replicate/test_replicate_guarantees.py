@@ -206,6 +206,66 @@ def test_a_delete_is_replicated_after_its_tombstone_expired(scenario, is_pyconsu
         assert (await world.run("-once"), world.deleted) == (0, {"9"})
 
 
+async def lose_a_key(world, source, idle_s, *, write="unrelated", runs_once=True):
+    """Copy a new key, and lose it in a restore after ``idle_s`` quiet seconds."""
+    source.cluster.server.tombstones.start()
+    source.save()
+    await source.put("new")
+    for pause_s in (idle_s, 600) if runs_once else (idle_s,):
+        assert not runs_once or await world.run("-once") == 0
+        await asyncio.sleep(pause_s)
+    source.restore()
+    await source.call(f"PUT kv/{write}", 1)
+
+
+@pytest.mark.parametrize("idle_s", [0, 7200])
+def test_a_restore_without_ids_is_detected_soon_after_a_pass(scenario, idle_s):
+    @scenario(is_pyconsul=False)
+    async def _(world, source, destination):
+        await lose_a_key(world, source, idle_s)
+        for _ in range(2):
+            assert (await world.run("-once"), world.deleted) == (14, set())
+            await asyncio.sleep(3600)
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_daemon_without_passes_detects_a_restore_without_ids(scenario, is_cut):
+    @scenario("-reconcile-interval=0", is_pyconsul=False)
+    async def _(world, source, destination):
+        daemon = world.daemon()
+        await lose_a_key(world, source, 1800, runs_once=False)
+        if is_cut:
+            source.partition()
+            await asyncio.sleep(60)
+            source.heal()
+        await asyncio.sleep(60)
+        assert "new" in await destination.keys()
+        assert "was restored" in "".join(daemon.log)
+
+
+def test_the_change_history_shows_a_restore_without_ids(scenario):
+    @scenario()
+    async def _(world, source, destination):
+        world.missing_routes = ("/identity",)
+        await lose_a_key(world, source, 0, write="app/other")
+        assert (await world.run("-once"), world.deleted) == (14, set())
+
+
+def test_a_delete_during_a_long_outage_is_no_restore(scenario):
+    @scenario(is_pyconsul=False)
+    async def _(world, source, destination):
+        source.cluster.server.tombstones.start()
+        world.daemon()
+        await asyncio.sleep(10)
+        source.partition()
+        await source.delete(9)
+        await asyncio.sleep(1000)
+        assert not source.cluster.state.tombstone_max()
+        source.heal()
+        await asyncio.sleep(60)
+        assert world.deleted == {"9"}
+
+
 @both_modes
 def test_replication_resumes_soon_after_a_long_outage(scenario, mode):
     @scenario(mode)

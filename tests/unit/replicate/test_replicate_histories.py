@@ -110,9 +110,10 @@ class History:
         if is_copy and len(await world.source.keys()) >= len(await site.keys()):
             self.may_delete |= self.emptied
         await self.pause()
-        # To a reader of Consul, a restore plus a write looks like one transaction.
-        if world.is_two_way or (world.is_pyconsul and site is world.source):
+        if world.is_two_way or site is world.source:
             await site.call("PUT kv/unrelated", next(self.numbers))
+        # To a reader of Consul, a restore plus an edit looks like one transaction.
+        if world.is_two_way or (world.is_pyconsul and site is world.source):
             await self.edit(site)
 
     async def save(self):

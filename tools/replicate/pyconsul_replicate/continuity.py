@@ -2,6 +2,9 @@
 
 A key that is then missing might never have been deleted. The job cannot write a marker
 at its source, so it compares what it reads with the values in its status key.
+
+A source without restore IDs, such as Consul, offers weaker evidence: the index of the
+prefix, and in early versions of pyconsul the change history.
 """
 
 from __future__ import annotations
@@ -10,7 +13,13 @@ import asyncio
 
 import msgspec
 
+from .history import restored_at
 from .store import Identity, Status, Store
+
+TOMBSTONE_S = 15 * 60.0
+"""A server keeps the index of a deleted key for at least this long (observed)."""
+REFRESH_S = 60.0
+"""A pass without changes rewrites ``Status.seen_at`` if it is older than this."""
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -20,17 +29,18 @@ class Position(msgspec.Struct, frozen=True):
     """The index of the whole KV store."""
     cluster: str
     identity: Identity | None
+    restored_at: float | None = None
 
 
 async def position_of(source: Store, *, stale: bool = False) -> Position:
     """Read the source's position. Call this after listing its keys."""
-    return Position(
-        *await asyncio.gather(
-            source.kv_index(consistent=not stale),
-            source.cluster(),
-            source.identity(stale=stale),
-        )
+    index, cluster, identity = await asyncio.gather(
+        source.kv_index(consistent=not stale),
+        source.cluster(),
+        source.identity(stale=stale),
     )
+    restored = None if identity else await restored_at(source, stale=stale)
+    return Position(index, cluster, identity, restored)
 
 
 def discontinuity(status: Status, now: Position) -> str:
@@ -52,4 +62,17 @@ def discontinuity(status: Status, now: Position) -> str:
         return "is a different cluster than before"
     if old and new and old.restore_id != new.restore_id:
         return "was restored from a snapshot"
+    if status.restored_at is not None and (now.restored_at or 0) > status.restored_at:
+        return "was restored from a snapshot"
+    return ""
+
+
+def missing_tombstone(status: Status, prefix_index: int, age_s: float) -> str:
+    """Return why the prefix's index shows a restore, or ``""``.
+
+    A delete raises that index until its tombstone expires, and writes to other prefixes
+    cannot conceal its fall. The newest key still existed ``age_s`` seconds ago.
+    """
+    if 0 < prefix_index < status.newest and age_s < TOMBSTONE_S:
+        return "has no record of the deletes, so it was restored"
     return ""

@@ -1,4 +1,4 @@
-"""Read the times of edits from a pyconsul cluster's change history.
+"""Read the times of restores and edits from a pyconsul cluster's change history.
 
 Consul has no such history, so these reads then find nothing.
 """
@@ -28,7 +28,9 @@ class _Change(msgspec.Struct, rename="pascal"):
 
 
 class _Gap(msgspec.Struct, rename="pascal"):
+    start: datetime | None = None
     end: datetime | None = None
+    reason: str = ""
 
 
 class _Page(msgspec.Struct, rename="pascal"):
@@ -46,6 +48,14 @@ async def _read(store: Store, params: str) -> tuple[_Page, float] | None:
         except (KeyError, ValueError, msgspec.MsgspecError):
             pass
     return None
+
+
+async def restored_at(store: Store, *, stale: bool) -> float:
+    """Return the Unix time at which a snapshot last replaced the state, or 0."""
+    found = await _read(store, "category=elections" + ("&stale" if stale else ""))
+    gaps = found[0].gaps if found else ()
+    starts = (gap.start for gap in gaps if gap.reason == "snapshot")
+    return max((start.timestamp() for start in starts if start), default=0.0)
 
 
 async def edit_times(store: Store, keys: Collection[str]) -> dict[str, Period]:

@@ -14,6 +14,7 @@ in the status key, so a crash cannot lose them. The last one updates consul-repl
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 
 import msgspec
@@ -26,7 +27,13 @@ from pyconsul_support.limits import Limit
 from .base_job import BaseJob, BlockedDeletes
 from .batches import MAX_OPERATIONS, Operation, batches, fits, too_large
 from .concurrency import for_each
-from .continuity import Position, discontinuity, position_of
+from .continuity import (
+    REFRESH_S,
+    Position,
+    discontinuity,
+    missing_tombstone,
+    position_of,
+)
 from .delete_guard import Decision, DeleteGuard, PassContext
 from .errors import (
     ConcurrentWriterError,
@@ -35,7 +42,7 @@ from .errors import (
     is_unwritable,
     write_error,
 )
-from .model import DestinationKey, Entry
+from .model import DestinationKey, Entry, is_directory
 from .origin import Origin
 from .plan import Delete, Plan, Write, plan, plan_changes
 from .preflight import check_loop, check_sides
@@ -72,6 +79,8 @@ class Job(BaseJob):
         self.source_keys: dict[str, int] = {}
         """The replicated source keys, with their modify indexes."""
         self.index = 0
+        self.watched_until = 0.0
+        """The Unix time until which blocking queries have reported every change."""
         self._destination_keys: dict[str, DestinationKey] = {}
         self._stored = StatusKey(
             self.destination,
@@ -181,6 +190,7 @@ class Job(BaseJob):
 
         Returns ``False`` if destination keys changed concurrently.
         """
+        started_at = time.time()
         found = await self._compare()
         source, planned, position = found.source, found.planned, found.position
         self.index = source.index
@@ -210,13 +220,18 @@ class Job(BaseJob):
             cluster=position.cluster,
             origin=self.rules.origin,
             identity=position.identity or old.identity,
+            restored_at=position.restored_at,
             blocked=decision.block,
         )
+        if not position.identity:
+            status = self._with_newest(status, started_at)
         if found.doubt:
             counters.seen_index = 0
         elif not planned.changes and old.source_index:
             # Writes to other prefixes are no reason to rewrite the status key.
             unchanged = replace(status, source_index=old.source_index)
+            if abs((status.seen_at or 0) - (old.seen_at or 0)) < REFRESH_S:
+                unchanged = replace(unchanged, seen_at=old.seen_at)
             status = old if unchanged == old else status
         self._unwritable = {}
         if not await self._execute(planned.writes, decision.allowed, status):
@@ -225,6 +240,14 @@ class Job(BaseJob):
         counters.caught_up(index)
         self._report([decision])
         return True
+
+    def _with_newest(self, status: Status, read_at: float) -> Status:
+        """Add what shows the restore of a source without IDs to a later pass."""
+        keys, root = self.source_keys, self.pair.source
+        if root in keys and not is_directory(root) and not self.pair.only_key:
+            keys = keys | {root: 0}  # The prefix's index does not cover this key.
+        newest = max(keys.values(), default=0) if self.rules.delete else 0
+        return replace(status, newest=newest, seen_at=read_at if newest else None)
 
     async def _decide(self, found: _Comparison) -> Decision:
         status, planned = self._stored.status, found.planned
@@ -271,6 +294,8 @@ class Job(BaseJob):
         status = replace(
             old, last_replicated=index, source_index=max(old.source_index, index)
         )
+        if old.restored_at is not None:  # The source has no IDs.
+            status = self._with_newest(status, time.time())
         if not await self._execute(planned.writes, due, status):
             return False
         counters = self.counters
@@ -339,6 +364,10 @@ class Job(BaseJob):
         held = {entry.key: entry for entry in there.entries}
         planned = plan(self.key_filter, here.entries, held)
         doubt = discontinuity(replace(status, identity=identity), position)
+        # Version 0.4 stored no time, and took every fall for a restore.
+        seen_at = time.time() if status.seen_at is None else status.seen_at
+        age_s = time.time() - max(seen_at, self.watched_until)
+        doubt = doubt or missing_tombstone(status, here.prefix_index, age_s)
         if not (status.identity or doubt):
             position = replace(position, identity=identity)
         if planned.absent and not doubt:

@@ -50,6 +50,8 @@ class Listing(msgspec.Struct, frozen=True):
     entries: list[Entry]
     index: int
     trust: Trust = Trust.COMPLETE
+    prefix_index: int = 0
+    """The index of the last write or recent delete below the prefix."""
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -81,6 +83,12 @@ class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
     """Whether copies are tagged with their source datacenter."""
     identity: Identity | None = None
     """The last IDs that the source has reported."""
+    newest: int = 0
+    """Without IDs, the highest ModifyIndex of the source keys below the prefix."""
+    seen_at: float | None = None
+    """A Unix time at which the source still had the key with that index."""
+    restored_at: float | None = None
+    """Without IDs, the Unix time of the last snapshot in the change history, or 0."""
     blocked: Block | None = None
 
 
@@ -143,7 +151,7 @@ class Store:
         )
         entries = [*own.entries, *below.entries]
         index = max((e.modify_index for e in entries), default=below.index)
-        return Listing(entries, index, below.trust)
+        return Listing(entries, index, below.trust, below.index)
 
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
@@ -367,7 +375,7 @@ def listing(response: Response, trust: Trust | None = None) -> Listing:
     entries = None
     if response.status != 404:
         entries = decode_reply(_ENTRIES, response.body, "/v1/kv")
-    return Listing(entries or [], response.index, trust)
+    return Listing(entries or [], response.index, trust, response.index)
 
 
 def name_list(response: Response) -> list[str]:

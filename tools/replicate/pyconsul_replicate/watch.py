@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from bisect import bisect_right
 from contextlib import suppress
 
@@ -14,6 +15,7 @@ from pyconsul_client.http.responses import Response
 from pyconsul_client.queries import Query
 from pyconsul_replicate.model import as_directory, is_directory
 
+from .agent_client import RESPONSE_TIMEOUT_S
 from .errors import IncompletePassError
 from .job import Job
 from .model import Entry
@@ -95,6 +97,9 @@ class Follower:
             updates += await self._job.debounce(self._updates)
             for item in updates:
                 if isinstance(item, ClientError):
+                    # The failed query might have been unanswered since its start.
+                    silence_s = settings.block_s + RESPONSE_TIMEOUT_S
+                    self._job.watched_until = time.time() - silence_s
                     raise item
             if None in updates or not await self._apply_updates(
                 [item for item in updates if isinstance(item, _Update)]
@@ -157,6 +162,7 @@ class Follower:
 
     async def _full_pass(self) -> None:
         job = self._job
+        job.watched_until = time.time()
         try:
             await job.sync()
         except IncompletePassError as error:
