@@ -12,7 +12,8 @@ expected contents are in ``expected.json``. Format 4 adds KV history, a key with
 TTL, a peering and an API gateway. In format 5, the KV history has the state of the
 leader's clock, and each of the two tools has a halted rollout and its cache. Format 6
 adds blocked deletes, a pending command, the event of a failed watch handler, and a
-rollout's restart cache. Writing the archive requires ``vault``.
+rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
+pending command in the state directory. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations
@@ -133,10 +134,11 @@ def tool(agent: RunningAgent, folder: Path, line: str, status: int = 0) -> str:
     """Run one of our commands in a directory, and check its exit status."""
     name, *words = line.split()
     code = f"import sys; from {TOOLS[name]} import main; sys.exit(main())"
+    address = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
     done = subprocess.run(
         [sys.executable, "-c", code, *words],
         cwd=folder,
-        env=os.environ | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"},
+        env=os.environ | address | {"XDG_STATE_HOME": str(folder / "state")},
         capture_output=True,
         text=True,
         timeout=60,
@@ -416,6 +418,14 @@ def fill_format_6(agent: RunningAgent, folder: Path) -> None:
     tool(agent, folder, f"{FAILED_WATCH} false", status=1)
 
 
+def fill_format_7(agent: RunningAgent, folder: Path) -> dict[str, object]:
+    """Give the server a restore ID, and return what a later version must find."""
+    tool(agent, folder, "pyconsul snapshot save format-7.snap")
+    tool(agent, folder, "pyconsul snapshot restore format-7.snap")
+    agent.put("/v1/kv/filler", b"after the restore")
+    return {"identity": agent.get("/v1/status/identity")}
+
+
 def asked(agent: RunningAgent) -> dict[str, object]:
     """Return what the server says of what it keeps."""
     return {path: agent.get(path) for path in ASKED}
@@ -433,7 +443,8 @@ def main(out: str) -> None:
         try:
             time.sleep(1)
             fill(agent, folder)
-            expected = fill_format_3(agent, folder) | fill_format_4(agent, folder)
+            expected = fill_format_7(agent, folder)  # It would erase the later logs.
+            expected |= fill_format_3(agent, folder) | fill_format_4(agent, folder)
             fill_format_5(agent, folder)
             fill_format_6(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.

@@ -6,6 +6,7 @@ import json
 import tarfile
 import time
 from collections.abc import Callable
+from hashlib import sha256
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -207,6 +208,10 @@ def test_the_tools_continue_their_unfinished_work(stored, agents):
         tool(server, stored, f"pyconsul-replicate accept-deletes -yes {flags}")
         assert server.get("/v1/kv/stock/?keys") == ["stock/other"]
 
+    # Since format 7, the marker's name depends on the directory, which has moved.
+    for marker in list(stored.glob("state/pyconsul/pending-commands/*")):
+        path = stored / "pending/.pyconsul-pending-762069bc07a6"
+        marker.rename(marker.with_name(sha256(bytes(path)).hexdigest()[:32]))
     (stored / "repaired").touch()
     for _ in range(2):
         tool(server, stored, PENDING_COMMAND)
@@ -231,6 +236,14 @@ def test_a_halted_rollout_continues_from_its_ledger_and_cache(stored, agents, na
         assert waited.returncode == 2, waited
         server.put("/v1/kv/ship/mode", b"three")
         host.wrote("runs", "two\nthree\n")
+
+
+@pytest.mark.parametrize("stored", ARCHIVES[6:], indirect=True, ids=lambda p: p.name)
+def test_the_datacenter_keeps_its_ids(stored, agents):
+    identity = expected(stored, "identity")
+    assert identity["DatacenterID"]
+    assert identity["RestoreID"]
+    assert start_server(stored, agents).get("/v1/status/identity") == identity
 
 
 @since_format_3
