@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from importlib import import_module
-from pathlib import Path
+from importlib.resources import files
 from pkgutil import iter_modules
 from secrets import token_hex
 from time import time
 from typing import Any
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from jinja2 import Environment, FunctionLoader, StrictUndefined
 
 from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
@@ -25,7 +25,6 @@ from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.switcher import switch_url
 from pyconsul.ui.urls import segment, unescape_segment
 
-HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
 """The UI's worker thread, which renders pages. More threads would only compete with the
 event loop for the GIL.
@@ -88,13 +87,17 @@ class Library:
         self.menu = sorted(menu, key=lambda page: page.place)
         self.files: dict[str, File] = {}
         self._names: dict[str, str] = {}
-        styles = sorted(HERE.glob("static/*.css"))
+        package = files("pyconsul.ui")
+        static = sorted((package / "static").iterdir(), key=lambda path: path.name)
+        styles = [path for path in static if path.name.endswith(".css")]
         self._add("ui.css", b"\n".join(path.read_bytes() for path in styles))
-        for path in HERE.glob("static/*"):
-            if path.suffix != ".css":
+        for path in static:
+            if path not in styles:
                 self._add(path.name, path.read_bytes())
         self._templates = Environment(
-            loader=FileSystemLoader(HERE / "templates"),
+            loader=FunctionLoader(
+                lambda name: (package / "templates" / name).read_text("utf-8")
+            ),
             autoescape=True,
             auto_reload=False,
             undefined=StrictUndefined,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from decimal import Decimal
-from pathlib import Path
+from pkgutil import get_data
 from typing import Any, cast
 
 from pyconsul.entry_kinds.malformed import as_map
@@ -39,9 +39,7 @@ RESOURCE_TYPES = {
     "listener": LISTENER,
     "route": ROUTES,
 }
-_TABLE: dict[str, Any] = json.loads(
-    Path(__file__).with_name("envoy_fields.json").read_bytes()
-)
+_TABLE: dict[str, Any] = json.loads(get_data(__name__, "envoy_fields.json") or b"")
 _MESSAGES: dict[str, dict[str, str]] = _TABLE["messages"]
 """The type of each field. ``[]`` marks a list, and ``-`` a field that cannot be set."""
 _ENUMS: dict[str, list[str]] = _TABLE["enums"]
