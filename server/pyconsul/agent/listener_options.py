@@ -16,6 +16,7 @@ from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.platform.permissions import group_id, set_mode, set_owner, user_id
+from pyconsul_support.platform.sockets import bind_advice
 
 
 def http_options(config: AgentConfig) -> HttpOptions:
@@ -110,6 +111,7 @@ def explain_bind_errors(network: str, host: str, port: int) -> Generator[None]:
     except OSError as error:
         reason = system_reason(error) if error.errno else str(error)
         where = host if network == "unix" else f"{host}:{port}"
+        reason += bind_advice(error, port)
         raise StartError(f"listen {network} {where}: bind: {reason}") from None
 
 

@@ -41,6 +41,17 @@ _CONTROL_BYTES = 128
 _TCPI_BACKOFF = 4  # the offset in <linux/tcp.h>
 
 
+def bind_advice(error: OSError, port: int) -> str:
+    """Return text to append to the error if the port needs a capability."""
+    if sys.platform == "linux" and error.errno == errno.EACCES and 0 < port < 1024:
+        return (
+            ". Ports below 1024 need a capability: set "
+            "AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit. setcap "
+            "works only on the single-file program from pyconsul's zip."
+        )
+    return ""
+
+
 def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
     """Return a new Unix socket. Raises ``OSError`` on Windows."""
     if sys.platform == "win32":
