@@ -22,6 +22,7 @@ from pyconsul_client.commandline import (
     one_of,
 )
 from pyconsul_client.errors import ClientError, FlagError, OptionsError, SettingsError
+from pyconsul_support import release
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.settings import schema
@@ -242,7 +243,7 @@ class Tool(Command):
                     installed = version("pyconsul-suite")
                 except PackageNotFoundError:
                     installed = version("pyconsul-testing")
-                print(self.version.format(installed))
+                print(release.version_line or self.version.format(installed))
                 ctx.exit()
             super().invoke(ctx)
         except KeyboardInterrupt:

@@ -6,6 +6,7 @@ from pyconsul import BUILD_DATE, CONSUL_VERSION, __version__
 from pyconsul.cli.base import command, wants_json
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import Flags
+from pyconsul_support import release
 
 # Consul 1.10's default, lowest and highest agent protocol versions.
 _DEFAULT, _LOWEST, _HIGHEST = 2, 2, 3
@@ -24,7 +25,7 @@ def _version(flags: Flags) -> int:
         versions = {"Version": CONSUL_VERSION, "Revision": "", "Prerelease": ""}
         build = {"BuildDate": BUILD_DATE, "RPC": rpc, "Pyconsul": __version__}
         return print_json(versions | build, 3)
-    line(f"Consul v{CONSUL_VERSION}")
+    line(release.version_line or f"Consul v{CONSUL_VERSION}")
     line(
         f"Protocol {_DEFAULT} spoken by default, understands {_LOWEST} to "
         f"{_HIGHEST} (agent will automatically use protocol >{_DEFAULT} when "
