@@ -146,6 +146,7 @@ INNER = {
     "pyconsul.cli": {".": "", "commands": "."},
     "pyconsul.net": {
         "disk": "",
+        "consul_store": "",
         "raft": "disk tls",
         "tls": "",
         "gateway_dialer": "tls",
@@ -179,6 +180,7 @@ INNER = {
         "advice": "metrics",
         "cluster": "secrets tls_files local mesh join_providers metrics",
         "dataplane": "mesh cluster",
+        "takeover": "cluster",
         "api": "secrets logs local mesh checks cluster metrics",
         ".": ALL,  # start, reload and stop
     },

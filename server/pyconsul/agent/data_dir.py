@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 import uuid
+from collections.abc import Callable
 
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_support.platform.files import lock, open_descriptor, pread, pwrite
@@ -28,25 +29,28 @@ starts.
 _RETRY_S = 0.1
 
 
-async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None:
+async def lock_data_dir(
+    folder: str, closing: contextlib.AsyncExitStack, wait_s: float | None = None
+) -> Callable[[], None]:
     """Lock a data directory until the exit stack ``closing`` exits.
 
-    Raises ``StartError`` if another agent uses the directory.
+    Raises ``StartError`` if another agent uses the directory. The result deletes the
+    lock file if this call created it, for a start that must change nothing.
     """
     if not folder:
-        return
+        return lambda: None
     path = os.path.join(folder, FILE)
-    try:
-        make_directories(folder, 0o700)
-        file = open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError as error:
-        raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
-    closing.callback(os.close, file)
-    deadline = asyncio.get_running_loop().time() + LOCK_WAIT_S
+    existed = os.path.exists(path)  # noqa: ASYNC240 - the agent serves nothing yet
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + (LOCK_WAIT_S if wait_s is None else wait_s)
+    file = _open(path, closing)
     warned = False
-    while not _try_lock(file):
+    while not (is_locked := _try_lock(file)) or _is_deleted(file, path):
+        if is_locked:  # The previous holder has deleted the file.
+            file = _open(path, closing)
+            continue
         holder = pread(file, 20, 0).decode("ascii", "replace").strip() or "unknown"
-        if asyncio.get_running_loop().time() > deadline:
+        if loop.time() >= deadline:
             raise StartError(
                 f'data_dir "{folder}" is used by another agent, process {holder}: '
                 "stop that agent, or use a different data_dir"
@@ -57,6 +61,24 @@ async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None
         await asyncio.sleep(_RETRY_S)
     os.ftruncate(file, 0)
     pwrite(file, b"%d\n" % os.getpid(), 0)
+    return lambda: None if existed else os.unlink(path)
+
+
+def _open(path: str, closing: contextlib.AsyncExitStack) -> int:
+    try:
+        make_directories(os.path.dirname(path), 0o700)
+        file = open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
+    closing.callback(os.close, file)
+    return file
+
+
+def _is_deleted(file: int, path: str) -> bool:
+    # Some file systems report no link counts, and others have no stable inode numbers.
+    if (opened := os.fstat(file)).st_nlink:
+        return False
+    return not (os.path.exists(path) and os.path.samestat(opened, os.stat(path)))
 
 
 def _try_lock(file: int) -> bool:

@@ -12,8 +12,9 @@ import logging
 import os
 import signal
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from pyconsul import __version__
@@ -24,12 +25,14 @@ from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.futures import open_in_thread
 from pyconsul.lib.garbage import collection_paused
 from pyconsul.lib.operations import Registry
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
+from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.platform import signals
 from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.runtime.notify import Notifier, for_this_process
@@ -67,12 +70,20 @@ def node_id(config: AgentConfig) -> str:
     if path:
         try:
             make_directories(config.data_dir, 0o700)
-            replace_file(path, chosen.encode())
+            # A rewrite by another user would make the file unreadable for Consul.
+            if not _has_content(path, chosen.encode()):
+                replace_file(path, chosen.encode())
         except OSError as error:
             raise StartError(
                 f"failed to setup node ID: {format_os_error(error)}"
             ) from None
     return chosen
+
+
+def _has_content(path: str, content: bytes) -> bool:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read(len(content) + 1) == content
+    return False
 
 
 class Lifecycle:
@@ -170,7 +181,30 @@ class Lifecycle:
             from pyconsul.agent.cluster.log_rules import mark_unversioned_log
 
             mark_unversioned_log(config.data_dir)
-        await lock_data_dir(config.data_dir, closing)
+        undo_lock = await lock_data_dir(config.data_dir, closing)
+        if not (config.server and _has_raft_directory(config.data_dir)):
+            return await self._start_parts(watches, closing)
+        from pyconsul.agent.takeover.importer import Importer
+
+        importer = Importer(Path(config.data_dir, "raft"))
+        # Consul's locks are held until the ports are open, so that it cannot start.
+        try:
+            try:
+                await _finish_in_thread(importer.prepare)
+            except StartError:
+                undo_lock()
+                raise
+            return await self._start_parts(watches, closing, importer.commit)
+        finally:
+            await _finish_in_thread(importer.close)
+
+    async def _start_parts(
+        self,
+        watches: Sequence[WatchPlan],
+        closing: contextlib.AsyncExitStack,
+        commit_import: Callable[[], None] | None = None,
+    ) -> Components:
+        config = self._config
         self._crashes.record_start()
         closing.push(self._record_exit)
         auto_config: Mapping[str, Any] = {}
@@ -189,6 +223,9 @@ class Lifecycle:
                 self._clock,
                 self._crashes.recent,
             )
+        # Creating the parts has checked the TLS files and the rest of the settings.
+        if commit_import is not None:
+            await _finish_in_thread(commit_import)
         await parts.start(watches, closing)
         if config.pid_file:
             _write_pid(config.pid_file)
@@ -253,8 +290,13 @@ class Lifecycle:
             self._shutdown.now(1)
 
 
+async def _finish_in_thread(step: Callable[[], None]) -> None:
+    """Run a step in a thread. A cancellation waits for its end."""
+    await open_in_thread(step, lambda _: None)
+
+
 def _has_raft_directory(data_dir: str) -> bool:
-    return os.path.isdir(os.path.join(data_dir, "raft"))
+    return bool(data_dir) and os.path.isdir(os.path.join(data_dir, "raft"))
 
 
 def _stop_exit_code() -> int:

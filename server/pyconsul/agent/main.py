@@ -202,9 +202,16 @@ def validate_main(flags: ParsedFlags) -> int:
     if not flags.sources:
         return _fail("Must specify at least one config file or directory")
     try:
-        _, warning_texts = validated_config(flags)
+        config, warning_texts = validated_config(flags)
     except ConsulError as error:
         return _fail(f"Config validation failed: {error}")
+    if config.server and config.data_dir:
+        from pyconsul.agent.takeover.preview import preview_import
+
+        if (preview := preview_import(config.data_dir)) is not None:
+            if preview.is_refused:
+                return _fail(f"Config validation failed: {preview.message}")
+            warning_texts.append(preview.message)
     if not flags.options.get("quiet"):
         for text in warning_texts:
             print(text, file=sys.stderr)

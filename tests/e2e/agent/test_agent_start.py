@@ -84,8 +84,8 @@ def test_why_an_agent_does_not_start(
         ("serf", "x", "open {data}/serf: file exists"),
         ("raft", "x", "{data}/raft: "),
         ("raft/snapshots", "x", "raft: cannot open the log: open {data}/raft/snapsh"),
-        ("raft/raft.db", "x", "{data}/raft/raft.db is the log of a Consul server"),
-        ("raft/wal", None, "{data}/raft/wal is the log of a Consul server"),
+        ("raft/raft.db", "x", "{data}/raft/raft.db: it is not a BoltDB file"),
+        ("raft/wal/1.wal", "x", "{data}/raft/wal/wal-meta.db is missing or empty"),
     ],
 )
 def test_a_data_dir_that_cannot_be_used_is_named(

@@ -143,7 +143,7 @@ def test_server_by_server_and_back(tmp_path):
     assert len(re.findall(r"have \d\d equal and 0 different records", output)) == 2
     assert "Rollback: Possible to Consul 1.7 or later." in output
     assert ROOT not in output
-    assert "Give the server an empty data_dir" in output
+    assert "The server will import" in output
     assert output.count("Nothing that was checked would be lost.") == 4
     assert "update retry_join on every agent: 127.0.0.1" in output
 

@@ -110,6 +110,11 @@ def mark_unversioned_log(data_dir: str) -> None:
         raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
 
 
+def mark_rules_unknown(directory: Path) -> None:
+    """Make the server of an imported log learn the rules as a new server does."""
+    _write(directory / FILE, None)
+
+
 def _write(
     path: Path,
     rules: Rules | None,

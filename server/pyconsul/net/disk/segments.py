@@ -16,6 +16,7 @@ import logging
 import os
 import threading
 from array import array
+from collections.abc import Iterable
 from pathlib import Path
 
 from pyconsul.net.disk.records import (
@@ -511,6 +512,27 @@ class LogSegments:
             os.close(segment.fd)
             segment.path.unlink()
         os.fsync(self._log_dir_fd)
+
+
+def write_segments(directory: Path, first: int, entries: Iterable[Entry]) -> None:
+    """Create a log directory whose entries begin at ``first``. The caller syncs it."""
+
+    def write(index: int, records: bytearray) -> None:
+        path = directory / _SEGMENT_NAME.format(index)
+        with open(open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(HEADER.pack(HEADER_MAGIC, index))
+            file.write(records)
+
+    directory.mkdir(mode=0o700)
+    records = bytearray()
+    for entry in entries:
+        # Each entry is its own batch, so that damage never looks like a torn write.
+        record = encode_records((entry,))[0]
+        if records and HEADER_BYTES + len(records) + len(record) > SEGMENT_BYTES:
+            write(first, records)
+            first, records = entry.index, bytearray()
+        records += record
+    write(first, records)
 
 
 def write_all(fd: int, data: bytes, at: int) -> None:

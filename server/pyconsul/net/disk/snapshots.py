@@ -212,26 +212,7 @@ class _FileWriter:
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.close()
-        meta = self._meta
-        servers = [
-            _Server(suffrage=s.suffrage, id=s.id, address=s.address)
-            for s in meta.configuration.servers
-        ]
-        body = msgspec.json.encode(
-            _Meta(
-                id=self._id,
-                index=meta.index,
-                term=meta.term,
-                configuration=_Servers(servers=servers),
-                configuration_index=meta.configuration_index,
-                size=self._size,
-                sha256=self._hash.hexdigest(),
-            )
-        )
-        with (self._path / "meta.json").open("wb") as file:
-            file.write(add_checksum(body) + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
+        write_meta(self._path, self._id, self._meta, self._size, self._hash.hexdigest())
         sync_directory(self._path)
 
     def commit(self) -> None:
@@ -303,6 +284,31 @@ class _MemoryWriter:
 
     def abort(self) -> None:
         self._pieces = []
+
+
+def write_meta(
+    directory: Path, name: str, meta: SnapshotMeta, size: int, sha256: str
+) -> None:
+    """Write and sync the ``meta.json`` of a snapshot whose final name is ``name``."""
+    servers = [
+        _Server(suffrage=s.suffrage, id=s.id, address=s.address)
+        for s in meta.configuration.servers
+    ]
+    body = msgspec.json.encode(
+        _Meta(
+            id=name,
+            index=meta.index,
+            term=meta.term,
+            configuration=_Servers(servers=servers),
+            configuration_index=meta.configuration_index,
+            size=size,
+            sha256=sha256,
+        )
+    )
+    with (directory / "meta.json").open("wb") as file:
+        file.write(add_checksum(body) + b"\n")
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _pieces(file: BinaryIO) -> Iterator[bytes]:

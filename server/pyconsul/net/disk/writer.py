@@ -35,6 +35,7 @@ from pyconsul_support.platform.host import raise_thread_priority
 from pyconsul_support.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
+_STATE_FILE = "state"
 _REALTIME_OFF = "performance.raft_realtime_priority is false"
 
 
@@ -63,7 +64,7 @@ class DiskStore:
         self.directory = directory
         self._snapshots = SnapshotFiles(directory / "snapshots")
         self.snapshots: Snapshots = self._snapshots
-        self._state_path = directory / "state"
+        self._state_path = directory / _STATE_FILE
         self._files = LogSegments(directory, segment_bytes)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -244,7 +245,7 @@ class DiskStore:
         pending: list[Entry] = []
         for job in jobs:
             if job.hard_state is not None:
-                self._save_state(job.hard_state)
+                write_hard_state(self.directory, job.hard_state)
             entries = job.entries
             if entries:
                 if pending and entries[0].index != pending[-1].index + 1:
@@ -275,7 +276,9 @@ class DiskStore:
         except (ValueError, msgspec.MsgspecError) as error:
             raise self._files.corrupt(self._state_path, 0, str(error)) from error
 
-    def _save_state(self, state: HardState) -> None:
-        body = msgspec.msgpack.encode(state)
-        checksum = crc32(body).to_bytes(4, "little")
-        replace_file(self._state_path, checksum + body, lasting=True)
+
+def write_hard_state(directory: Path, state: HardState) -> None:
+    """Durably replace the term and vote in a ``raft`` directory."""
+    body = msgspec.msgpack.encode(state)
+    checksum = crc32(body).to_bytes(4, "little")
+    replace_file(directory / _STATE_FILE, checksum + body, lasting=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -64,7 +63,6 @@ async def open_store(
     peers_file = startup.peers_file
     try:
         if peers_file is not None:
-            await asyncio.to_thread(_reject_consul_log, peers_file.parent)
             await asyncio.to_thread(write_peers_info, peers_file.parent)
         recovered = await open_in_thread(store.open, lambda _: store.close())
         recovery: Configuration | None = None
@@ -95,33 +93,6 @@ async def open_store(
         text = f"raft: cannot open the log: {format_os_error(error)}"
         raise StartError(text) from error
     return recovered
-
-
-def _reject_consul_log(directory: Path) -> None:
-    """Raise ``StartError`` if the directory holds only a Raft log written by Consul.
-
-    pyconsul cannot read that log. If it started with an empty log instead, all data
-    would appear to be lost.
-    """
-    if log := find_consul_log(directory):
-        raise StartError(
-            f"{log} is the log of a Consul server, which cannot be read. Move the "
-            "data_dir aside, and keep it. If other servers of the cluster still run, "
-            "start with retry_join and restore nothing: the leader sends the data. "
-            "Only if you replace all servers at once, first save a snapshot with "
-            "Consul, and then restore it into the new cluster"
-        )
-
-
-def find_consul_log(directory: Path) -> Path | None:
-    """Return the path of a Raft log that HashiCorp Consul wrote in ``directory``.
-
-    Return ``None`` if there is no such log, or if pyconsul's own log also exists.
-    """
-    if os.path.exists(directory / "log"):
-        return None
-    paths = (directory / "raft.db", directory / "wal")
-    return next(filter(os.path.exists, paths), None)
 
 
 def make_core(

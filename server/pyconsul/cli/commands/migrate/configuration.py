@@ -8,6 +8,7 @@ from pathlib import Path
 from pyconsul.agent.join_providers import is_provider
 from pyconsul.agent.local.persist import registered_ids
 from pyconsul.agent.main import validated_config
+from pyconsul.agent.takeover.preview import preview_import
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.commands.migrate.datacenter import CLIENT, PYCONSUL, read_members
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
@@ -21,7 +22,6 @@ from pyconsul.config.flags import ParsedFlags
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.mesh.server_names import server_name
-from pyconsul.net.raft.startup import find_consul_log
 from pyconsul.types.errors import ConsulError, format_os_error
 from pyconsul_client.commandline import Flags
 
@@ -53,6 +53,7 @@ def check_configuration(flags: ParsedFlags, http_flags: Flags) -> Iterator[Findi
         )
     if config.server:
         yield from _check_server_data(config.data_dir)
+        yield from _check_import(config.data_dir)
     elif config.data_dir != _UNSET_DATA_DIR:
         yield from check_files(
             config.data_dir,
@@ -85,8 +86,9 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
     if data_dir == _UNSET_DATA_DIR:
         yield Finding(
             Severity.NOTE,
-            "The files set no data_dir, so the services and checks that were "
-            "registered through this server's agent API were not checked",
+            "The files set no data_dir, so Consul's Raft data, and the services and "
+            "checks that were registered through this server's agent API were not "
+            "checked",
         )
         return
     for kind in ("services", "checks"):
@@ -104,9 +106,12 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
                 f"data_dir, or register them again: {listed(ids)}",
             )
     yield from check_registrations(data_dir)
-    if log := find_consul_log(Path(data_dir) / "raft"):
+
+
+def _check_import(data_dir: str) -> Iterator[Finding]:
+    """Report whether the server can take over Consul's Raft data."""
+    if (preview := preview_import(data_dir)) is not None:
+        severity = Severity.NOTE if preview.is_verified else Severity.WARNING
         yield Finding(
-            Severity.NOTE,
-            f"pyconsul cannot read {log}. Give the server an empty data_dir, and keep "
-            "the old directory until the migration is finished",
+            Severity.BLOCKER if preview.is_refused else severity, preview.message
         )
