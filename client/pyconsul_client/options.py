@@ -214,7 +214,8 @@ class Options:
                 if "-----BEGIN " not in given[-1]:
                     # With no certificates, Python would trust the system CAs instead.
                     raise OSError(f"no certificates in {self.ca_file}")
-            given += [read_ca_directory(self.ca_path)] if self.ca_path else []
+            if self.ca_path:
+                given.append(read_ca_directory(self.ca_path, nested=True))
             context = tls_context("\n".join(filter(None, given)), verify=self.verify)
             self.load_client_certificate(context)
         except (OSError, ValueError) as error:
@@ -307,23 +308,48 @@ def resolve(
     return options
 
 
-def read_ca_directory(folder: str) -> str:
+def read_ca_directory(folder: str, *, nested: bool = False) -> str:
     """Return all PEM certificates in a directory; raise OSError if there are none.
 
-    OpenSSL's own ``capath`` option would require files named by certificate hash.
+    ``nested`` includes its subdirectories. OpenSSL's own ``capath`` option would
+    require files named by certificate hash.
     """
-    import re
-
-    certificate = "-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----"
     pems: list[str] = []
     with os.scandir(folder) as entries:
         for entry in sorted(entries, key=lambda file: file.name):
-            if not entry.is_file():
-                continue
-            pems += re.findall(certificate, _read_pem(entry.path))
+            if entry.is_file():
+                pems += _certificates_in(entry.path)
+    pems += read_nested_cas(folder) if nested else []
     if not pems:
         raise OSError(f"no certificates in {folder}")
     return "\n".join(pems)
+
+
+def read_nested_cas(folder: str) -> list[str]:
+    """Return the PEM certificates in a directory's subdirectories, at any depth.
+
+    Unreadable and invalid files are skipped, and links to directories are not followed.
+    """
+    from pyconsul_support.outbound import tls_context
+
+    pems: list[str] = []
+    for directory, _, names in sorted(os.walk(folder))[1:]:
+        paths = (os.path.join(directory, name) for name in sorted(names))
+        for path in filter(os.path.isfile, paths):
+            try:
+                found = _certificates_in(path)
+                tls_context("\n".join(found), host_cas=False)
+            except (OSError, ValueError):
+                continue
+            pems += found
+    return pems
+
+
+def _certificates_in(path: str) -> list[str]:
+    import re
+
+    certificate = "-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----"
+    return re.findall(certificate, _read_pem(path))
 
 
 def _read_pem(path: str) -> str:

@@ -6,7 +6,8 @@ policy, and a caller that differs says so in its arguments:
 - Configured CAs replace the host's. Any of them is a trust anchor, even an intermediate
   CA. Verification is the same on every Python version.
 - The proxy variables apply, but never to a loopback address. ``NO_PROXY`` can contain
-  address ranges, as in Go programs and curl.
+  address ranges, as in Go programs and curl. ``ALL_PROXY``, which Go programs ignore,
+  is skipped while its proxy is unsupported or has never been reachable.
 - Redirects are not followed. Where they are enabled, they never lead from HTTPS to
   HTTP, and never drop the method or the body.
 
@@ -36,7 +37,10 @@ _CA_BUNDLES = (
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",  # RHEL and Fedora
     "/etc/ssl/ca-bundle.pem",  # SUSE
 )
+_TRUST_BUNDLE = "/etc/pki/tls/certs/ca-bundle.trust.crt"  # RHEL's CAs once more
 _CA_DIRECTORY = "/etc/ssl/certs"
+_UNSUPPORTED = "the proxy in the environment is not supported"
+_working_proxies: set[str] = set()
 
 
 def tls_context(
@@ -96,11 +100,11 @@ def _load_host_cas(context: ssl.SSLContext) -> None:
             _load_files(context, [path])
     else:
         context.load_default_certs()
-    _load_files(context, _plain_ca_files())
     is_chosen = _has_chosen_cas()
     if not (is_chosen or context.cert_store_stats()["x509"] or _hashed_ca_files()):
         # A minimal container has no trust store. httpx installs this one.
         context.load_verify_locations(importlib.import_module("certifi").where())
+    _load_files(context, _plain_ca_files())
 
 
 def _has_chosen_cas() -> bool:
@@ -116,19 +120,22 @@ def _load_files(context: ssl.SSLContext, paths: list[str]) -> None:
 
 
 def _plain_ca_files() -> list[str]:
-    """Return the files in ``SSL_CERT_DIR`` that Go reads, but OpenSSL does not find."""
-    if not os.environ.get("SSL_CERT_DIR"):
-        return []
+    """Return the files in the CA directories that Go reads, but OpenSSL does not."""
     import glob
 
     def by_inode(paths: list[str]) -> dict[tuple[int, int], str]:
         stats = ((os.stat(path), path) for path in filter(os.path.isfile, paths))
         return {(stat.st_dev, stat.st_ino): path for stat, path in stats}
 
-    patterns = (os.path.join(glob.escape(path), "*") for path in _ca_directories())
-    files = by_inode([path for pattern in patterns for path in glob.glob(pattern)])
     # Parsing a distribution's CAs a second time would be slow.
-    known = by_inode([*_hashed_ca_files(), host_ca_file() or ""])
+    directories, skipped = _ca_directories(), [host_ca_file() or ""]
+    if "SSL_CERT_DIR" not in os.environ:
+        # Whatever OpenSSL was built for, containers get a private CA mounted here.
+        directories = [*{os.path.realpath(p) for p in (*directories, _CA_DIRECTORY)}]
+        skipped += [*_CA_BUNDLES, _TRUST_BUNDLE]
+    patterns = (os.path.join(glob.escape(path), "*") for path in directories)
+    files = by_inode([path for pattern in patterns for path in glob.glob(pattern)])
+    known = by_inode([*_hashed_ca_files(), *skipped])
     return [path for inode, path in files.items() if inode not in known]
 
 
@@ -275,6 +282,21 @@ def _redirect_loss(response: httpx.Response) -> str:
     return ""
 
 
+def _is_tls_error(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, ssl.SSLError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+@functools.cache
+def _warn_once(problem: str) -> None:
+    import logging
+
+    logging.getLogger("pyconsul_client").warning(
+        "the proxy in ALL_PROXY or the system settings %s; connecting directly", problem
+    )
+
+
 class _ProxyRouter:
     """An httpx transport that sends each request directly or through its proxy."""
 
@@ -285,19 +307,45 @@ class _ProxyRouter:
         self._transports = {"": direct}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        import httpx
+
+        target = str(request.url)
+        try:
+            url = proxy_for(target)
+        except ValueError:
+            raise httpx.ProxyError(_UNSUPPORTED) from None
+        # ALL_PROXY is often meant for curl and Git. A proxy that has worked is meant
+        # for this program, so its outage does not divert the traffic.
+        is_optional = bool(url) and not (
+            url in _working_proxies or proxy_for(target, fallbacks=False)
+        )
+        transport = await self._transport(url)
+        if transport is None and not is_optional:
+            raise httpx.ProxyError(_UNSUPPORTED)
+        if transport is not None:
+            try:
+                response = await transport.handle_async_request(request)
+            except (httpx.ConnectError, httpx.ConnectTimeout) as error:
+                if not is_optional or _is_tls_error(error):
+                    raise
+            else:
+                _working_proxies.add(url)
+                return response
+        _warn_once("is not supported" if transport is None else "is unreachable")
+        return await self._transports[""].handle_async_request(request)
+
+    async def _transport(self, url: str) -> httpx.AsyncHTTPTransport | None:
+        """Return the transport for a proxy, or ``None`` if it is not supported."""
         import anyio.to_thread
         import httpx
 
-        try:
-            url = proxy_for(str(request.url))
-            if url not in self._transports:
+        if url not in self._transports:
+            try:
                 made = await anyio.to_thread.run_sync(self._through, url)
-                self._transports.setdefault(url, made)
-        except (ValueError, ImportError, httpx.InvalidURL):
-            # The original message can contain the proxy's password.
-            text = "the proxy in the environment is not supported"
-            raise httpx.ProxyError(text) from None
-        return await self._transports[url].handle_async_request(request)
+            except (ValueError, ImportError, httpx.InvalidURL):
+                return None  # The message can contain the proxy's password.
+            self._transports.setdefault(url, made)
+        return self._transports[url]
 
     def _through(self, url: str) -> httpx.AsyncHTTPTransport:
         import httpx
@@ -338,7 +386,9 @@ def aws_session() -> Any:
 def _aws_ca_file() -> str | None:
     """Return one file with the host's CAs, because botocore reads no directory."""
     path = host_ca_file()
-    if not (path and _has_chosen_cas() and os.access(path, os.R_OK)):
+    if not (path and os.access(path, os.R_OK)):
+        return path
+    if not (_has_chosen_cas() or _plain_ca_files()):
         return path
     from pathlib import Path
 

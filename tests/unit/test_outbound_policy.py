@@ -311,3 +311,41 @@ def test_https_is_tunnelled_through_the_proxy(serve, monkeypatch, send, scheme, 
     monkeypatch.setenv("HTTPS_PROXY", proxy.url)
     with pytest.raises(Exception, match="407"):
         run(send(server.url))
+
+
+@pytest.mark.parametrize("has_bundle", [True, False])
+def test_a_plain_file_in_the_default_directory_adds_to_the_hosts_cas(
+    serve, files, monkeypatch, tmp_path, has_bundle
+):
+    monkeypatch.delenv("SSL_CERT_DIR")
+    if not has_bundle:  # A minimal container relies on certifi.
+        monkeypatch.delenv("SSL_CERT_FILE")
+        monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda _: None)
+        monkeypatch.setattr(outbound, "host_ca_file", lambda: None)
+    monkeypatch.setattr(outbound, "_ca_directories", list)
+    monkeypatch.setattr(outbound, "_CA_DIRECTORY", str(tmp_path))
+    before = outbound.tls_context().cert_store_stats()["x509"]
+    (tmp_path / "company.pem").write_bytes((files / "store/ca.pem").read_bytes())
+    asyncio.run(check(serve("https").url))
+    assert outbound.tls_context().cert_store_stats()["x509"] == before + 1
+
+
+def test_a_ca_path_includes_its_subdirectories(serve, files, monkeypatch, tmp_path):
+    url, issuer = serve("https").url, tmp_path / "cas/company/2026"
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    issuer.mkdir(parents=True)
+    (issuer / "ca.pem").write_bytes((files / "store/ca.pem").read_bytes())
+    (issuer / "README").write_text("This file has no certificate.")
+    (issuer / "cut.pem").write_text(
+        "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
+    )
+    (issuer / "loop").symlink_to(tmp_path)
+    path = str(tmp_path / "cas")
+    request("GET", "/", options=resolve({}, address=url, ca_path=path))
+
+    async def read_vault():
+        settings = VaultSettings({"address": url, "ssl": {"ca_path": path}})
+        async with connection._open(settings, 1) as client:
+            return (await client.get("/")).status_code
+
+    assert asyncio.run(read_vault()) == 200

@@ -3,6 +3,7 @@
 import asyncio
 import os
 
+import httpx
 import pytest
 from object_stores import Recorder
 
@@ -82,3 +83,40 @@ def test_only_addresses_outside_the_ranges_use_the_proxy(send, monkeypatch):
             monkeypatch.setenv("NO_PROXY", ranges)
             asyncio.run(send(f"{server.url}/a"))
     assert (server.requests, proxy.requests) == (["/a"] * 2, [f"{server.url}/a"])
+
+
+@pytest.fixture
+def remote(monkeypatch):
+    """A server that is not exempt from proxies, in an environment without any."""
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    monkeypatch.setattr(outbound, "_is_loopback", lambda _: False)
+    monkeypatch.setattr(outbound, "_working_proxies", set())
+    with Recorder(200) as server:
+        yield server
+
+
+@pytest.mark.parametrize("send", [auto_join, watch_handler, vault, login])
+@pytest.mark.parametrize("scheme", ["socks4", "socks5", "http"])
+def test_an_unusable_all_proxy_is_skipped(remote, monkeypatch, send, scheme):
+    monkeypatch.setenv("all_proxy", f"{scheme}://127.0.0.1:1")
+    asyncio.run(send(f"{remote.url}/a"))
+    assert remote.requests == ["/a"]
+
+
+@pytest.mark.parametrize("scheme", ["socks4", "http"])
+def test_an_unusable_http_proxy_is_an_error(remote, monkeypatch, scheme):
+    monkeypatch.setenv("HTTP_PROXY", f"{scheme}://127.0.0.1:1")
+    with pytest.raises(httpx.TransportError):
+        asyncio.run(vault(f"{remote.url}/a"))
+    assert not remote.requests
+
+
+def test_a_working_all_proxy_is_used_and_its_outage_is_an_error(remote, monkeypatch):
+    with Recorder(200) as proxy:
+        monkeypatch.setenv("ALL_PROXY", proxy.url)
+        asyncio.run(vault(f"{remote.url}/a"))
+    with pytest.raises(httpx.ConnectError):
+        asyncio.run(vault(f"{remote.url}/a"))
+    assert (remote.requests, proxy.requests) == ([], [f"{remote.url}/a"])

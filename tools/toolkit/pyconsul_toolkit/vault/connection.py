@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlsplit
 
 from pyconsul_client.errors import reason_of
+from pyconsul_client.options import read_nested_cas
 from pyconsul_support.limits import Limit
 from pyconsul_support.outbound import http_client, tls_context
 
@@ -247,6 +248,8 @@ def _tls_context(tls: VaultTls) -> ssl.SSLContext:
             context = tls_context(host_cas=False)
             for path in filter(Path.is_file, sorted(Path(tls.ca_path).iterdir())):
                 context.load_verify_locations(path)
+            if nested := read_nested_cas(tls.ca_path):
+                context.load_verify_locations(cadata="\n".join(nested))
         else:
             context = tls_context()
         if tls.cert:
