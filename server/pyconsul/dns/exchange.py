@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import struct
 
+from pyconsul.dns.codec import NOERROR, NXDOMAIN, QR, TC
 from pyconsul.lib.futures import fail, succeed
 from pyconsul_support.runtime.udp import UdpEndpoint
 
@@ -28,8 +29,13 @@ class _Exchange(UdpEndpoint):
 def _matches(reply: bytes, request: bytes) -> bool:
     """Return whether a DNS reply has the same ID and question as the request.
 
-    This check rejects forged replies.
+    This check rejects forged replies. A server that rejects a query, such as Unbound,
+    can omit the question. Such a reply is accepted only as an error.
     """
+    if len(reply) >= _HEADER_BYTES and reply[:2] == request[:2]:
+        flags, questions = struct.unpack_from("!HH", reply, 2)
+        if not questions or len(reply) == _HEADER_BYTES:
+            return flags & (QR | TC) == QR and flags & 0xF not in (NOERROR, NXDOMAIN)
     section = slice(_HEADER_BYTES, request.index(0, _HEADER_BYTES) + 5)
     return (
         reply[:2] == request[:2] and reply[section].lower() == request[section].lower()
