@@ -364,9 +364,12 @@ class HttpApp:
             lines += GZIP_LINE
         if response.stream is not None:
             return lines + response.content_type + response.headers, b""
+        content_type = response.content_type
+        if v1 and response.status == 200 and not (content_type or body):
+            content_type = TEXT  # Salt parses a response without a type as JSON.
         return (
             b"%b%b%bContent-Length: %d\r\n"
-            % (lines, response.content_type, response.headers, len(body)),
+            % (lines, content_type, response.headers, len(body)),
             body,
         )
 
