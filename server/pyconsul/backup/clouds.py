@@ -7,13 +7,15 @@ set ``instance_metadata``.
 
 from __future__ import annotations
 
-import contextlib
 import importlib
+import json
 import os
+import time
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
+import jwt
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from pyconsul.backup.config import (
@@ -24,6 +26,7 @@ from pyconsul.backup.config import (
     S3Settings,
 )
 from pyconsul.backup.errors import BackupError
+from pyconsul.backup.listing import Endpoint
 from pyconsul_client.errors import SettingsError
 from pyconsul_support.outbound import aws_client, aws_session
 from pyconsul_support.system.text_file import read_text
@@ -46,6 +49,7 @@ _AWS_CONTAINER_VARIABLES = (
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
 )
 _GCLOUD_FILE = "~/.config/gcloud/application_default_credentials.json"
+_GOOGLE_SCOPE = "https://www.googleapis.com/auth/devstorage.read_only"
 _OPT_IN = "or allow the machine's identity with instance_metadata"
 
 
@@ -62,24 +66,31 @@ def open_store(
             return _google(settings, instance_metadata)
 
 
-def list_s3_names(
-    settings: S3Settings, beginning: str, instance_metadata: bool
-) -> list[str]:
-    """Return the names below the key prefix that start with ``beginning``."""
-    prefix = f"{settings.s3_key_prefix.strip('/')}/".lstrip("/")
-    credentials = _AwsCredentials(settings, instance_metadata)
-    endpoint, is_virtual = _s3_endpoint(settings)
-    style = {"addressing_style": "virtual" if is_virtual else "path"}
-    try:
-        client = aws_client(credentials.signing_session(), "s3", endpoint, s3=style)
-        with contextlib.closing(client):
-            pages = client.get_paginator("list_objects_v2").paginate(
-                Bucket=settings.s3_bucket, Prefix=prefix + beginning, Delimiter="/"
-            )
-            keys = [item["Key"] for page in pages for item in page.get("Contents", ())]
-    except credentials.errors as error:
-        raise BackupError(f"cannot list the archives: {error}") from None
-    return [key.removeprefix(prefix) for key in keys]
+def listing_endpoint(
+    settings: CloudSettings, store: S3Store | AzureStore | GCSStore
+) -> Endpoint | None:
+    """Return the access for a strict listing, or ``None`` to rely on obstore.
+
+    obstore is strict for Azure, and does not share its Google access tokens.
+    """
+    if isinstance(settings, S3Settings):
+        credentials = cast("_AwsCredentials", store.credential_provider)
+        endpoint, is_virtual = _s3_endpoint(settings)
+        url = endpoint or f"https://s3.{credentials.region}.amazonaws.com"
+        if is_virtual:
+            url = url.replace("://", f"://{settings.s3_bucket}.", 1) + "/"
+        else:
+            url += f"/{settings.s3_bucket}"
+        cas = credentials.ca_bundle and _read_ca_bundle(credentials.ca_bundle)
+        return Endpoint(url, credentials.signed_headers, cas)
+    if isinstance(settings, GoogleSettings) and (token := _google_token(settings)):
+        url = _google_endpoint(settings) or "https://storage.googleapis.com"
+
+        def headers_for(_url: str) -> dict[str, str]:
+            return {"Authorization": f"Bearer {token}"}
+
+        return Endpoint(f"{url}/{settings.bucket}", headers_for)
+    return None
 
 
 def _s3_endpoint(settings: S3Settings) -> tuple[str, bool]:
@@ -179,15 +190,19 @@ class _AwsCredentials:
             self._current, self._fetched = self._fetch(), datetime.now(UTC)
         return self._current
 
-    def signing_session(self) -> Any:
-        """Return a boto3 session with the current credentials, after any role."""
-        current = self()
-        return type(self._session)(
-            aws_access_key_id=current["access_key_id"],
-            aws_secret_access_key=current["secret_access_key"],
-            aws_session_token=current.get("token"),
-            region_name=self.region,
+    def signed_headers(self, url: str) -> dict[str, str]:
+        """Return the headers that authorize a GET request to S3."""
+        auth, requests, credentials = (
+            importlib.import_module(f"botocore.{name}")
+            for name in ("auth", "awsrequest", "credentials")
         )
+        current = self()
+        keys = credentials.Credentials(
+            current["access_key_id"], current["secret_access_key"], current.get("token")
+        )
+        request = requests.AWSRequest("GET", url)
+        auth.S3SigV4Auth(keys, "s3", self.region).add_auth(request)
+        return dict(request.headers)
 
     def _fetch(self) -> S3Credential:
         try:
@@ -302,17 +317,14 @@ def _azure_credentials(settings: AzureSettings, instance_metadata: bool) -> Azur
 
 def _google(settings: GoogleSettings, instance_metadata: bool) -> GCSStore:
     config: GCSConfig = {}
-    gcloud_file = os.path.expanduser(_GCLOUD_FILE)
-    if path := settings.credentials_file or _env("GOOGLE_APPLICATION_CREDENTIALS"):
+    if path := _google_credentials_file(settings):
         config["application_credentials"] = path
-    elif os.path.isfile(gcloud_file):
-        config["application_credentials"] = gcloud_file
     elif not instance_metadata:
         raise BackupError(
             "no Google credentials: set credentials_file or "
             f"GOOGLE_APPLICATION_CREDENTIALS, {_OPT_IN}"
         )
-    if endpoint := _with_scheme(settings.endpoint or _env("GOOGLE_BASE_URL")):
+    if endpoint := _google_endpoint(settings):
         config["base_url"] = endpoint
     return GCSStore(
         settings.bucket,
@@ -321,6 +333,31 @@ def _google(settings: GoogleSettings, instance_metadata: bool) -> GCSStore:
         client_options=_client_options(endpoint),
         retry_config=_RETRIES,
     )
+
+
+def _google_endpoint(settings: GoogleSettings) -> str:
+    return _with_scheme(settings.endpoint or _env("GOOGLE_BASE_URL"))
+
+
+def _google_credentials_file(settings: GoogleSettings) -> str:
+    if path := settings.credentials_file or _env("GOOGLE_APPLICATION_CREDENTIALS"):
+        return path
+    path = os.path.expanduser(_GCLOUD_FILE)
+    return path if os.path.isfile(path) else ""
+
+
+def _google_token(settings: GoogleSettings) -> str:
+    """Return a self-signed JWT of the service account, or ``""`` without its key."""
+    if not (path := _google_credentials_file(settings)):
+        return ""
+    try:
+        account, now = json.loads(read_text(path)), int(time.time())
+        claims = dict.fromkeys(("iss", "sub"), account["client_email"])
+        claims |= {"scope": _GOOGLE_SCOPE, "iat": now, "exp": now + 3600}
+        headers = {"kid": account["private_key_id"]}
+        return jwt.encode(claims, account["private_key"], "RS256", headers)
+    except (SettingsError, ValueError, KeyError, TypeError, jwt.PyJWTError):
+        return ""
 
 
 def _client_options(endpoint: str) -> ClientConfig:

@@ -10,7 +10,7 @@ from typing import BinaryIO, NamedTuple
 
 from obstore.exceptions import BaseError
 
-from pyconsul.backup.clouds import list_s3_names, open_store
+from pyconsul.backup.clouds import listing_endpoint, open_store
 from pyconsul.backup.config import (
     AzureSettings,
     CloudSettings,
@@ -18,6 +18,7 @@ from pyconsul.backup.config import (
     S3Settings,
 )
 from pyconsul.backup.errors import BackupError
+from pyconsul.backup.listing import list_names
 from pyconsul.backup.storage import ARCHIVE_PREFIX, CHUNK_BYTES
 
 PART_BYTES = 8 << 20
@@ -54,7 +55,7 @@ class Bucket:
     """The objects directly below one prefix of a bucket or container."""
 
     def __init__(self, settings: CloudSettings, *, instance_metadata: bool) -> None:
-        self._settings, self._instance_metadata = settings, instance_metadata
+        self._settings = settings
         self._keys = _KEYS[type(settings)]
         with self._reporting("open the storage"):
             self._store = open_store(settings, instance_metadata=instance_metadata)
@@ -75,6 +76,11 @@ class Bucket:
     def names(self) -> list[str]:
         """Return the object names from all pages of the listing."""
         with self._reporting("list the archives"):
+            if endpoint := listing_endpoint(self._settings, self._store):
+                names = list_names(endpoint, str(self._store.prefix or ""))
+                if names is not None:
+                    return names
+            # obstore reports the error, unless one of its own variables avoids it.
             try:
                 # One overload refers to an optional package that has no types here.
                 listing = self._store.list_with_delimiter()  # pyright: ignore[reportUnknownMemberType]
@@ -90,10 +96,6 @@ class Bucket:
         One such key, for example ``dc1//notes``, fails a whole listing. obstore cannot
         list by a part of a name, but it can start after the keys that sort first.
         """
-        if isinstance(self._settings, S3Settings):
-            return list_s3_names(
-                self._settings, ARCHIVE_PREFIX, self._instance_metadata
-            )
         pages = self._store.list(offset=ARCHIVE_PREFIX)  # pyright: ignore[reportUnknownMemberType]
         paths = (item["path"] for page in pages for item in page)
         return [*takewhile(lambda path: path.startswith(ARCHIVE_PREFIX), paths)]
