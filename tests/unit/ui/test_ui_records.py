@@ -7,13 +7,14 @@ import re
 from typing import Any
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 from http_fakes import FakeCaller, make_face, opened
 
 from pyconsul.http.app import HttpApp
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import PermissionDeniedError
-from pyconsul.types.intentions import Intention, Intentions
+from pyconsul.types.intentions import Intention, IntentionPermission, Intentions
 from pyconsul.types.messages import Reply, Row
 from pyconsul.ui.routes import add_routes
 
@@ -140,3 +141,28 @@ async def test_a_private_key_is_never_shown_and_survives_an_edit():
         assert (
             written(caller, "ConfigEntry.Apply")[-1].entry.fields["PrivateKey"] == key
         )
+
+
+async def test_fields_of_a_newer_consul_keep_both_forms_from_saving() -> None:
+    caller = FakeCaller()
+    app = make_face(caller)
+    add_routes(app.routes, "/ui/")
+    permission = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
+    rule = Intention(
+        source_name="web",
+        destination_name="db",
+        permissions=[msgspec.convert(permission, IntentionPermission)],
+    )
+    source = {"Name": "web", "Permissions": [permission | {"Schedule": "night"}]}
+    fields = {"Kind": "service-intentions", "Name": "db", "Sources": [source]}
+    entry = ConfigEntry(kind="service-intentions", name="db", fields=fields)
+    caller.answers["Intention.List"] = Reply(Intentions(intentions=[rule]), 7)
+    caller.answers["Catalog.ListServices"] = Reply({"db": []})
+    caller.answers["ConfigEntry.Get"] = Reply(Row(entry), 7)
+    text = json.dumps(fields | {"Sources": [{"Name": "web", "Action": "allow"}]})
+    for path in ("intentions/web/db", "config/service-intentions/db"):
+        send = await fill_in(app, f"/ui/dc1/{path}", action="allow", text=text)
+        refused = await send()
+        assert refused.status == 409
+        assert re.search(rb"cannot represent .*Schedule", refused.body)
+    assert not [name for name, _ in caller.calls if name.endswith(".Apply")]

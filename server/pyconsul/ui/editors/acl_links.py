@@ -23,9 +23,11 @@ from pyconsul.types.acl import (
 )
 from pyconsul.types.errors import AclDisabledError, ConsulError
 from pyconsul.ui.editors.common import split_names
+from pyconsul.ui.editors.fidelity import fits_in_line
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 
+_Link = ACLServiceIdentity | ACLNodeIdentity | ACLTemplatedPolicy
 READ, WRITE = 'acl = "read"', 'acl = "write"'
 MAX_CHECKBOXES = 40
 """Maximum number of policies or roles that a form offers as checkboxes. If there are
@@ -155,6 +157,44 @@ def parse_templated_policies(text: str) -> list[ACLTemplatedPolicy]:
             templated_policy(template, variable, where.split("+") if where else None)
         )
     return policies
+
+
+def unfit_links(holder: ACLToken | ACLRole) -> list[str]:
+    """Return the kinds of links that would change on their way through a form."""
+    services = format_service_identities(holder.service_identities)
+    nodes = format_node_identities(holder.node_identities)
+    templated = format_templated_policies(holder.templated_policies)
+    kinds: dict[str, tuple[str, Sequence[_Link], Sequence[_Link] | None]] = {
+        "service identities": (
+            services,
+            parse_service_identities(services),
+            holder.service_identities,
+        ),
+        "node identities": (
+            nodes,
+            parse_node_identities(nodes, ""),
+            holder.node_identities,
+        ),
+        "templated policies": (
+            templated,
+            parse_templated_policies(templated),
+            holder.templated_policies,
+        ),
+    }
+    return [
+        kind
+        for kind, (text, again, stored) in kinds.items()
+        if not fits_in_line(text)
+        or {*map(_meaning, again)} != {*map(_meaning, stored or ())}
+    ]
+
+
+def _meaning(link: _Link) -> tuple[str, ...]:
+    if isinstance(link, ACLNodeIdentity):
+        return link.node_name, link.datacenter
+    if isinstance(link, ACLServiceIdentity):
+        return link.service_name, *(link.datacenters or ())
+    return link.template_name, link.variable, *(link.datacenters or ())
 
 
 # -- rules

@@ -18,6 +18,7 @@ from pyconsul.types.intentions import (
     IntentionPermission,
 )
 from pyconsul.ui.editors.common import split_names
+from pyconsul.ui.editors.fidelity import fits_in_line
 from pyconsul.ui.forms import Form
 
 PATHS = {"prefix": "starts with", "exact": "is", "regex": "matches"}
@@ -136,8 +137,13 @@ def fits_in_form(entries: Sequence[IntentionPermission]) -> bool:
 
     The result is false if converting them to form fields and back would change them.
     """
+    rows = [*map(to_row, entries)]
+    if not all(
+        fits_in_line(t) for row in rows for t in (row.at, *row.headers.split("\n"))
+    ):
+        return False
     try:
-        again = permissions(map(to_row, entries))
+        again = permissions(rows)
     except BadRequestError:
         return False
     has_jwt = any(entry.jwt for entry in entries)

@@ -33,6 +33,7 @@ from pyconsul.ui.editors.acl_records import (
     write_record,
 )
 from pyconsul.ui.editors.common import SAVE_CONFLICT, attempt, fingerprint_of
+from pyconsul.ui.editors.fidelity import submitted_line
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.pages.config import format_json
@@ -148,8 +149,12 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     text, ttl = form.get("config"), form.get("ttl").strip()
     given = replace(
         method or ACLAuthMethod(name=form.get("name").strip(), type=form.get("type")),
-        display_name=form.get("display").strip(),
-        description=form.get("description").strip(),
+        display_name=submitted_line(
+            form, "display", method.display_name if method else ""
+        ),
+        description=submitted_line(
+            form, "description", method.description if method else ""
+        ),
         token_locality="global" if "global" in form else "local",
     )
     if _fingerprint(method) != form.get("began"):

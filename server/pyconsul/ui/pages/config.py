@@ -19,6 +19,7 @@ from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import Row
 from pyconsul.ui.editors.common import DELETE_CONFLICT, SAVE_CONFLICT, attempt
+from pyconsul.ui.editors.fidelity import ineffective_fields, refusal
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -32,6 +33,10 @@ _WRITE_RULES = {
     "mesh": 'mesh = "write"',
 }
 """The ACL rule that a denied write suggests, by the kind's write permission."""
+_HIDDEN_KEY = (
+    f"Not saved: the form shows {HIDDEN} in place of a private key. Paste the key "
+    "again, or use pyconsul config write."
+)
 _LINE = 80
 
 
@@ -106,6 +111,17 @@ def _lines(parts: Sequence[str], indent: str) -> str:
     return "".join(f"\n{indent}  {part}," for part in parts)[:-1] + f"\n{indent}"
 
 
+def _unfit(entry: ConfigEntry | None) -> str:
+    """Return why the form cannot save a config entry, or ``""``."""
+    fields = ineffective_fields(entry) if entry is not None else ()
+    parts = [f"field {field.path}" for field in fields if field.definition is None]
+    return refusal(parts[:3], "pyconsul config write, which removes unknown fields")
+
+
+def _placeholders(entry: ConfigEntry | None) -> int:
+    return repr(entry.fields).count(HIDDEN) if entry is not None else 0
+
+
 def _form(
     visit: PageRequest, entry: ConfigEntry | None, text: str, message: str = ""
 ) -> TemplateResponse:
@@ -116,6 +132,7 @@ def _form(
         "entry": entry,
         "text": hide_private_keys(text),
         "wrong": message,
+        "unfit": _unfit(entry),
         "now": _text(entry) if entry is not None and message == SAVE_CONFLICT else "",
         "about": kind_named(kind).PURPOSE,
         "routes": Role.ROUTING in kind_named(kind).ROLES,
@@ -146,8 +163,12 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     if (entry.kind, stored_name(entry)) != (kind, name):
         message = f'This form is for {kind} "{name}". Kind and Name cannot be changed'
         return _form(visit, await _read(visit), text, message)
-    if kind_named(kind).SECRET_FIELDS:
-        entry = _with_stored_secrets(entry, await _read(visit))
+    stored = await _read(visit)
+    if unfit := _unfit(stored):
+        return _form(visit, stored, text, unfit)
+    entry = _with_stored_secrets(entry, stored)
+    if _placeholders(entry) > _placeholders(stored):
+        return _form(visit, stored, text, _HIDDEN_KEY)
     index = int(began) if began.isascii() and began.isdigit() else 0
     write = visit.write(
         "ConfigEntry.Apply",

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from pyconsul.acl.permissions import BY_INTENTION, BY_SERVICE, INTENTION_WRITE
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.intentions import WILDCARD, Intention, Intentions, precedence_key
+from pyconsul.types.messages import Row
+from pyconsul.types.wire_fields import Plain
 from pyconsul.ui.editors.common import (
     DELETE_CONFLICT,
     SAVE_CONFLICT,
@@ -15,6 +19,7 @@ from pyconsul.ui.editors.common import (
     fingerprint_of,
     suggestions,
 )
+from pyconsul.ui.editors.fidelity import ineffective_fields, refusal, submitted_line
 from pyconsul.ui.editors.http_permissions import (
     PATHS,
     PermissionRow,
@@ -119,6 +124,35 @@ def _fingerprint(rule: Intention | None) -> str:
     return fingerprint_of(rule.action, rule.permissions, rule.description)
 
 
+async def _unfit(visit: PageRequest, rule: Intention | None) -> str:
+    """Return why the form cannot save an intention, or ``""``."""
+    if rule is None:
+        return ""
+    if rule.meta:
+        return refusal(["metadata"], "pyconsul intention create -replace")
+    if not rule.permissions:
+        return ""
+    parts = [] if fits_in_form(rule.permissions) else ["permissions"]
+    # An intention lacks the conditions that only a newer Consul evaluates.
+    row: Row | None = await visit.read(
+        "ConfigEntry.Get",
+        follow=False,
+        kind="service-intentions",
+        name=rule.destination_name,
+    )
+    if row is not None:
+        sources: list[Plain] = row.record.fields["Sources"] or []
+        own = [
+            source
+            for source in sources
+            if source["Name"] == rule.source_name
+            and not (source.get("Peer") or source.get("SamenessGroup"))
+        ]
+        entry = replace(row.record, fields={"Sources": own})
+        parts += dict.fromkeys(f"field {f.name}" for f in ineffective_fields(entry))
+    return refusal(parts, "the config entry")
+
+
 async def _form(
     visit: PageRequest,
     rule: Intention | None,
@@ -137,7 +171,7 @@ async def _form(
         "services": services,
         "wrong": wrong,
         "requests": describe_match,
-        "shows": rule is None or fits_in_form(rule.permissions or ()),
+        "unfit": await _unfit(visit, rule),
     }
     return TemplateResponse("intention.html", lambda: context, 409 if wrong else 200)
 
@@ -163,7 +197,7 @@ async def edit(visit: PageRequest) -> Outcome:
     given = {
         "source": rule.source_name,
         "destination": rule.destination_name,
-        "action": _action(rule),
+        "action": "some" if rule.permissions else rule.action,
         "description": rule.description,
     }
     return await _form(visit, rule, given, list(map(to_row, rule.permissions or ())))
@@ -181,6 +215,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     if _fingerprint(rule) != form.get("began"):
         wrong = SAVE_CONFLICT if visit.names else "This intention already exists."
         return await _form(visit, rule, given, rows, wrong)
+    if unfit := await _unfit(visit, rule):
+        return await _form(visit, rule, given, rows, unfit)
     try:
         some_requests = permissions(rows) if given["action"] == "some" else None
         if given["action"] == "some" and not some_requests:
@@ -192,7 +228,9 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         destination_name=names[1],
         action="" if some_requests else given["action"],
         permissions=some_requests,
-        description=given["description"],
+        description=submitted_line(
+            form, "description", rule.description if rule else ""
+        ),
     )
     done = await attempt(_write(visit, "upsert", intention))
     if done.error:

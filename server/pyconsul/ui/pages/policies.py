@@ -44,6 +44,7 @@ from pyconsul.ui.editors.acl_records import (
     write_record,
 )
 from pyconsul.ui.editors.common import attempt_if_unchanged, split_names
+from pyconsul.ui.editors.fidelity import fits_in_line, refusal, submitted_line
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -128,6 +129,20 @@ async def policies(visit: PageRequest) -> Outcome:
     return TemplateResponse("policies.html", make)
 
 
+def _unfit(policy: ACLPolicy | None) -> str:
+    """Return why the form cannot save a policy, or ``""``."""
+    if policy is None:
+        return ""
+    datacenters = policy.datacenters or []
+    text = " ".join(datacenters)
+    fits = {
+        "datacenters": fits_in_line(text) and {*split_names(text)} == {*datacenters},
+        "rules": all(map(fits_in_line, policy.rules.replace("\r\n", "\n").split("\n"))),
+    }
+    parts = [part for part, does_fit in fits.items() if not does_fit]
+    return refusal(parts, "pyconsul acl policy update")
+
+
 async def _policy_form(
     visit: PageRequest, policy: ACLPolicy | None, given: ACLPolicy, message: str = ""
 ) -> Outcome:
@@ -147,6 +162,7 @@ async def _policy_form(
         "all": policy is not None and policy.id == MANAGEMENT_ID,
         "builtin": policy is not None and policy.id in BUILTIN_POLICIES,
         "wrong": message,
+        "unfit": _unfit(policy),
     }
     return TemplateResponse("policy.html", lambda: context, 409 if message else 200)
 
@@ -164,13 +180,17 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
     given = replace(
         policy or ACLPolicy(),
         name=form.get("name").strip(),
-        description=form.get("description").strip(),
+        description=submitted_line(
+            form, "description", policy.description if policy else ""
+        ),
         # Browsers submit newlines as CRLF.
         rules=form.get("rules").replace("\r\n", "\n"),
         datacenters=split_names(form.get("datacenters")) or None,
     )
     if policy is not None and policy.id in BUILTIN_POLICIES:
         given = replace(given, rules=policy.rules)
+    if unfit := _unfit(policy):
+        return await _policy_form(visit, policy, given, unfit)
     write = partial(write_record, visit, POLICY, given)
     done = await attempt_if_unchanged(form, record_fingerprint(policy), write)
     if done.error:

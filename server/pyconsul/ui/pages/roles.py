@@ -28,6 +28,7 @@ from pyconsul.ui.editors.acl_links import (
     parse_service_identities,
     parse_templated_policies,
     selected_names,
+    unfit_links,
 )
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
@@ -41,6 +42,7 @@ from pyconsul.ui.editors.acl_records import (
     write_record,
 )
 from pyconsul.ui.editors.common import attempt_if_unchanged
+from pyconsul.ui.editors.fidelity import refusal, submitted_line
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -69,6 +71,11 @@ async def roles(visit: PageRequest) -> Outcome:
     return TemplateResponse("roles.html", make)
 
 
+def _unfit(role: ACLRole | None) -> str:
+    """Return why the form cannot save a role, or ``""``."""
+    return refusal(unfit_links(role) if role else (), "pyconsul acl role update")
+
+
 async def _role_form(
     visit: PageRequest, role: ACLRole | None, given: ACLRole, message: str = ""
 ) -> Outcome:
@@ -87,6 +94,7 @@ async def _role_form(
         "tokens": await list_tokens(visit, role=role.id) if role else (),
         "called": token_label,
         "wrong": message,
+        "unfit": _unfit(role),
     }
     return TemplateResponse("role.html", lambda: context, 409 if message else 200)
 
@@ -104,7 +112,9 @@ async def save_role(visit: PageRequest, form: Form) -> Outcome:
     given = replace(
         role or ACLRole(),
         name=form.get("name").strip(),
-        description=form.get("description").strip(),
+        description=submitted_line(
+            form, "description", role.description if role else ""
+        ),
         policies=[
             ACLTokenPolicyLink(name=name) for name in selected_names(form, "policies")
         ],
@@ -112,6 +122,8 @@ async def save_role(visit: PageRequest, form: Form) -> Outcome:
         node_identities=parse_node_identities(form.get("nodes"), visit.datacenter),
         templated_policies=parse_templated_policies(form.get("templated")),
     )
+    if unfit := _unfit(role):
+        return await _role_form(visit, role, given, unfit)
     write = partial(write_record, visit, ROLE, given)
     done = await attempt_if_unchanged(form, record_fingerprint(role), write)
     if done.error:

@@ -41,6 +41,7 @@ from pyconsul.ui.editors.acl_links import (
     parse_templated_policies,
     policy_grants,
     selected_names,
+    unfit_links,
 )
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
@@ -52,6 +53,7 @@ from pyconsul.ui.editors.acl_records import (
     token_label,
 )
 from pyconsul.ui.editors.common import SAVE_CONFLICT, attempt
+from pyconsul.ui.editors.fidelity import refusal, submitted_line
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -220,6 +222,14 @@ async def clone(visit: PageRequest, form: Form) -> Outcome:
 # -- forms
 
 
+def _unfit(token: ACLToken | None) -> str:
+    """Return why the form cannot save a token, or ``""``."""
+    if token is None:
+        return ""
+    parts = ["legacy rules"] * bool(token.rules) + unfit_links(token)
+    return refusal(parts, "pyconsul acl token update")
+
+
 async def _form(
     visit: PageRequest, token: ACLToken | None, given: ACLToken, message: str = ""
 ) -> Outcome:
@@ -242,6 +252,7 @@ async def _form(
         "nodes": format_node_identities(given.node_identities),
         "templated": format_templated_policies(given.templated_policies),
         "wrong": message,
+        "unfit": _unfit(token),
     }
     return TemplateResponse("token_edit.html", lambda: context, 409 if message else 200)
 
@@ -264,7 +275,9 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     token = await read_token(visit, visit.names[0]) if visit.names else None
     given = replace(
         token or ACLToken(local="local" in form),
-        description=form.get("description").strip(),
+        description=submitted_line(
+            form, "description", token.description if token else ""
+        ),
         policies=[
             ACLTokenPolicyLink(name=name) for name in selected_names(form, "policies")
         ],
@@ -275,6 +288,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     )
     if record_fingerprint(token) != form.get("began"):
         return await _form(visit, token, given, SAVE_CONFLICT)
+    if unfit := _unfit(token):
+        return await _form(visit, token, given, unfit)
     if ends := form.get("ends").strip():
         try:
             given = replace(given, expiration_ttl=parse_duration(ends))
