@@ -66,6 +66,7 @@ class ResponseParser:
         "_buffered_size",
         "_head_size",
         "_is_framed",
+        "_keeps_body",
         "_max_body",
         "_max_head",
         "_parser",
@@ -88,6 +89,7 @@ class ResponseParser:
         max_body: int = MAX_BODY,
         max_head: int = MAX_HEAD,
         takes_body: bool = True,
+        keeps_body: bool = True,
     ) -> None:
         """Create a parser; pass ``takes_body=False`` for a response to ``HEAD``."""
         self._parser: Any = httptools.HttpResponseParser(self)
@@ -95,6 +97,7 @@ class ResponseParser:
         self._max_body = max_body
         self._max_head = max_head
         self._takes_body = takes_body
+        self._keeps_body = keeps_body
         self._parts: list[bytes] = []
         self._received = self._head_size = self._buffered_size = 0
         self._is_framed = False
@@ -161,8 +164,10 @@ class ResponseParser:
             raise ProtocolError("unexpected EOF")
 
     def close(self) -> None:
-        """Release the httptools parser to break its reference cycle with ``self``."""
+        """Break the reference cycle with httptools, and free a failed response."""
         self._parser = None
+        if not self.is_complete or (self.size > self._max_body and not self._tail):
+            self._parts = []  # The error's traceback keeps the parser alive.
 
     def _is_ended_by(self, error: OSError | None) -> bool:
         """Return whether the response is complete now that the connection has closed.
@@ -172,7 +177,7 @@ class ResponseParser:
         if error is None:
             return not self._is_framed
         # The connection limiter sends a bare 429 without reading, which causes a reset.
-        return self.status == 429 and not self._parts
+        return self.status == 429 and not self.size
 
     # --- httptools' callbacks
 
@@ -210,6 +215,8 @@ class ResponseParser:
     def on_body(self, body: bytes) -> None:
         """Store a chunk of the body, dropping old chunks if only the tail is kept."""
         self.size += len(body)
+        if not self._keeps_body:
+            return
         parts = self._parts
         parts.append(body)
         if self._tail:
@@ -363,7 +370,7 @@ class KeepAliveConnection(ABC):
     once on a new connection, because the server might have closed the idle one.
     """
 
-    __slots__ = ("_exchange", "_headers", "max_body")
+    __slots__ = ("_exchange", "_headers", "keeps_body", "max_body")
 
     def __init__(self, headers: Callable[[], bytes], max_body: int) -> None:
         """Create the connection object without connecting yet.
@@ -374,6 +381,7 @@ class KeepAliveConnection(ABC):
         self._headers = headers
         self._exchange: OpenConnection | None = None
         self.max_body = max_body
+        self.keeps_body = True
 
     @abstractmethod
     async def _open(self) -> OpenConnection:
@@ -431,7 +439,7 @@ class KeepAliveConnection(ABC):
         takes_body = not request.startswith(b"HEAD ")
         fresh = not self.is_open
         try:
-            reader = ResponseParser(max_body=self.max_body, takes_body=takes_body)
+            reader = self._reader(takes_body)
             try:
                 await (await self._opened()).ask(request, reader)
             except UnansweredError:
@@ -439,7 +447,7 @@ class KeepAliveConnection(ABC):
                     raise
                 await self.aclose()
                 fresh = True
-                reader = ResponseParser(max_body=self.max_body, takes_body=takes_body)
+                reader = self._reader(takes_body)
                 await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
             if fresh and is_connection_limit(response):
@@ -452,6 +460,11 @@ class KeepAliveConnection(ABC):
             await self.aclose()
             raise
         return response
+
+    def _reader(self, takes_body: bool) -> ResponseParser:
+        return ResponseParser(
+            max_body=self.max_body, takes_body=takes_body, keeps_body=self.keeps_body
+        )
 
     async def _opened(self) -> OpenConnection:
         if self._exchange is not None and self._exchange.is_open:

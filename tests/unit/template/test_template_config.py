@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -220,3 +221,13 @@ def test_parse_only_checks_templates(
     assert cli.run(["-parse-only", "-config", str(config)]) == 0
     assert cli.run(["-parse-only", f"-template={bad}:x"]) == 14
     assert f"{bad}:2: " in capsys.readouterr().err
+
+
+def test_the_old_form_of_the_address_is_accepted_with_a_warning() -> None:
+    warnings: list[str] = []
+    arrange = partial(normalize_values, warn=warnings.append)
+    values = schema.load_text('consul = "10.0.0.1:8500"', KEYS, "a.cfg", arrange)
+    assert values == {"consul": {"address": "10.0.0.1:8500"}}
+    assert warnings == [
+        "a.cfg: the top-level key consul is deprecated; set consul.address"
+    ]

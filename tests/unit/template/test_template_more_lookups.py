@@ -7,7 +7,7 @@ from template_fakes import FakeViews, entry
 
 from pyconsul_client.queries import Query
 from pyconsul_template.data.extra_lookups import AllLookups
-from pyconsul_template.data.source import NoData, Source
+from pyconsul_template.data.source import Source
 from pyconsul_template.jinja.template import Template
 from pyconsul_template.settings.plans import TemplateSource
 
@@ -73,7 +73,7 @@ def test_what_is_not_there_yet(views: FakeViews) -> None:
 
 
 def test_templates_can_call_the_lookups_but_not_the_query_tracking() -> None:
-    table = AllLookups(Source(NoData()), None).table()
+    table = AllLookups.names()
     assert {"key", "env_or_default", "secret", "nomad_var", "http_json"} <= set(table)
-    assert not {"begin", "outcome", "error", "table", "files", "_read"} & set(table)
+    assert not {"begin", "outcome", "error", "names", "files", "_read"} & set(table)
     assert len(table) == 48

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
 from pyconsul_support.settings import schema
-from pyconsul_toolkit import common
+from pyconsul_toolkit import common, deprecated_keys
 
 if TYPE_CHECKING:
     from pyconsul_support.settings.schema import Values
@@ -65,23 +65,5 @@ def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
 
 
 def upgraded(values: Values, name: str, warn: Callable[[str], object]) -> Values:
-    """Return a configuration file's values with the deprecated keys renamed.
-
-    If the file sets both a deprecated key and its replacement, the replacement takes
-    precedence.
-    """
-    result = dict(values)
-    moved: Values = {}
-    for key, paths in _KEYS.items():
-        if key not in result or (key == "consul" and not isinstance(result[key], str)):
-            continue
-        advice = f"set {', '.join(paths)}" if paths else "it has no effect"
-        warn(f"{name}: the top-level key {key} is deprecated; {advice}")
-        value = result.pop(key)
-        for path in paths:
-            schema.put(moved, path, value)
-    for key, block in moved.items():
-        # The schema merges repeated blocks in order.
-        given: Any = result.get(key, [])
-        result[key] = [block, *schema.as_list(given)]
-    return result
+    """Return a configuration file's values with the deprecated keys renamed."""
+    return deprecated_keys.upgraded(values, name, warn, _KEYS)

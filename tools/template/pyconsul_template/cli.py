@@ -122,8 +122,10 @@ def _render(call: ToolArguments) -> int:
         ):
             return settings  # The rollout can choose earlier texts.
         # Report an invalid template before anything is stopped or started.
-        for plan in settings.templates:
+        for count, plan in enumerate(settings.templates, 1):
             open_template(plan.source, Source(NoData()))
+            if count % 100 == 0:
+                gc.collect(0)  # ``loading`` would keep the discarded templates forever.
         return settings
 
     try:

@@ -8,7 +8,8 @@ from urllib.parse import unquote, urlsplit
 
 from pyconsul_client import process
 from pyconsul_client.errors import ClientError, TransportError, reason_of
-from pyconsul_client.http.responses import Response
+from pyconsul_client.http.asyncio_connection import KeepAliveConnection
+from pyconsul_client.http.responses import MAX_BODY, Response
 from pyconsul_client.options import resolve
 from pyconsul_client.records import AgentService, HealthCheck
 from pyconsul_client.transport import HttpTransport
@@ -34,9 +35,9 @@ async def probe(block: ProbeBlock) -> str:
                 writer.close()
             kind = "HTTP"
             if block.http:
-                status = (await get_url(block.http, PROBE_TIMEOUT_S)).status
-                if not 200 <= status < 300:
-                    return f"the HTTP probe got status {status}"
+                response = await get_url(block.http, PROBE_TIMEOUT_S, keeps_body=False)
+                if not 200 <= response.status < 300:
+                    return f"the HTTP probe got status {response.status}"
             kind = "command"
             if block.command:
                 argv = Program.of(block.command).argv
@@ -53,16 +54,31 @@ async def probe(block: ProbeBlock) -> str:
     return ""
 
 
+class _BoundedTransport(HttpTransport):
+    """A transport whose connections limit or discard a body while they read it."""
+
+    max_body: int = MAX_BODY
+    keeps_body = True
+
+    def connection(self) -> KeepAliveConnection:
+        connection = super().connection()
+        connection.max_body, connection.keeps_body = self.max_body, self.keeps_body
+        return connection
+
+
 async def get_url(
     url: str,
     timeout_s: float,
     *,
     ca_file: str = "",
     headers: Mapping[str, str] | None = None,
+    max_body: int = MAX_BODY,
+    keeps_body: bool = True,
 ) -> Response:
     """Fetch a URL of a server other than Consul; raises ClientError.
 
-    The request uses no proxy, and follows redirects only within the origin.
+    The request uses no proxy, and follows redirects only within the origin. It fails
+    as soon as more than ``max_body`` bytes have arrived.
     """
     parts = urlsplit(url)
     target = parts.path or "/"
@@ -73,7 +89,8 @@ async def get_url(
     options = resolve({}, address=f"{parts.scheme}://{host}", ca_file=ca_file)
     if parts.username is not None:
         options.auth = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-    transport = HttpTransport(options, http2=False)
+    transport = _BoundedTransport(options, http2=False)
+    transport.max_body, transport.keeps_body = max_body, keeps_body
     try:
         return await transport.request("GET", target, headers=headers, within=timeout_s)
     except TransportError as error:

@@ -51,15 +51,16 @@ class GoTemplate(CompiledTemplate):
             execute=self._execute,
             modifications=self._modifications,
         )
-        functions = self._functions = function_table(self._environment)
+        # The table is large, so only the functions that the template calls are kept.
+        functions = function_table(self._environment)
         self._program = self._compiled(functions)
         self._bodies = self._loaded(self._program, functions)
 
-    def _parsed(self, text: str) -> Tree:
+    def _parsed(self, text: str, functions: Mapping[str, Function]) -> Tree:
         left = self.source.left_delimiter or "{{"
         right = self.source.right_delimiter or "}}"
         try:
-            return parse(text, self._functions, left, right)
+            return parse(text, functions, left, right)
         except GoSyntaxError as error:
             raise TemplateError(self._label, error.line, error.text) from error
 
@@ -67,12 +68,13 @@ class GoTemplate(CompiledTemplate):
         """Return the template errors that can be found without data."""
         from pyconsul_template.ctmpl.lint import find_errors
 
+        functions = function_table(self._environment)
         unavailable = {
             name: function.apply.reason
-            for name, function in self._functions.items()
+            for name, function in functions.items()
             if isinstance(function.apply, UnavailableFunction)
         }
-        errors = find_errors(self._parsed(self._text(_decode)), unavailable)
+        errors = find_errors(self._parsed(self._text(_decode), functions), unavailable)
         return [TemplateError(self._label, *error) for error in errors]
 
     def _compiled(self, functions: Mapping[str, Function]) -> Program:
@@ -83,7 +85,7 @@ class GoTemplate(CompiledTemplate):
         known = _programs.get(key)
         if known is not None:
             return known
-        tree = self._parsed(text)
+        tree = self._parsed(text, functions)
         try:
             program = compile_tree(tree, functions, strict=strict)
         except (RecursionError, SyntaxError, MemoryError) as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from pyconsul_client.errors import ApiError, OptionsError, ProtocolError
+from pyconsul_client.errors import ApiError, OptionsError
 from pyconsul_client.options import resolve
 from pyconsul_client.queries import Query
 from pyconsul_support.limits import Limit
@@ -36,13 +36,11 @@ class UrlProvider(PollingProvider):
 
 
 async def _fetch(url: str) -> bytes:
-    response = await get_url(url, FETCH_S)
+    response = await get_url(url, FETCH_S, max_body=RESPONSE_BYTES_MAX)
     if response.status != 200:
         raise ApiError(
             response.status, f"{redact_url(url)} returned status {response.status}"
         )
-    if len(response.body) > RESPONSE_BYTES_MAX:
-        raise ProtocolError(f"{redact_url(url)}: over {RESPONSE_BYTES_MAX} bytes")
     return response.body
 
 

@@ -142,10 +142,11 @@ class QueryTracker:
         """Return the list that a provider has for a query, or ``PENDING``."""
         return self._fetch(query, or_empty_list)
 
-    def table(self) -> Mapping[str, Callable[..., Any]]:
-        """Return the lookup functions: the public methods that subclasses add."""
-        added = set(dir(type(self))).difference(dir(QueryTracker))
-        return {name: getattr(self, name) for name in sorted(added) if name[0] != "_"}
+    @classmethod
+    def names(cls) -> list[str]:
+        """Return the lookups' names: the public methods that subclasses add."""
+        added = set(dir(cls)).difference(dir(QueryTracker))
+        return [name for name in sorted(added) if name[0] != "_"]
 
     def error(
         self, error: Exception, path: str, line: int | None, text: str

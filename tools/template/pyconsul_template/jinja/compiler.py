@@ -73,7 +73,9 @@ class TemplateCompiler(CodeGenerator):
         """Compile one file."""
         idioms.rewrite(node)
         self._bound = bound_names([node])
-        self._functions = self.environment.globals.keys() - self._bound
+        environment: Any = self.environment  # Its module imports this one.
+        names: set[str] = {*environment.functions.names(), *environment.globals}
+        self._functions = names - self._bound
         self._loops: list[nodes.For] = []
         self._guards = 0
         self._is_pure = False

@@ -30,7 +30,11 @@ from pyconsul_template.data.records import Row, spellings
 from pyconsul_template.jinja import builtins, header
 from pyconsul_template.jinja.compiler import FIELDS, RECORDS, TemplateCompiler
 from pyconsul_template.jinja.effects import MODIFYING_METHODS, walk
-from pyconsul_template.jinja.functions import CallRequired, Table, not_called_error
+from pyconsul_template.jinja.functions import (
+    CallRequired,
+    TemplateFunctions,
+    not_called_error,
+)
 from pyconsul_template.jinja.hints import variable_hint
 from pyconsul_template.jinja.loop_cache import LoopCache
 
@@ -110,6 +114,19 @@ class _MemoryBytecodeCache(BytecodeCache):
 _compiled: dict[tuple[str, str, str], Any] = {}
 
 
+class _Context(Context):
+    """The variables of a render, which can shadow the template's functions."""
+
+    def resolve_or_missing(self, key: str) -> Any:
+        """Return a variable, or else a function, or else ``missing``."""
+        if key in self.vars:
+            return self.vars[key]
+        if key in self.parent:
+            return self.parent[key]
+        functions = cast("TemplateEnvironment", self.environment).functions
+        return functions.find(key, missing)
+
+
 class TemplateEnvironment(SandboxedEnvironment):
     """The sandboxed Jinja2 environment in which one template runs.
 
@@ -118,6 +135,7 @@ class TemplateEnvironment(SandboxedEnvironment):
     """
 
     code_generator_class = TemplateCompiler
+    context_class = _Context
     intercepted_binops = frozenset("+")
     concat = staticmethod(joined)  # pyright: ignore[reportAssignmentType]
     pending = PENDING
@@ -127,6 +145,7 @@ class TemplateEnvironment(SandboxedEnvironment):
     def __init__(
         self,
         tracker: QueryTracker,
+        functions: TemplateFunctions,
         modifications: Modifications,
         modifies_outer_values: Callable[[], bool],
         **options: Any,
@@ -150,21 +169,12 @@ class TemplateEnvironment(SandboxedEnvironment):
         self.blocks = BlockCache(tracker)
         self.loop_cache = LoopCache()
         """The cached output of loops over lookups."""
-        self.own: frozenset[int] = frozenset()
+        self.functions = functions
+        self.globals.clear()  # ``functions`` has Jinja2's own functions.
+        self.own = functions.ids
         """The ``id()`` values of trusted functions that bypass the sandbox's call
         check.
         """
-
-    def add(self, functions: Table) -> None:
-        """Register trusted functions, which templates call without sandbox checks."""
-        # A replaced function would be freed, and another object could get its ID.
-        new = {
-            n: f
-            for n, f in functions.items()
-            if id(self.globals.get(n)) not in self.own
-        }
-        self.globals.update(new)
-        self.own |= set(map(id, new.values()))
 
     def begin(self) -> None:
         """Start a render, in which each imported file runs again."""

@@ -9,8 +9,8 @@ be true.
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Callable, Mapping
-from functools import lru_cache, partial
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, lru_cache, partial
 from typing import Any
 
 from jinja2 import TemplateRuntimeError
@@ -67,12 +67,70 @@ def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
     """
     table: dict[str, Callable[..., Any]] = {}
     for name, function in functions.items():
-        names = {name, camel_case(name)}
-        names |= {known for known, own in SPELLINGS.items() if own == name}
+        names = _spellings(name)
         if any(fnmatch.fnmatchcase(n, p) for n in names for p in denied):
             function = _denied_function(name)
         table |= dict.fromkeys(names, function)
     return table
+
+
+@cache
+def _spellings(name: str) -> frozenset[str]:
+    others = (known for known, own in SPELLINGS.items() if own == name)
+    return frozenset((name, camel_case(name), *others))
+
+
+def by_spelling(names: Iterable[str]) -> dict[str, str]:
+    """Map each spelling of the functions' names to its snake_case name."""
+    return {spelling: name for name in names for spelling in _spellings(name)}
+
+
+class TemplateFunctions:
+    """The functions of one template, each of which is prepared on its first use.
+
+    A table of all functions would take most of a small template's memory. ``create``
+    returns a function that is bound to the template, for a value of ``bound``.
+    """
+
+    def __init__(
+        self,
+        bound: Mapping[str, str],
+        create: Callable[[str], Callable[..., Any]],
+        denied: tuple[str, ...],
+    ) -> None:
+        self._shared = shared(denied)[0]
+        self._bound, self._create, self._denied = bound, create, denied
+        self._used: dict[str, Callable[..., Any]] = {}
+        self.ids: set[int] = set()
+        """The ``id()`` of each function that ``find`` has returned."""
+
+    def names(self) -> set[str]:
+        """Return the names of all functions."""
+        return {*self._shared, *self._bound, *self._used}
+
+    def add(self, functions: Table) -> None:
+        """Add optional functions, except under names that are taken."""
+        for name, function in functions.items():
+            if name not in self._shared and name not in self._bound:
+                self._keep(name, function)
+
+    def find(self, name: str, default: Any) -> Any:
+        """Return the function with this name, or ``default``."""
+        function = self._used.get(name)
+        if function is not None:
+            return function
+        if name in self._shared:
+            return self._keep(name, self._shared[name])
+        if own := self._bound.get(name):
+            table = with_aliases({own: self._create(own)}, self._denied)
+            return self._keep(name, require_calls(table)[name])
+        return default
+
+    def _keep(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        # A replaced function would be freed, and another object could get its ID.
+        function = self._used.setdefault(name, function)
+        self.ids.add(id(function))
+        return function
 
 
 @lru_cache(16)

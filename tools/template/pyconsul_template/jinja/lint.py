@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
-from jinja2 import Environment, nodes
+from jinja2 import nodes
 from msgspec import Struct
 
 from pyconsul_template.data.lookup_types import (
@@ -21,6 +21,7 @@ from pyconsul_template.data.lookup_types import (
 )
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.jinja.effects import assigned_names, bound_names, walk
+from pyconsul_template.jinja.environment import TemplateEnvironment
 from pyconsul_template.jinja.files import TemplateFiles
 from pyconsul_template.jinja.functions import not_called_error
 from pyconsul_template.jinja.names import (
@@ -53,11 +54,11 @@ Scope: TypeAlias = dict[str, Kind]
 
 
 def find_errors(
-    files: TemplateFiles, environment: Environment, variables: Iterable[str]
+    files: TemplateFiles, environment: TemplateEnvironment, variables: Iterable[str]
 ) -> Iterator[TemplateError]:
     """Check the files of a template, which gets ``variables`` from the tool."""
-    names = environment.globals
-    functions = {name for name in names if callable(names[name])}
+    functions = environment.functions.names()
+    names = functions | environment.globals.keys()
     optional = optional_names(files.trees.values(), functions)
     bound = {path: bound_names([tree]) for path, tree in files.trees.items()}
     has_unknown_parent = any(isinstance(n, nodes.Extends) for n in files.computed)

@@ -1,6 +1,6 @@
 """Functions and filters that are registered only if a Jinja2 template mentions them.
 
-Every name in an environment adds a small cost to each render, so these names are added
+Every name in an environment takes memory for each template, so these names are added
 only to templates whose text contains them.
 """
 

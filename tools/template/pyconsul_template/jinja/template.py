@@ -48,7 +48,13 @@ from pyconsul_template.jinja import ansible
 from pyconsul_template.jinja.effects import modifies_outer_values
 from pyconsul_template.jinja.environment import TemplateEnvironment
 from pyconsul_template.jinja.files import TemplateFiles
-from pyconsul_template.jinja.functions import Table, require_calls, shared, with_aliases
+from pyconsul_template.jinja.functions import (
+    TemplateFunctions,
+    by_spelling,
+    require_calls,
+    shared,
+    with_aliases,
+)
 from pyconsul_template.jinja.go_functions import (
     Writes,
 )
@@ -58,6 +64,9 @@ from pyconsul_template.jinja.on_demand import named_in
 from pyconsul_template.jinja.sprig import sprigs_in
 from pyconsul_template.settings.plans import TemplateSource
 
+_WRITE = "write_to_file"
+_BOUND = by_spelling([*AllLookups.names(), _WRITE])
+"""The functions that use the state of one template."""
 _UNKNOWN = re.compile(r"(?:No (?:filter|test) named|Encountered unknown tag) '(.+?)'")
 
 
@@ -116,11 +125,15 @@ class Template(CompiledTemplate):
         self._writes = Writes(source.file_root or source.destination_root)
         self._name = self._label if source.path is None else source.path.name
         self._has_outer_effects: bool | None = None
-        table = {n: self._modifications.lookup(f) for n, f in lookups.table().items()}
-        self._environment = self._make_environment(table)
+        self._environment = self._make_environment()
         self._template = self._load()
 
-    def _make_environment(self, lookups: Table) -> TemplateEnvironment:
+    def _bound_function(self, name: str) -> Callable[..., Any]:
+        if name == _WRITE:
+            return propagate_pending(self._writes.write_to_file)
+        return self._modifications.lookup(getattr(self._lookups, name))
+
+    def _make_environment(self) -> TemplateEnvironment:
         source = self.source
         options: dict[str, Any] = {
             "variable_start_string": source.left_delimiter,
@@ -133,6 +146,7 @@ class Template(CompiledTemplate):
             options |= header_options(self._text(decoded))
             environment = TemplateEnvironment(
                 self._lookups,
+                TemplateFunctions(_BOUND, self._bound_function, source.denied),
                 self._modifications,
                 self._modifies_outer_values,
                 **options,
@@ -141,17 +155,11 @@ class Template(CompiledTemplate):
             raise TemplateError(self._label, 1, str(error)) from error
         environment.loader = self._files = _Loader(source, self._label, self._use)
         environment.is_lenient = not source.error_on_missing_key
-        functions, filters = shared(source.denied)
-        environment.add(functions)
-        write = {"write_to_file": propagate_pending(self._writes.write_to_file)}
-        environment.add(
-            require_calls(with_aliases({**lookups, **write}, source.denied))
-        )
         names: dict[str, Any] = {"scratch": self._scratch}
         environment.globals.update(names)
-        environment.filters.update(filters)
+        environment.filters.update(shared(source.denied)[1])
         piped = with_aliases(
-            {name: lookups[name] for name in LOOKUP_FILTERS}, source.denied
+            {name: self._bound_function(name) for name in LOOKUP_FILTERS}, source.denied
         )
         environment.filters.update(piped)
         own = balancers.Balancers(self._lookups).filters()
@@ -169,7 +177,8 @@ class Template(CompiledTemplate):
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
         denied = self.source.denied
-        self._environment.add(require_calls(with_aliases(sprigs | functions, denied)))
+        optional = with_aliases(sprigs | functions, denied)
+        self._environment.functions.add(require_calls(optional))
         self._environment.filters.update(with_aliases(filters, denied))
         ansible.register(self._environment, text, self._generated, denied)
 

@@ -17,6 +17,7 @@ from pyconsul_support.settings import schema
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings import vault_agent
 from pyconsul_template.settings.schema import Decimal, FileConfig
+from pyconsul_toolkit import deprecated_keys
 
 if TYPE_CHECKING:
     from pyconsul_support.settings.schema import Values
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 KEYS = FileConfig.keys
 SUFFIXES = (*directories.SUFFIXES, ".conf", ".cfg")
 """Suffixes of the files that must be valid if they are in a directory."""
+_DEPRECATED = {"consul": ("consul.address",)}
+"""consul-template 0.42 accepts only this one of its early keys (observed)."""
 _DECIMAL = re.compile(r"\bperms\s*[=:]\s*([1-9]\d*)\b")
 
 
@@ -65,14 +68,17 @@ def _is_required(path: str) -> bool:
     return path.lower().endswith(SUFFIXES) and directories.is_likely(path)
 
 
-def normalize_values(values: Values, text: str, name: str) -> Values:
+def normalize_values(
+    values: Values, text: str, name: str, warn: Callable[[str], object] = lambda _: None
+) -> Values:
     """Convert the parsed values of a configuration file to the form of the schema.
 
     Named ``exec "name"`` blocks are moved to the key ``execs``. Numeric ``perms``
     values are converted back to octal digits, because HCL and YAML parse ``0644`` as
-    the number 420.
+    the number 420. ``warn`` gets a message for each deprecated key.
     """
     values = vault_agent.translate(values, name)
+    values = deprecated_keys.upgraded(values, name, warn, _DEPRECATED)
     if not (text.lstrip().startswith("{") or name.lower().endswith(".toml")):
         _write_octal(values, set(_DECIMAL.findall(text)))
     parts = _blocks(values.get("exec"))

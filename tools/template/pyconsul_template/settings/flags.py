@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -120,13 +121,13 @@ def settings_of(
     """
     environ = os.environ if environ is None else environ
     paths = call.many("config")
-    skipped: list[str] = []
+    warnings: list[str] = []
     values = common.load(
-        all_files(paths, skipped.append),
+        all_files(paths, warnings.append),
         environ,
         _flag_values(call),
         KEYS,
-        normalize_values,
+        partial(normalize_values, warn=warnings.append),
     )
     fatal = "template-error-fatal" in call.given
     settings = build(
@@ -138,7 +139,7 @@ def settings_of(
         error_fatal=call.switch("template-error-fatal") if fatal else None,
     )
     settings.config_paths = tuple(paths)
-    settings.warnings = (*skipped, *settings.warnings)
+    settings.warnings = (*dict.fromkeys(warnings), *settings.warnings)
     if data := call.text("data"):
         settings.data = Path(data)
     settings.records_secrets = call.switch("record-secrets")
