@@ -77,6 +77,7 @@ from pyconsul_support.formats.pyregex import PythonRegex
 from pyconsul_support.formats.yaml_load import YamlError, parse_yaml
 from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.errors import RemoteProtocolError
+from pyconsul_template.actions.haproxy import certificates, patterns
 from pyconsul_template.actions.haproxy import plan as haproxy_plan
 from pyconsul_template.actions.haproxy.diff import Outline, changed_backends
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
@@ -434,6 +435,24 @@ def _text_parsers() -> dict[str, Parser]:
             ],
             limited_by="template_output_bytes",
             is_on_loop=False,
+        ),
+        "haproxy map": Parser(
+            modules="haproxy/patterns",
+            parse=lambda data: patterns.parse_entries("map", data),
+            errors=(ReloadRequiredError,),
+            samples=[b"# a\n  b\tc d \r\n\n\xc3\xa9 #"],
+            largest=[lambda: b"a b\n" * 50_000],
+            beyond=[(lambda: bytes(patterns.FILE_BYTES_MAX + 1), "exceeds")],
+            is_on_loop=False,
+            cpu_s=0.5,
+        ),
+        "haproxy certificate": Parser(
+            modules="haproxy/certificates",
+            parse=certificates.fingerprint,
+            errors=(ReloadRequiredError,),
+            samples=[b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"],
+            largest=[lambda: b"-----BEGIN CERTIFICATE-----\n" * 500],
+            limited_by="template_haproxy_certificate_bytes",
         ),
         "go template": Parser(
             modules="ctmpl/lexer ctmpl/parser",

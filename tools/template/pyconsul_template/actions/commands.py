@@ -90,6 +90,7 @@ class Commands:
     def __init__(self, settings: Settings) -> None:
         self._environment = server_environment(settings)
         self._once = settings.once
+        self._sockets = {(p.command, p.haproxy) for p in settings.templates}
         self._due: dict[Command, _ScheduledCommand] = {}
         self._rolled_back: dict[Command, set[str]] = {}
         """The destinations that are out of date because of each command's rollback."""
@@ -136,6 +137,12 @@ class Commands:
     def unapplied(self) -> list[Change]:
         """Return the changes whose command is due or has failed."""
         return [change for due in self._due.values() for change in due.files.values()]
+
+    def due_now(self) -> list[TemplatePlan]:
+        """Return the templates whose command is not waiting for a retry."""
+        now = anyio.current_time()
+        ready = (due for due in self._due.values() if due.at <= now)
+        return [change.plan for due in ready for change in due.files.values()]
 
     def forget_rollback(self, plan: TemplatePlan) -> None:
         """Record that a template's files match its data, so a rollback has ended."""
@@ -249,8 +256,10 @@ class Commands:
 
     async def _execute(self, command: Command, due: _ScheduledCommand) -> None:
         environment = self._environment_of(due.plan, list(due.files))
+        # The command also reloads HAProxy if it runs for a file without the socket.
+        sockets = {address for own, address in self._sockets if own == command}
         async with AsyncExitStack() as reloads:
-            for address in {c.plan.haproxy for c in due.files.values()} - {""}:
+            for address in sockets - {""}:
                 await reloads.enter_async_context(self.haproxy(address).reload())
             if self.on_reload is not None:
                 await self.on_reload(str(command), 0, [*map(str, due.files)])

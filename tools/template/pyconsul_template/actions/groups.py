@@ -53,11 +53,8 @@ class Groups:
         name = change.plan.group
         if not name:
             return False
-        group = self._plans[name]
-        if name not in self._held:
-            self._held[name] = _Deferred(Quiescence(group.members, group.window_s))
+        self.touch(name, now)
         held = self._held[name]
-        held.quiet.changed(now)
         path = change.target.path
         before = held.changes.get(path)
         if before is not None:
@@ -68,9 +65,25 @@ class Groups:
         held.changes[path] = replace(change, plan=plan)
         return True
 
+    def touch(self, name: str, now: float) -> None:
+        """Restart the quiet period of a group, if ``name`` is not empty."""
+        if group := self._plans.get(name):
+            if name not in self._held:
+                self._held[name] = _Deferred(Quiescence(group.members, group.window_s))
+            self._held[name].quiet.changed(now)
+
+    def is_due(self, name: str, timers: Timers, now: float) -> bool:
+        """Return whether the group ``name``, if there is one, has stopped waiting."""
+        at = self._release_at(name, timers) if name in self._held else now
+        return at is not None and at <= now
+
     def is_pending(self, name: str) -> bool:
         """Return whether the notify group ``name`` has commands waiting to run."""
-        return name in self._held
+        return name in self._held and bool(self._held[name].changes)
+
+    def unapplied(self) -> list[Change]:
+        """Return the file changes whose commands are postponed."""
+        return [c for group in self._held.values() for c in group.changes.values()]
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
         """Remove and return the file changes whose postponed commands must run now.
@@ -81,15 +94,14 @@ class Groups:
         """
         changes: list[Change] = []
         for name in list(self._held):
-            at = self._release_at(name, timers)
-            if at is not None and at <= now:
+            if self.is_due(name, timers, now):
                 changes += self._held.pop(name).changes.values()
         return changes
 
     def release_all(self) -> list[Change]:
         """Return all delayed file changes, so their commands can run at shutdown."""
-        held, self._held = self._held, {}
-        return [change for group in held.values() for change in group.changes.values()]
+        changes, self._held = self.unapplied(), {}
+        return changes
 
     def next_timer(self, timers: Timers) -> float | None:
         """Return the earliest time at which postponed template commands can run.

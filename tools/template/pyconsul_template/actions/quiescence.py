@@ -25,6 +25,10 @@ class Timers(Protocol):
         """Return when a template's next render is due, or ``None`` if none is."""
         ...
 
+    def is_rendering(self, index: int) -> bool:
+        """Return whether a render is scheduled, or is waiting for first results."""
+        ...
+
     def all_rendered(self) -> bool:
         """Return whether every template has been rendered completely at least once."""
         ...

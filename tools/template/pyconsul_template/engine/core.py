@@ -176,6 +176,10 @@ class Engine(Generic[Q]):
         """
         return self._templates[index].due_at() if index in self._changed else None
 
+    def is_rendering(self, index: int) -> bool:
+        """Return whether a render is scheduled, or is waiting for first results."""
+        return index in self._changed or bool(self._templates[index].in_flight)
+
     def all_rendered(self) -> bool:
         """Return whether every template has been rendered completely at least once."""
         return self._unrendered == 0

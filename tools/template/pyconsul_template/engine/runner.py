@@ -95,7 +95,7 @@ class Runner:
         self._templates: list[AnyTemplate] = []
         self.engine: Engine[Entry] = Engine([], 0.0)
         self.states = [TemplateState(plan) for plan in settings.templates]
-        self.delivery = Delivery(settings, self.states, print_dry)
+        self.delivery = Delivery(settings, self.states, print_dry, self._wake_up)
         self.delivery.commands.gate.on_open = self._wake_up
         self._files = WatchedFiles()
         self._changed_files: set[Path] = set()
@@ -298,7 +298,7 @@ class Runner:
             raise
         finally:
             with anyio.CancelScope(shield=True):
-                await self.delivery.commands.aclose()
+                await self.delivery.aclose()
 
     async def _loop(self) -> None:
         while True:

@@ -42,7 +42,8 @@ class Trial:
         for index, before in self._before.items():
             state = runner.states[index]
             if state.renders != before.renders and not runner.is_passing:
-                if state.error:
+                is_idle = runner.delivery.is_idle(runner.engine)
+                if state.error or (state.check_error and is_idle):
                     return "a template failed to render, or its output was rejected"
                 if runner.engine.lacks_data(index):
                     return "a template needs data that does not exist"

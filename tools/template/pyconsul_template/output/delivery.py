@@ -45,6 +45,7 @@ from pyconsul_template.settings.plans import (
 
 if TYPE_CHECKING:
     from pyconsul_template.output.for_each import Ledger
+    from pyconsul_template.output.haproxy.updates import HaproxyUpdates
 
 log = logging.getLogger("pyconsul_template")
 
@@ -61,10 +62,12 @@ class Delivery:
         settings: Settings,
         states: Sequence[TemplateState],
         print_dry: Callable[[str], None],
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the file writer, the output buffers and the command scheduler.
 
-        ``states`` holds each template's status, in configuration order.
+        ``states`` holds each template's status, in configuration order. ``wake``
+        requests a render pass.
         """
         self._settings = settings
         self._states = states
@@ -72,7 +75,7 @@ class Delivery:
         self.commands = Commands(settings)
         self.writer = Writer(settings, self.commands, print_dry)
         self.variables = Variables(settings, states)
-        self._groups = Groups(settings.groups, once=settings.once)
+        self.groups = Groups(settings.groups, once=settings.once)
         self._atomic_dirs = AtomicDirs(settings, states, self.commands)
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
@@ -82,6 +85,13 @@ class Delivery:
         self._child_quiescence = Quiescence(dict(enumerate(settings.templates)))
         self._children_started = False
         """Whether the children have received the initial output."""
+        self._haproxy: HaproxyUpdates | None = None
+        if any(plan.haproxy for plan in settings.templates):
+            from pyconsul_template.output.haproxy import updates
+
+            self._haproxy = updates.HaproxyUpdates(
+                settings, states, self, self.writer, wake
+            )
 
     def inherit_commands(self, last: Delivery) -> None:
         """Schedule the commands that had not succeeded before a reload.
@@ -100,6 +110,8 @@ class Delivery:
             plan = replace(plan, rolls_back=False)  # The previous file was not saved.
             self.commands.add(replace(change, plan=plan), last.command_error(old))
         self.commands.inherit(last.commands)
+        if self._haproxy and last._haproxy:
+            self._haproxy.inherit(last._haproxy)
 
     def _resume_command(self, plan: TemplatePlan) -> None:
         """Schedule a template's command if it had not succeeded before a restart."""
@@ -108,10 +120,10 @@ class Delivery:
             return
         if all(
             c.plan.destination != plan.destination for c in self.commands.unapplied()
-        ):
+        ) and not (self._haproxy and self._haproxy.resume(plan)):
             log.warning("%s: resuming the pending command", plan.destination)
             plan = replace(plan, rolls_back=False, child_action=NONE)
-            self._changed(Change(plan, target, lambda: None, is_resumed=True))
+            self.changed(Change(plan, target, lambda: None, is_resumed=True))
 
     def command_error(self, plan: TemplatePlan) -> str:
         """Return why the command of a template or its ``atomic_dir`` failed, if so."""
@@ -146,20 +158,20 @@ class Delivery:
             return
         pending_marker.create(plan)
         try:
-            while changes and await self._update_haproxy(index, changes[0]):
-                del changes[0]
-            if not changes:
-                pending_marker.remove(plan)
+            if self._haproxy:
+                await self._haproxy.accept(state, changes)
         finally:  # The files are written, even if a reload interrupts the update.
             for change in changes:
-                self._changed(change)
+                self.changed(change)
 
-    def _changed(self, change: Change) -> None:
-        self._queue_child_action(change)
-        if not self._groups.accept(change, anyio.current_time()):
+    def changed(self, change: Change) -> None:
+        """Schedule the command and the child action for a changed file."""
+        self.queue_child_action(change)
+        if not self.groups.accept(change, anyio.current_time()):
             self.commands.add(change)
 
-    def _queue_child_action(self, change: Change) -> None:
+    def queue_child_action(self, change: Change) -> None:
+        """Schedule the reload or restart of the children for a changed file."""
         if change.plan.child_action != NONE:
             self.child_action = strongest({self.child_action, change.plan.child_action})
             self._child_quiescence.changed(anyio.current_time())
@@ -184,6 +196,8 @@ class Delivery:
         if isinstance(made, RenderedFiles):
             return await self._deliver_items(output, made)
         file = self.writer.compare(state, plan.target, made.content, made.writes)
+        if file and self._haproxy and plan.servers_before_check:
+            return await self._haproxy.write(state, file)
         return await self.writer.write(state, [file], ()) if file else []
 
     async def _deliver_items(self, output: Output, made: RenderedFiles) -> list[Change]:
@@ -215,53 +229,31 @@ class Delivery:
             ledger.save(made.names)
         return changes
 
-    async def _update_haproxy(self, index: int, change: Change) -> bool:
-        """Try to apply a changed HAProxy configuration through the stats socket.
+    def unapplied(self) -> list[Change]:
+        """Return the changes whose command is postponed, due or has failed."""
+        return self.groups.unapplied() + self.commands.unapplied()
 
-        Returns ``True`` on success. Returns ``False`` if the template's command must
-        run instead.
-        """
-        plan, state = change.plan, self._states[index]
-        if change.contents is None:
-            return False
-        from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+    def relies_on_child(self, plan: TemplatePlan) -> bool:
+        """Return whether a template has no command, but there are children."""
+        return plan.command is None and bool(self._settings.children)
 
-        haproxy = self.commands.haproxy(plan.haproxy)
-        is_child = plan.command is None and bool(self._settings.children)
-        is_pending = (
-            self._groups.is_pending(plan.group)
-            or self.commands.is_pending(plan.command)
-            or (is_child and (self.child_action != NONE or not self._children_started))
-        )
-        try:
-            if is_pending:
-                raise ReloadRequiredError("pending", "a reload was already pending")
-            count = await haproxy.apply(change.target.path, *change.contents)
-        except ReloadRequiredError as error:
-            counts, reason = state.haproxy_reloads, error.reason
-            counts[reason] = counts.get(reason, 0) + 1
-            # HAProxy's replies can quote the file.
-            is_hidden = state.has_secrets and reason != "socket"
-            text = state.haproxy_reload_reason = reason if is_hidden else str(error)
-            report = log.warning if error.is_failure else log.info
-            report("haproxy at %s: %s; falling back to a reload", plan.haproxy, text)
-            if is_child and plan.child_action != NONE and not is_pending:
-                async with haproxy.reload():
-                    pass  # The child gets its signal after this pass.
-            return False
-        state.runtime_updates += 1
-        log.info(
-            "haproxy at %s: updated with %d commands, no reload", plan.haproxy, count
-        )
-        return True
+    def is_child_pending(self, plan: TemplatePlan) -> bool:
+        """Return whether a template relies on a child that will start or reload."""
+        is_pending = self.child_action != NONE or not self._children_started
+        return is_pending and self.relies_on_child(plan)
 
     async def release(self, timers: Timers) -> None:
         """Apply buffered output that has stabilized, and run the scheduled commands."""
         self.variables.release(timers, anyio.current_time())
-        for holder in (self._atomic_dirs, self._groups):
-            for change in await holder.release(timers, anyio.current_time()):
-                self._queue_child_action(change)
+        now = anyio.current_time()
+        if self._haproxy:
+            await self._haproxy.release(timers, now)
+        for holder in (self._atomic_dirs, self.groups):
+            for change in await holder.release(timers, now):
+                self.queue_child_action(change)
                 self.commands.add(change)
+        if self._haproxy:
+            await self._haproxy.before_reload()
         await self.commands.run()
 
     def next_timer(self, timers: Timers) -> float | None:
@@ -269,7 +261,11 @@ class Delivery:
 
         Returns ``None`` if nothing is scheduled.
         """
-        holders = self.variables, self._atomic_dirs, self._groups
+        times = self._next_output(timers), self._haproxy and self._haproxy.next_timer()
+        return min((at for at in times if at is not None), default=None)
+
+    def _next_output(self, timers: Timers) -> float | None:
+        holders = self.variables, self._atomic_dirs, self.groups
         times = [holder.next_timer(timers) for holder in holders]
         times.append(self.commands.next_retry())
         if self._children_started:
@@ -279,7 +275,8 @@ class Delivery:
     def is_idle(self, timers: Timers) -> bool:
         """Return whether no output, command or reload of the children is pending."""
         is_pending = self.commands.has_pending or self.child_action != NONE
-        return not is_pending and self.next_timer(timers) is None
+        is_pending |= self._haproxy is not None and self._haproxy.is_busy
+        return not is_pending and self._next_output(timers) is None
 
     def pop_child_action(self, timers: Timers) -> str | None:
         """Return the action that the child processes need after file changes, and clear
@@ -305,9 +302,17 @@ class Delivery:
 
         Their files have already been written.
         """
-        for change in self._groups.release_all():
+        if self._haproxy:
+            await self._haproxy.finish()
+        for change in self.groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)
+
+    async def aclose(self) -> None:
+        """Stop the background tasks."""
+        if self._haproxy:
+            await self._haproxy.aclose()
+        await self.commands.aclose()
 
 
 def _report_skipped(state: TemplateState, made: Rendered | RenderedFiles) -> None:

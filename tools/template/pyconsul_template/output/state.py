@@ -47,6 +47,10 @@ class TemplateState(Struct):
     haproxy_reloads: dict[str, int] = {}
     """The number of changes that the runtime API could not apply, by reason."""
     haproxy_reload_reason: str = ""
+    is_ahead: bool = False
+    """Whether the running HAProxy has, or might have, servers that the file lacks."""
+    check_error: str = ""
+    """Why the last background check or write of ``servers_before_check`` failed."""
     skipped: frozenset[str] = frozenset()
     """A warning for each unusable instance that the last render left out."""
     source_error: str = ""
@@ -57,6 +61,14 @@ class TemplateState(Struct):
     """
     has_secrets: bool = False
     """Whether the template reads secrets."""
+
+    @property
+    def problem(self) -> str:
+        """Why the destination is not up to date, or ``""``."""
+        error = self.error or self.check_error
+        if error and self.is_ahead:
+            return f"{error}; the running HAProxy is ahead of its file"
+        return error or self.source_error
 
     def visible_texts(self) -> dict[Path, bytes]:
         """Return the latest output of each file, for the ``/render`` endpoint.

@@ -83,6 +83,8 @@ class Writer:
         """
         plan = state.plan
         content = plan.output_rules.encoded(content)
+        # A key for HAProxy can also come from KV or a file.
+        state.has_secrets |= bool(plan.haproxy) and b"PRIVATE KEY-----" in content
         if self._settings.render_visibility != NO and target is not None:
             state.texts[target.path] = content
         current = None if target is None else read_current(target)
@@ -160,6 +162,19 @@ class Writer:
             log.info("removed %s: its item no longer exists", change.target.path)
         return changes + removals
 
+    async def replace(
+        self, state: TemplateState, target: Target, content: bytes
+    ) -> None:
+        """Check and write a file that needs no command.
+
+        Raises ``CommandError`` if the check fails, and ``OutputError``.
+        """
+        output = OutputFile(target, read_current(target), content, ())
+        with FileTransaction() as transaction:
+            await self._stage_and_check(transaction, state.plan, output)
+            transaction.commit()
+        _report(state, output)
+
     async def _stage(
         self,
         transaction: FileTransaction,
@@ -174,18 +189,8 @@ class Writer:
             paths = (write.path for write in output.writes)
             if plan.check is None or extra_paths.isdisjoint(paths):
                 return True
-        temporary = transaction.stage(target, output.content, output.current)
-        if plan.check is None:
-            return True
-        transaction.expose_new_files()
         try:
-            await self._commands.check(
-                replace(plan, target=target),
-                plan.check,
-                temporary,
-                target.path,
-                transaction.extra_files,
-            )
+            await self._stage_and_check(transaction, plan, output)
         except CommandError as error:
             state.fail(f"check {error}")
             reason = f"{target.path} was not updated: check {error}"
@@ -194,6 +199,21 @@ class Writer:
             log.error("%s", reason)
             return False
         return True
+
+    async def _stage_and_check(
+        self, transaction: FileTransaction, plan: TemplatePlan, output: OutputFile
+    ) -> None:
+        target = output.target
+        temporary = transaction.stage(target, output.content, output.current)
+        if plan.check is not None:
+            transaction.expose_new_files()
+            await self._commands.check(
+                replace(plan, target=target),
+                plan.check,
+                temporary,
+                target.path,
+                transaction.extra_files,
+            )
 
 
 def _report(state: TemplateState, output: OutputFile) -> Change:

@@ -45,7 +45,7 @@ def render_visibility(address: str, wanted: bool | None) -> str:
         path, host, _ = split_address(address)
     except ValueError:
         return NO  # The status server reports the invalid address.
-    return LOCAL if path or _is_loopback(host) else NO
+    return LOCAL if path or is_loopback(host) else NO
 
 
 def may_read(host: str, shown: str) -> bool:
@@ -59,12 +59,13 @@ def may_read(host: str, shown: str) -> bool:
     if shown != LOCAL or not host:
         return shown != NO
     try:
-        return _is_loopback(partition_host_port(host)[0])
+        return is_loopback(partition_host_port(host)[0])
     except ValueError:
         return False
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Return whether a host name or an IP address is that of the loopback interface."""
     if host == "localhost":
         return True
     import ipaddress  # Imported lazily to speed up startup.

@@ -230,6 +230,7 @@ def _plan(
         output_rules=_shape(where, block),
         group=notify,
         haproxy=haproxy,
+        servers_before_check=block.servers_before_check and not file.once,
         runs_at_start=block.run_at_start == "always",
         health=health(where, block.healthy or (group.healthy if group else None)),
         child_action=block.on_change,
@@ -267,6 +268,11 @@ def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:
             raise ConfigError(f"{where}: notify: {PREFIX} needs an address")
     if socket:
         check_address(where, socket)
+    if block.servers_before_check and not socket:
+        text = f"servers_before_check needs haproxy_socket or notify = {PREFIX}ADDRESS"
+        raise ConfigError(f"{where}: {text}")
+    if block.servers_before_check and block.for_each:
+        raise ConfigError(f"{where}: give either servers_before_check or for_each")
     return group, socket
 
 

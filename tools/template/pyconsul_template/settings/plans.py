@@ -197,6 +197,8 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
     """Whether the command runs at startup even if the file is already up to date."""
     haproxy: str = ""
     """The HAProxy stats socket for runtime updates that replace the command."""
+    servers_before_check: bool = False
+    """Whether changed servers reach HAProxy before ``check`` has accepted the file."""
     health: HealthPlan | None = None
     """The service or check that must pass after the command, before another runs."""
     child_action: str = RELOAD

@@ -246,7 +246,13 @@ class TemplateBlock(SourceBlock):
     haproxy_socket = field(
         text,
         "",
-        "Extension: HAProxy stats socket for updating servers without a reload.",
+        "Extension: HAProxy stats socket for updating servers, maps, ACL files and "
+        "certificates without a reload.",
+    )
+    servers_before_check = field(
+        boolean,
+        False,
+        "Extension: update HAProxy's servers first, and run check in the background.",
     )
     run_at_start = field(
         one_of("changed", "always"),

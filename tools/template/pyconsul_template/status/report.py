@@ -60,7 +60,7 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     writes: int
     written_at: float
     runtime_updates: int = 0
-    """The number of times that HAProxy's servers were updated without a reload."""
+    """The number of times that HAProxy was updated without a reload."""
     haproxy_reloads: dict[str, int] = {}
     """The number of changes that the runtime API could not apply, by reason."""
     haproxy_reload_reason: str = ""
@@ -197,7 +197,7 @@ def status_of(
             haproxy_reload_reason=state.haproxy_reload_reason,
             skipped_instances=sorted(state.skipped),
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
-            error=state.error or state.source_error,
+            error=state.problem,
             command=str(plan.command or ""),
             command_error=runner.delivery.command_error(plan),
             command_ran_at=commands.ran_at.get(plan.command, 0.0)

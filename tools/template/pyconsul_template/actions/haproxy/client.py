@@ -8,7 +8,7 @@ import re
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from pyconsul_template.actions.haproxy.connection import Worker
+from pyconsul_template.actions.haproxy.connection import Worker, pid_at
 from pyconsul_template.actions.haproxy.diff import Backend, Outline, changed_backends
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.included import earlier_files
@@ -51,7 +51,7 @@ class Haproxy:
         """
         with contextlib.suppress(ReloadRequiredError):
             await self._wait_for_reload()
-        worker = await self._worker()
+        worker = await pid_at(self._address)
         yield
         self._old_worker = worker
 
@@ -71,6 +71,11 @@ class Haproxy:
             count = await self._update(backends)
         self.resume()
         return count
+
+    async def worker(self) -> Worker:
+        """Return the worker for the next commands, after any reload has completed."""
+        await self._wait_for_reload()
+        return Worker(self._address)
 
     def resume(self) -> None:
         """Delete each removed server in the background, when it is no longer used."""
@@ -187,19 +192,12 @@ class Haproxy:
         try:
             async with asyncio.timeout(RELOAD_S):
                 while True:
-                    if await self._worker() not in (old, ""):
+                    if await pid_at(self._address) not in (old, ""):
                         return
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             text = f"no new process {RELOAD_S:g}s after its reload"
             raise ReloadRequiredError("state", text) from None
-
-    async def _worker(self) -> str:
-        """Return the PID of the responding worker, or ``""`` if none responds."""
-        worker = Worker(self._address)
-        with contextlib.suppress(ReloadRequiredError):
-            await worker.identify()
-        return worker.pid
 
 
 async def _connected(

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from pyconsul_support.platform.sockets import open_unix_connection
 from pyconsul_support.runtime.addresses import split_address
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.state import ServerState, parse_state
+from pyconsul_template.settings.addresses import is_loopback
 
 TIMEOUT_S = 5.0
 LINE_BYTES_MAX = 8000
 """The maximum bytes per command line, which fits into HAProxy's 16 kB buffer."""
 RESPONSE_BYTES_MAX = 32 * 1024 * 1024
+_SPECIAL = re.compile(r"[\\ \t;<]")
 
 
 class Worker:
@@ -32,6 +35,16 @@ class Worker:
     async def send(self, commands: Iterable[str]) -> str:
         """Run commands and return their responses."""
         return "".join([await self._send_line(line) for line in _lines(commands)])
+
+    async def send_payload(self, command: str, lines: Sequence[str]) -> str:
+        """Run a command with a payload, none of whose lines may be empty."""
+        return await self._send_line("\n".join((f";{command} <<", *lines, "")))
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the commands stay on this host."""
+        address = self._address
+        return address.startswith("/") or is_loopback(split_address(address)[1])
 
     async def identify(self) -> None:
         """Set ``pid`` and ``version``."""
@@ -82,13 +95,27 @@ class Worker:
         return response
 
 
+async def pid_at(address: str) -> str:
+    """Return the PID of the responding worker, or ``""`` if none responds."""
+    worker = Worker(address)
+    with contextlib.suppress(ReloadRequiredError):
+        await worker.identify()
+    return worker.pid
+
+
+def escape(text: str) -> str:
+    """Turn text without line breaks into one word of a command."""
+    return _SPECIAL.sub(r"\\\g<0>", text)
+
+
 def _lines(commands: Iterable[str]) -> Iterator[str]:
     """Join commands, each after a semicolon, into lines that fit HAProxy's buffer."""
-    line = ""
+    line, size = "", 0
     for command in commands:
-        if line and len(line) + len(command) >= LINE_BYTES_MAX:
+        added = len(command.encode()) + 1
+        if line and size + added > LINE_BYTES_MAX:
             yield line
-            line = ""
-        line += f";{command}"
+            line, size = "", 0
+        line, size = f"{line};{command}", size + added
     if line:
         yield line

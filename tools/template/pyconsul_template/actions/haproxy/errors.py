@@ -3,8 +3,9 @@
 from typing import Literal
 
 Reason = Literal[
-    "configuration", "server", "order", "size", "pending", "rejected", "state", "socket"
-]
+    "configuration", "server", "order", "size", "pending", "rejected", "state",
+    "socket", "content", "group", "command",
+]  # fmt: skip
 
 
 class ReloadRequiredError(Exception):
@@ -12,7 +13,7 @@ class ReloadRequiredError(Exception):
 
     def __init__(self, reason: Reason, text: str) -> None:
         super().__init__(text)
-        self.reason = reason
+        self.reason: Reason = reason
 
     @property
     def is_failure(self) -> bool:

@@ -1,0 +1,95 @@
+"""Replace a certificate and its private key in a running HAProxy, atomically.
+
+HAProxy has one certificate transaction, and version 2.6 writes a second certificate
+into it whatever its name. Each step is therefore verified before the next one. No error
+quotes the file or a reply, because a reply can repeat a line of the private key.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import os
+import re
+from pathlib import Path
+
+from pyconsul_support.limits import Limit
+from pyconsul_template.actions.haproxy.connection import Worker, escape
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+
+PEM_BYTES_MAX = Limit(14_000, "template_haproxy_certificate_bytes")
+"""Bytes in a certificate file for a runtime update; a larger file reloads HAProxy.
+
+The file and its command must fit into HAProxy's default buffer of 16 kB.
+"""
+_EXTRA_SUFFIXES = (".ocsp", ".issuer", ".sctl")
+"""HAProxy loads these files with a certificate, but only at its start."""
+_BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
+
+
+def fingerprint(content: bytes) -> str:
+    """Return the SHA-1 fingerprint of the first certificate, as HAProxy shows it."""
+    text, end, _ = content.partition(_BEGIN)[2].partition(_END)
+    with contextlib.suppress(ValueError):
+        if end and (der := base64.b64decode(text)):
+            return hashlib.sha1(der, usedforsecurity=False).hexdigest().upper()
+    raise ReloadRequiredError("content", "the file has no valid PEM certificate")
+
+
+def validate(path: Path, content: bytes) -> None:
+    """Raise ``ReloadRequiredError`` unless the file alone is all that HAProxy needs."""
+    if PEM_BYTES_MAX.is_below(len(content)):
+        raise ReloadRequiredError("size", f"the file exceeds {PEM_BYTES_MAX:,} bytes")
+    fingerprint(content)
+    if b"PRIVATE KEY-----" not in content:
+        raise ReloadRequiredError("content", "the file has no private key")
+    if not content.isascii() or b"\0" in content:
+        raise ReloadRequiredError("content", "the file is not ASCII text")
+    for suffix in _EXTRA_SUFFIXES:
+        for extra in (path.with_name(path.name + suffix), path.with_suffix(suffix)):
+            if os.path.exists(extra):
+                raise ReloadRequiredError("content", f"it belongs with {extra.name}")
+
+
+async def has_certificate(worker: Worker, name: str, content: bytes) -> bool:
+    """Return whether ``name``, or the transaction ``*name``, has that certificate."""
+    reply = await worker.send([f"show ssl cert {escape(name)}"])
+    return f"\nSHA1 FingerPrint: {fingerprint(content)}\n" in reply
+
+
+async def replace_certificate(worker: Worker, name: str, content: bytes) -> None:
+    """Replace the certificate that HAProxy calls ``name``."""
+    if not worker.is_local:
+        text = "the private key would cross the network unencrypted"
+        raise ReloadRequiredError("content", text)
+    listing = await worker.send(["show ssl cert"])
+    if listing.startswith("# transaction"):
+        raise ReloadRequiredError("state", "another certificate transaction is open")
+    # An empty line would end the payload.
+    lines = [line for line in content.decode().split("\n") if line.strip()]
+    transaction = name
+    try:
+        try:
+            reply = await worker.send_payload(f"set ssl cert {escape(name)}", lines)
+        except ReloadRequiredError as error:
+            text = "HAProxy did not receive the certificate"
+            raise ReloadRequiredError(error.reason, text) from None
+        if other := re.search(r"Transaction updated for certificate (.*)!", reply):
+            # Another client was faster, and must not commit our certificate as its own.
+            transaction = other[1]
+        if other or not await has_certificate(worker, f"*{name}", content):
+            raise _rejected("HAProxy did not accept the certificate")
+        reply = await worker.send([f"commit ssl cert {escape(name)}"])
+        if "Success!" not in reply or not await has_certificate(worker, name, content):
+            raise _rejected(
+                "the commit failed; the key might not match the certificate"
+            )
+    except ReloadRequiredError:
+        with contextlib.suppress(ReloadRequiredError):
+            await worker.send([f"abort ssl cert {escape(transaction)}"])
+        raise
+
+
+def _rejected(text: str) -> ReloadRequiredError:
+    return ReloadRequiredError("rejected", text)

@@ -1,0 +1,186 @@
+"""Give changed servers to HAProxy before ``check`` has accepted their file.
+
+This implements ``servers_before_check``. The proxy is *ahead* from the runtime update
+until the file has the same content. Meanwhile, the template has a pending marker, so a
+tool that stops in between reloads HAProxy after its next start. Only the check and the
+write run in the background. Everything that changes HAProxy is part of a render pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+
+import anyio
+
+from pyconsul_support.runtime.daemon import cancel
+from pyconsul_template.actions import pending_marker
+from pyconsul_template.actions.commands import retry_delay
+from pyconsul_template.actions.haproxy.client import Haproxy
+from pyconsul_template.actions.haproxy.connection import pid_at
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.errors import CommandError, OutputError
+from pyconsul_template.output.state import TemplateState
+from pyconsul_template.output.writer import Writer
+
+log = logging.getLogger("pyconsul_template")
+
+WATCH_S = 30.0
+"""Seconds after a write in which a new worker might have read the previous file."""
+VERSIONS_MAX = 4
+"""A start of HAProxy takes about as long as a check, so it misses only a few files."""
+
+
+class EarlyServers:
+    """What the running HAProxy has of one template, compared with the file."""
+
+    def __init__(
+        self, state: TemplateState, writer: Writer, wake: Callable[[], None]
+    ) -> None:
+        assert state.plan.target is not None
+        self.state, self.target = state, state.plan.target
+        self._writer, self._wake = writer, wake
+        self._running: bytes | None = None
+        """The content whose servers the worker ``pid`` has."""
+        self._versions: deque[bytes] = deque(maxlen=VERSIONS_MAX)
+        """The file's recent contents, any of which a new worker might have read."""
+        self.pid = ""
+        self._saved_at = -math.inf
+        self.needs_reload = False
+        """Whether HAProxy's servers are uncertain, so that only a reload is safe."""
+        self.has_marker = False
+        self.retry_at = 0.0
+        self._failures = 0
+        self._task: asyncio.Task[None] | None = None
+
+    def inherit(self, last: EarlyServers) -> None:
+        """Continue where the configuration before a reload of the tool has stopped."""
+        self._running, self._versions = last._running, last._versions
+        self.pid, self._saved_at = last.pid, last._saved_at
+        self.needs_reload, self.has_marker = last.needs_reload, last.has_marker
+        self.state.check_error = last.state.check_error
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether HAProxy has servers that the file lacks."""
+        return self._running is not None and self._running != self._versions[-1]
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether a new worker might lack the newest servers."""
+        return self.is_ahead or anyio.current_time() < self._saved_at + WATCH_S
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the background check is running."""
+        return self._task is not None and not self._task.done()
+
+    async def apply(self, haproxy: Haproxy, current: bytes, new: bytes) -> int | None:
+        """Update the servers, and return the number of commands if there was a change.
+
+        ``current`` is the file's content. Raises ``ReloadRequiredError``.
+        """
+        if not (self.is_watched and self._versions and self._versions[-1] == current):
+            # After a manual edit, HAProxy might run either file.
+            self.needs_reload |= self.is_ahead
+            self._restart_from(current)
+        await self.catch_up(haproxy)
+        old = self._versions[-1] if self._running is None else self._running
+        if old == new:
+            return None
+        if not self.has_marker:
+            self.has_marker = True
+            pending_marker.create(self.state.plan)
+        was_uncertain, self.needs_reload = self.needs_reload, True
+        try:
+            count = await haproxy.apply(self.target.path, old, new)
+        except ReloadRequiredError as error:
+            self.needs_reload = was_uncertain or error.is_failure
+            raise
+        self.needs_reload, self._running, self.retry_at = was_uncertain, new, 0.0
+        if not self.is_ahead:
+            await self.cancel_check()
+            self._saved()
+        return count
+
+    async def catch_up(self, haproxy: Haproxy) -> None:
+        """Update a worker that has started on an older file since the last update."""
+        pid = await pid_at(self.state.plan.haproxy)
+        if not pid or pid == self.pid:
+            return
+        self.pid, running, count = pid, self._running, 0
+        if running is None:
+            return
+        # Applying a change twice does nothing, so try each file and then verify each.
+        path, versions = self.target.path, [*reversed(self._versions)]
+        for version in versions:
+            with contextlib.suppress(ReloadRequiredError):
+                count += await haproxy.apply(path, version, running)
+        try:
+            for version in versions:
+                count += await haproxy.apply(path, version, running)
+        except ReloadRequiredError as error:
+            await self.cancel_check()
+            self._restart_from(self._versions[-1])
+            self.needs_reload = True
+            self.state.fail(f"the new HAProxy process was not updated ({error.reason})")
+            raise
+        if count:
+            text = "haproxy at %s: updated a new process that had read an older %s"
+            log.warning(text, self.state.plan.haproxy, path)
+
+    def _restart_from(self, content: bytes) -> None:
+        self._running, self._versions = None, deque([content], VERSIONS_MAX)
+
+    def forget(self) -> None:
+        """Drop all state, because the file is up to date and its command will run."""
+        self._running, self._versions = None, deque(maxlen=VERSIONS_MAX)
+        self.needs_reload = self.has_marker = False
+        self._saved()
+        self._saved_at = -math.inf
+
+    def _saved(self) -> None:
+        self.state.check_error, self._failures = "", 0
+        self._saved_at = anyio.current_time()
+
+    def start_check(self) -> None:
+        """Check and write the newest content in the background, if that is due."""
+        is_due = self.is_ahead and self.retry_at <= anyio.current_time()
+        if is_due and not self.is_checking:
+            if self._task is not None:
+                self._task.result()
+            self._task = asyncio.create_task(self._save())
+            self._task.add_done_callback(lambda _: self._wake())
+
+    async def finish_check(self) -> None:
+        """Wait until the file has the newest content, or that content is rejected."""
+        self.start_check()
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    async def cancel_check(self) -> None:
+        """Stop the background check, which leaves the file unchanged."""
+        task, self._task = self._task, None
+        await cancel(task)
+
+    async def _save(self) -> None:
+        # A running check is never restarted, or constant changes would starve the file.
+        while self.is_ahead and (content := self._running) is not None:
+            try:
+                await self._writer.replace(self.state, self.target, content)
+            except (CommandError, OutputError) as error:
+                step = "check " if isinstance(error, CommandError) else ""
+                self.state.check_error = f"{step}{error}"
+                text = "%s was not updated: %s%s; the running HAProxy is ahead of it"
+                log.error(text, self.target.path, step, error)
+                if content is self._running:
+                    self._failures += 1
+                    self.retry_at = anyio.current_time() + retry_delay(self._failures)
+                    return
+            else:
+                self._versions.append(content)
+                self._saved()

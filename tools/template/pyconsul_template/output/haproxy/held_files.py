@@ -1,0 +1,227 @@
+"""Apply written maps, ACL files and certificates in a safe order.
+
+One registration can add both a backend and the map entry that refers to it. A file
+therefore waits for the pending renders of the other templates for its HAProxy. If one
+of them needs a reload, the file joins that reload.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import anyio
+from msgspec import Struct
+from msgspec.structs import replace
+
+from pyconsul_template.actions import pending_marker
+from pyconsul_template.actions.commands import Change
+from pyconsul_template.actions.haproxy import loaded_files
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.reload_command import purpose
+from pyconsul_template.actions.quiescence import Timers
+from pyconsul_template.output.haproxy.early_servers import WATCH_S
+from pyconsul_template.output.haproxy.reloads import (
+    PENDING,
+    Scheduler,
+    fall_back,
+    is_related,
+    report_update,
+)
+from pyconsul_template.output.state import TemplateState
+from pyconsul_template.settings.plans import NONE, Command, Settings, TemplatePlan
+
+log = logging.getLogger("pyconsul_template")
+
+HOLD_S = 5.0
+"""Seconds that a file waits for other templates' data, in addition to their wait."""
+has_sections = re.compile(
+    rb"^[ \t]*(global|defaults|frontend|backend|listen)\b", re.M
+).search
+
+
+class _Update(Struct):
+    """A map, an ACL file or a certificate that has been written."""
+
+    state: TemplateState
+    change: Change
+    old: bytes
+    new: bytes
+    renders: dict[int, float]
+    """When each related template had last been rendered."""
+    until: float
+    """The end of the wait for those templates or, once applied, for a new worker."""
+    pid: str = ""
+    """The worker that has received the update."""
+
+
+class HeldFiles:
+    """The files that wait for their runtime update, or have recently had it."""
+
+    def __init__(
+        self, settings: Settings, states: Sequence[TemplateState], scheduler: Scheduler
+    ) -> None:
+        self._settings, self._states, self._scheduler = settings, states, scheduler
+        self._commands, self._groups = scheduler.commands, scheduler.groups
+        self.is_loaded: dict[Path, bool] = {}
+        """Whether a file is a map, an ACL file or a certificate, once that is known."""
+        self._held: dict[Path, _Update] = {}
+        self._applied: dict[Path, _Update] = {}
+        self._replaced_commands: set[Command] = set()
+
+    async def accept(
+        self, state: TemplateState, change: Change, old: bytes, new: bytes
+    ) -> bool:
+        """Hold a file unless it is a configuration; raises ``ReloadRequiredError``."""
+        plan, path = change.plan, change.target.path
+        if not await self._classify(plan, path, old, new):
+            return False
+        related = {
+            index: other
+            for index, other in enumerate(self._states)
+            if other is not state and is_related(plan, other.plan)
+        }
+        waits = (other.plan.wait.max_s for other in related.values() if other.plan.wait)
+        now = anyio.current_time()
+        until = now + HOLD_S + max(waits, default=0.0)
+        if earlier := self._held.get(path):
+            old, until = earlier.old, earlier.until
+            change = replace(change, undo=earlier.change.undo)
+        renders = {index: other.rendered_at for index, other in related.items()}
+        self._applied.pop(path, None)
+        self._held[path] = _Update(state, change, old, new, renders, until)
+        self._groups.touch(plan.group, now)
+        return True
+
+    async def _classify(
+        self, plan: TemplatePlan, path: Path, old: bytes, new: bytes
+    ) -> bool:
+        if (known := self.is_loaded.get(path)) is not None:
+            return known
+        # A PEM file is never parsed as a configuration, whose errors quote the file.
+        if has_sections(new) or not loaded_files.is_pem(old, new):
+            worker = await self._commands.haproxy(plan.haproxy).worker()
+            try:
+                if not await loaded_files.find(worker, path, old, new):
+                    return False
+            except ReloadRequiredError:
+                if has_sections(new):
+                    return False
+                raise
+        self.is_loaded[path] = True
+        return True
+
+    def forget(self, path: Path) -> None:
+        """Drop the update of a file that a later render has removed or created."""
+        self._held.pop(path, None)
+        self._applied.pop(path, None)
+
+    def remove_marker(self, plan: TemplatePlan) -> None:
+        """Remove a template's marker, unless one of its files still needs it."""
+        held = (update.change for update in self._held.values())
+        changes = (*held, *self._scheduler.unapplied())
+        if all(change.plan.source != plan.source for change in changes):
+            pending_marker.remove(plan)
+
+    async def release(
+        self, timers: Timers, now: float, new_workers: Mapping[str, str]
+    ) -> None:
+        """Apply the files that are due, and repeat recent updates for new workers."""
+        for path, update in list(self._applied.items()):
+            if new_workers.get(update.change.plan.haproxy, update.pid) != update.pid:
+                self._held[path], update.renders = self._applied.pop(path), {}
+        for path, update in list(self._held.items()):
+            try:
+                if self._joins_reload(update.change):
+                    raise ReloadRequiredError("pending", PENDING)
+                if not self._is_due(update, timers, now):
+                    continue
+                await self._apply(update)
+            except ReloadRequiredError as error:
+                is_safe = loaded_files.is_pem(update.old, update.new)
+                await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
+                self._scheduler.changed(self._held.pop(path).change)
+            else:
+                self._applied[path] = self._held.pop(path)
+                self.remove_marker(update.change.plan)
+
+    def release_all(self) -> None:
+        """Schedule the commands, because a pending render might need a reload."""
+        held, self._held = self._held, {}
+        for update in held.values():
+            self._scheduler.changed(update.change)
+
+    def _joins_reload(self, change: Change) -> bool:
+        """Return whether a pending reload must deliver a file.
+
+        A reload that is failing because of another map or certificate blocks nothing.
+        """
+        plan, scheduler = change.plan, self._scheduler
+        if self._groups.is_pending(plan.group) or scheduler.is_child_pending(plan):
+            return True
+        return any(
+            other.target.path == change.target.path
+            or other.plan.command not in self._commands.errors
+            or not self.is_loaded.get(other.target.path)
+            for other in scheduler.unapplied()
+            if is_related(plan, other.plan)
+        )
+
+    def _is_due(self, update: _Update, timers: Timers, now: float) -> bool:
+        if self._settings.once:
+            return timers.all_rendered()
+        return self._groups.is_due(update.change.plan.group, timers, now) and (
+            now >= update.until
+            or not any(
+                timers.is_rendering(index) and self._states[index].rendered_at == at
+                for index, at in update.renders.items()
+            )
+        )
+
+    async def _apply(self, update: _Update) -> None:
+        plan, path = update.change.plan, update.change.target.path
+        self._require_equivalence(plan)
+        worker = await self._commands.haproxy(plan.haproxy).worker()
+        noun = await loaded_files.update(worker, path, update.old, update.new)
+        is_repeated, update.pid = bool(update.pid), worker.pid
+        update.until = anyio.current_time() + WATCH_S
+        if is_repeated:
+            return
+        report_update(update.state, f"the {noun} {path}")
+        if (command := plan.command) is None:
+            return
+        # With a command for HAProxy, the children are other programs.
+        self._scheduler.queue_child_action(update.change)
+        if command not in self._replaced_commands and purpose(command) == "unknown":
+            self._replaced_commands.add(command)
+            text = (
+                "%s is applied at run time, so its command does not run: %s. If that "
+                "does more than reload HAProxy, remove the socket from the template"
+            )
+            log.warning(text, path, command)
+
+    def _require_equivalence(self, plan: TemplatePlan) -> None:
+        """Raise ``ReloadRequiredError`` if a reload would do more than an update."""
+        groups = [update.change.plan.group for update in self._held.values()]
+        if plan.group and groups.count(plan.group) > 1:
+            text = f"several files of the notify group {plan.group} changed together"
+            raise ReloadRequiredError("group", text)
+        if plan.command is not None and purpose(plan.command) == "more":
+            text = "the command does more than reload HAProxy"
+            raise ReloadRequiredError("command", text)
+        has_others = len(self._settings.children) > 1 and plan.child_action != NONE
+        if plan.command is None and has_others:
+            raise ReloadRequiredError("command", "other children must also be reloaded")
+
+    def deadlines(self) -> list[float]:
+        """Return when each held file stops waiting for other templates."""
+        return [update.until for update in self._held.values()]
+
+    def watched(self) -> Iterator[tuple[str, str]]:
+        """Yield the socket and the worker's PID of each recent update."""
+        now = anyio.current_time()
+        self._applied = {p: u for p, u in self._applied.items() if u.until > now}
+        for update in self._applied.values():
+            yield update.change.plan.haproxy, update.pid
