@@ -101,7 +101,10 @@ class Child:
     async def finish_stop(self):
         pass
 
-    def stop(self, number=9):
+    def has_leftovers(self):
+        return False
+
+    def stop(self, number=9, *, is_quit=False):
         if not self._exit.done():
             self._exit.set_result(-number)
 

@@ -46,11 +46,30 @@ class Member(psutil.Process):
         return False
 
     @property
+    def arguments(self) -> list[str]:
+        """The command line, or an empty list if it is unknown."""
+        with suppress(psutil.Error):
+            return self.cmdline()
+        return []
+
+    @property
+    def executable(self) -> str:
+        """The program's path, or ``""`` if it is unknown."""
+        with suppress(psutil.Error):
+            return self.exe()
+        return ""
+
+    @property
+    def start_order(self) -> tuple[float, int]:
+        """A key that sorts processes from the oldest to the newest."""
+        with suppress(psutil.Error):
+            return self.create_time(), self.pid
+        return 0.0, self.pid
+
+    @property
     def is_shell(self) -> bool:
         """Whether the process is a shell, which can be running a script."""
-        with suppress(psutil.Error, IndexError):
-            return is_shell(self.cmdline()[0])
-        return False
+        return any(map(is_shell, self.arguments[:1]))
 
     @property
     def parent_pid(self) -> int:
@@ -67,9 +86,9 @@ class Member(psutil.Process):
             return sys.platform == "linux" and since_boot >= boot_clock
         return False
 
-    def script(self) -> str:
-        """Return the start of the file that bash is running, or ``""``."""
-        path = f"/proc/{self.pid}/fd/255"
+    def script(self, descriptor: int = 255) -> str:
+        """Return the start of the file that a shell is running, or ``""``."""
+        path = f"/proc/{self.pid}/fd/{descriptor}"
         with suppress(OSError):
             if os.path.isfile(path):
                 with open(path, encoding="utf-8", errors="replace") as file:

@@ -502,7 +502,7 @@ def _program(given: common.Child, *, direct: bool) -> Program:
         word, *arguments = given.command
         # Only a single word that names no program is a command line for the shell.
         if arguments or len(word.split()) < 2 or _is_program(word):
-            return Program(given.command)
+            return Program(given.command, has_arguments=bool(arguments))
         return Program.of(word)
     return Program.of(given.command)
 

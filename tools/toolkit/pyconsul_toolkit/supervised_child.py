@@ -19,8 +19,11 @@ from pyconsul_support.platform.watchdog import clock
 from pyconsul_support.runtime.exits import FAILED, ToolError
 
 if TYPE_CHECKING:
+    from asyncio import Task
+
     from pyconsul_support.platform.process_tree import Handling
 
+    from .signalling.final_stop import FinalStop
     from .signalling.process_group import ProcessGroup
 
 ORPHAN_POLL_S = 0.05
@@ -35,6 +38,8 @@ class Program(NamedTuple):
     shell: bool = False
     signal_target: str = "auto"
     """``child`` or ``group`` names the recipient of signals, and disables routing."""
+    has_arguments: bool = False
+    """Whether the user gave a command line with arguments, and not a word or a list."""
 
     @classmethod
     def of(cls, command: str | list[str]) -> Program:
@@ -42,11 +47,11 @@ class Program(NamedTuple):
 
         A string, or a one-element list that contains a space, is run by the shell.
         """
-        if isinstance(command, str):
-            return cls(system_argv(command), shell=True)
-        if len(command) == 1 and " " in command[0]:
-            return cls(system_argv(command[0]), shell=True)
-        return cls(command)
+        if isinstance(command, list):
+            if len(command) != 1 or " " not in command[0]:
+                return cls(command)
+            command = command[0]
+        return cls(system_argv(command), True, has_arguments=has_arguments(command))
 
     def target_for(self, *, group: bool) -> str:
         """Return the signal target for a start with or without a process group."""
@@ -57,6 +62,12 @@ class Program(NamedTuple):
         """Return the argument list for a start with or without a process group."""
         is_wrapped = self.shell and self.target_for(group=group) == "group"
         return with_shell_traps(self.argv) if is_wrapped else self.argv
+
+
+def has_arguments(command: str | list[str]) -> bool:
+    """Return whether a ``command`` setting is one string with several words."""
+    words = [command] if isinstance(command, str) else command
+    return len(words) == 1 and len(words[0].split()) > 1
 
 
 class ChildProcess:
@@ -71,6 +82,11 @@ class ChildProcess:
         self._program, self._target = program, program.target_for(group=has_group)
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
+        self._ending: Task[None] | None = None
+        self.can_delay_kill: Callable[[], bool] = lambda: True
+        """Returns whether processes can get more time than the kill timeout."""
+        self.on_late_signal: Callable[[], None] = lambda: None
+        """Called when a process gets its stop signal only at the kill timeout."""
 
     @classmethod
     def spawn(
@@ -141,12 +157,19 @@ class ChildProcess:
         else:
             self._send(number, to_all=self._target == "group")
 
-    def stop(self, number: int) -> None:
-        """Send the application and its start script a stop signal."""
+    def stop(self, number: int, *, is_quit: bool = False) -> None:
+        """Send the application and its start script a stop signal.
+
+        ``is_quit`` says that the tool itself is stopping.
+        """
+        # Ctrl+C has already reached the application behind a launcher.
+        is_ctrl_c = is_quit and number == signal.SIGINT and not self._has_group
         if self.poll() is not None:
             self._note_interrupt()
-        elif self._target != "auto" or not self._group.stop(number):
-            self._group.note_signalled(number)
+        elif self._target != "auto" or not self._group.stop(
+            number, follows_launchers=not is_ctrl_c
+        ):
+            self._group.note_signalled(number, to_all=self._target == "group")
             # A stopped process must be continued to handle the signal.
             for each in (number, signals.SIGCONT):
                 self._send(each, to_all=self._target == "group")
@@ -156,9 +179,47 @@ class ChildProcess:
         """Stop the readers of pipes, for which ``stop`` has delayed the signal."""
         await self._group.stop_readers(self._stop_signal)
 
+    def stop_foreground(self) -> bool:
+        """Send SIGTERM to a command that delays its script's trap; return whether sent.
+
+        The original programs signal it only for a command line with arguments.
+        """
+        if self._program.has_arguments and self._target == "auto":
+            return self._group.stop_foreground(signal.SIGTERM)
+        return False
+
+    def has_leftovers(self) -> bool:
+        """Return whether a child that exited by itself has left processes behind."""
+        return not self._stop_signal and bool(self._group.members())
+
+    async def stop_leftovers(self, number: int, grace_s: float) -> None:
+        """Send those processes a stop signal, and kill any that do not exit."""
+        self._stop_signal = number
+        await self._final_stop().ask_leftovers(grace_s)
+        self.on_late_signal = lambda: None  # No setting changes this order.
+        await self.end()
+
+    async def end(self) -> None:
+        """Kill all processes, but first ask those that have had no stop signal."""
+        import asyncio
+
+        async def ask_and_kill() -> None:
+            await self._final_stop().ask_remaining(self.on_late_signal)
+            self.kill()
+
+        if self._ending is None:
+            self._ending = asyncio.create_task(ask_and_kill())
+        await self._ending
+
+    def _final_stop(self) -> FinalStop:
+        from .signalling.final_stop import FinalStop
+
+        return FinalStop(self._group, self._stop_signal, self.can_delay_kill)
+
     def kill(self) -> None:
         """Kill the child and the processes that it has started."""
         self._send(signals.SIGKILL, to_all=True)
+        self._group.kill_detached()
 
     def _send(self, number: int, *, to_all: bool) -> None:
         others = self._group.members() if to_all and not self._has_group else ()
@@ -190,10 +251,12 @@ class ChildProcess:
             deadline = time.monotonic() + grace_s
             while self._has_stopping_orphans() and time.monotonic() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(ORPHAN_POLL_S)
-            self.kill()
+            await self.end()
         return status
 
     def _has_stopping_orphans(self) -> bool:
+        if self._ending is not None:
+            return False
         if self._target == "child":
             return bool(self._group.members())
         return self._group.stop_orphans(self._stop_signal)
@@ -204,7 +267,7 @@ class ChildProcess:
             self._has_group or self._stop_signal
         ):
             self._stop_signal = signal.SIGINT
-            self._group.note_signalled(signal.SIGINT)
+            self._group.note_signalled(signal.SIGINT, to_all=True)
 
     def close(self) -> None:
         """Reap the child, and let any remaining processes outlive this process."""

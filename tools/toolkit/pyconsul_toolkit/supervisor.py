@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
@@ -61,11 +62,17 @@ class Supervisor:
         self.on_kill: Callable[[], None] = lambda: None
         """Called before the child is sent SIGKILL."""
         self.on_slow_stop: Callable[[str], None] = lambda _: None
-        """Called with a warning shortly before the kill timeout."""
+        """Called with a warning if the child's stop takes the whole kill timeout."""
+        self.group_setting = 'exec.signal_target = "group"'
+        """The setting that signals all processes immediately, for those warnings."""
         self._spawn = spawn
         self._say = say
         self._report = report
         self._process: ChildProcess | None = None
+        self._ended: ChildProcess | None = None
+        """The previous child, while the processes that it has left are stopping."""
+        self._actions: deque[tuple[str, int, bool]] = deque()
+        """The actions that wait for those processes, and whether each is forwarded."""
         self._pacing = ReloadPacing(0.0)
         self._timer: asyncio.TimerHandle | None = None
         self._waiter: asyncio.Task[None] | None = None
@@ -131,6 +138,8 @@ class Supervisor:
     async def aclose(self) -> None:
         """End supervision, and kill the child if it is still running."""
         self._leave(STOPPED)
+        if self._ended is not None:
+            self._ended.kill()
         if self._process is not None and self._waiter is not None:
             self._process.kill()
             await asyncio.wait([self._waiter], timeout=KILL_WAIT_S)
@@ -143,7 +152,10 @@ class Supervisor:
         is_forwarded: bool = False,
         ended: ChildProcess | None = None,
     ) -> None:
-        for kind, number in () if self.done.done() else actions:
+        if not self.done.done():
+            self._actions.extend((*action, is_forwarded) for action in actions)
+        while self._actions and self._ended is None and not self.done.done():
+            kind, number, is_forwarded = self._actions.popleft()
             if kind == SPAWN:
                 self._start_process()
             elif kind == DRAIN:
@@ -151,7 +163,7 @@ class Supervisor:
             elif kind == SEND and self._process is not None:
                 self._signal(self._process, number, is_forwarded=is_forwarded)
             elif kind == KILL_GROUP and ended is not None:
-                ended.kill()
+                self._clean_up(ended)
             elif kind == RUN:
                 self._run_reload_command()
             elif kind == EXIT:
@@ -162,6 +174,23 @@ class Supervisor:
             self._timer = self._loop.call_at(at, lambda: self._do(self.core.tick(at)))
         self._progress.set()
 
+    def _clean_up(self, ended: ChildProcess) -> None:
+        rules = self.core.rules
+
+        async def stop_leftovers() -> None:
+            try:
+                await ended.stop_leftovers(rules.kill_signal, rules.kill_timeout)
+            finally:
+                ended.close()
+                self._ended = None
+            self._do(())
+
+        if ended.has_leftovers():
+            self._ended = ended
+            self._begin("leftovers", stop_leftovers)
+        else:
+            ended.kill()
+
     def _start_process(self) -> None:
         try:
             self._adopt(self._spawn())
@@ -171,6 +200,7 @@ class Supervisor:
 
     def _adopt(self, process: ChildProcess) -> None:
         self._process, self._pacing = process, ReloadPacing(self._loop.time())
+        process.on_late_signal = self._report_late_signal
         self._waiter = self._loop.create_task(self._wait(process))
         self.on_running(True)
 
@@ -184,7 +214,8 @@ class Supervisor:
             self._report(message)
         self.on_running(False)
         self._do(self.core.exited(status, self._loop.time()), ended=process)
-        process.close()
+        if self._ended is not process:
+            process.close()
 
     def _signal(
         self, process: ChildProcess, number: int, *, is_forwarded: bool
@@ -196,11 +227,15 @@ class Supervisor:
         self._say(f"sending the child {signals.name_of(number)}")
         if number == signals.SIGKILL:
             self.on_kill()
-            process.kill()
+            if self.core.rules.kill_signal == number:
+                process.kill()
+            else:
+                self._begin("kill", process.end)
         elif is_stop:
-            process.stop(number)
+            process.stop(number, is_quit=self.core.is_quitting)
             self._begin("stop", process.finish_stop)
-            self._begin("warning", self._report_slow_stop)
+            if self.core.deadline is None and not self._is_busy("kill"):
+                self._begin("sigterm", lambda: self._follow_sigterm(process))
         else:
             process.send(number)
             if number == self.core.rules.reload_signal:
@@ -217,11 +252,21 @@ class Supervisor:
             process.send(number)
             self._pacing = ReloadPacing(now(), handling)
 
-    async def _report_slow_stop(self) -> None:
-        await asyncio.sleep(self.core.rules.kill_timeout * 0.9)
+    async def _follow_sigterm(self, process: ChildProcess) -> None:
+        """Help a forwarded SIGTERM past a trap, because no SIGKILL follows it."""
+        await asyncio.sleep(self.core.rules.kill_timeout)
+        if process.stop_foreground():
+            self._report_late_signal()
+        else:
+            self.on_slow_stop(
+                "the child has not stopped yet; if its start script traps the signal "
+                f"without forwarding it, set {self.group_setting}"
+            )
+
+    def _report_late_signal(self) -> None:
         self.on_slow_stop(
-            "the child has not stopped yet; if its start script traps the signal "
-            'without forwarding it, set exec.signal_target = "group"'
+            "the child has not stopped within its kill timeout, so its subprocesses "
+            f"now get the stop signal; to avoid this delay, set {self.group_setting}"
         )
 
     def _begin(

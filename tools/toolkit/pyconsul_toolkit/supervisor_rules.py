@@ -22,7 +22,7 @@ SPAWN = "spawn"
 SEND = "send"
 """The action that sends the child a signal. Its argument is the signal number."""
 KILL_GROUP = "sweep"
-"""Action: kill the processes that remain in the child's process group."""
+"""Action: stop the processes that the child has left, before any later action."""
 RUN = "run"
 """The action that runs the configured command to notify the child of changed data."""
 DRAIN = "drain"
@@ -58,6 +58,8 @@ class ChildRules(NamedTuple):
     """Whether to run a command on a change, instead of restarting the child."""
     drains: bool = False
     """Whether the child is drained before it is stopped or restarted."""
+    cleans_up_failure: bool = False
+    """Whether the processes that a failed child leaves are stopped before the exit."""
 
 
 class Supervision:
@@ -101,6 +103,11 @@ class Supervision:
     def is_ending(self) -> bool:
         """Whether the child is being drained or stopped."""
         return self._stopping or self._terminating
+
+    @property
+    def is_quitting(self) -> bool:
+        """Whether the supervisor has been told to stop the child and exit."""
+        return self._exit_status is not None
 
     def is_stop_signal(self, number: int) -> bool:
         """Return whether sending this signal now is meant to stop the child."""
@@ -214,7 +221,8 @@ class Supervision:
             delay = backoff_delay(self._backoff_count, RESTART_S, RESTART_MAX_S)
             self.deadline = now + delay
             return [(KILL_GROUP, 0)]
-        return [(EXIT, KILLED if status < 0 else status)]
+        cleanup = [(KILL_GROUP, 0)] if status and self.rules.cleans_up_failure else []
+        return [*cleanup, (EXIT, KILLED if status < 0 else status)]
 
     def tick(self, now: float) -> list[Action]:
         """Return the actions to perform if the pending timer has expired by ``now``.

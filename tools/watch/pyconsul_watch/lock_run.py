@@ -61,6 +61,10 @@ async def run(settings: Settings) -> int:
             return await holder.run()
 
 
+def _warn(text: str) -> None:
+    fail(text[:1].upper() + text[1:])
+
+
 class LockHolder:
     """Holds a lock for as long as a child process runs."""
 
@@ -169,11 +173,12 @@ class LockHolder:
             return Outcome(None, reason="the lock was lost before it could start")
         self.say("Starting handler")
         errors: list[str] = []
-        rules = ChildRules(signal.SIGTERM, GRACE_S)
+        rules = ChildRules(signal.SIGTERM, GRACE_S, cleans_up_failure=True)
         child = self._child = Supervisor(
             self._spawn, rules, lambda _: None, errors.append
         )
         child.on_kill = lambda: self._report_kill(child.pid)
+        child.on_slow_stop, child.group_setting = _warn, "-signal-target=group"
         child.on_running = lambda is_running: None if is_running else self._exited()
         child.start()
         if errors:
@@ -201,11 +206,13 @@ class LockHolder:
             raise ToolError(FAILED, start_failure(settings.argv[0], error)) from error
         program = Program(settings.argv, signal_target=settings.signal_target)
         self._process = ChildProcess(process, program, has_group=True)
+        # After a loss, the next holder could start during any additional time.
+        self._process.can_delay_kill = lambda: self._lock.held and not self._lost
         return self._process
 
     def _exited(self) -> None:
-        """Kill the processes of unfinished work, which needs the lock."""
-        if self._process and (self._process.poll() or not self._lock.held):
+        """Kill the remaining processes if they no longer have the lock."""
+        if self._process and not self._lock.held:
             self._process.kill()
 
     async def _guard(self, pid: int) -> None:

@@ -81,7 +81,9 @@ class Child(Supervisor):
     def _open(self) -> ChildProcess:
         command = self.plan.command
         is_shell = command_of(command.argv) is not None
-        program = Program([*command.argv], is_shell, self.plan.signal_target)
+        program = Program(
+            [*command.argv], is_shell, self.plan.signal_target, self.plan.has_arguments
+        )
         # In a terminal's foreground, the child must stay in our process group.
         group = not processes.is_in_foreground()
         argv, env = program.argv_for(group=group), self._configured | self._variables

@@ -25,6 +25,7 @@ from pyconsul_template.settings.schema import (
 )
 from pyconsul_toolkit.common import Child
 from pyconsul_toolkit.environ import EnvironmentFilter
+from pyconsul_toolkit.supervised_child import has_arguments
 
 
 def children(file: FileConfig) -> tuple[ChildPlan, ...]:
@@ -56,6 +57,7 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
         command=replace(command, kill_signal=block.kill_signal or signal.SIGINT),
         reload_signal=block.reload_signal,
         signal_target=block.signal_target,
+        has_arguments=has_arguments(block.command),
     )
 
 

@@ -276,6 +276,8 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     reload_signal: int
     """The signal that reloads the child; 0 restarts it instead."""
     signal_target: str = "auto"
+    has_arguments: bool = False
+    """Whether the command is one string with several words."""
     name: str = ""
     restart: str = "never"
     """The restart policy: ``never``, ``on-failure`` or ``always``."""

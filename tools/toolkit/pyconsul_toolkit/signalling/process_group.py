@@ -4,24 +4,36 @@ A script that runs its application without ``exec`` does not forward signals, an
 before the application does. Signalling the whole process group would also reach the
 application's workers, which only their master must stop. A signal therefore goes to the
 first process on each branch that is not a shell, or to a shell that traps the signal.
+A stop signal also passes the programs in ``launchers``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
-from itertools import chain
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from pyconsul_support.platform import process_tree
 from pyconsul_support.platform.process_tree import Handling, Member
-from pyconsul_support.platform.signals import SIGCONT, name_of, parse_signal
+from pyconsul_support.platform.signals import SIGCONT, SIGKILL
+
+from . import scripts
+from .launchers import launcher_of
+from .scripts import ignores
 
 FLUSH_S = 1.0
 """Seconds in which a pipe's reader can finish after the end of its input."""
-_EXIT_TRAP = re.compile(r"\btrap\b.*\s(EXIT|0)\b")
-_QUOTE_OR_COMMENT = re.compile(r"""(\\.|"[^"\n]*"|'[^'\n]*')|(?<![^\s;])#.*""")
+
+
+class _Route(NamedTuple):
+    scripts: list[Member]
+    """The shells and launchers that would not deliver a signal."""
+    programs: list[Member]
+    """What they run."""
+    skipped: set[Member]
+    """The launchers that must not repeat the signal, and what gets it from one."""
 
 
 class ProcessGroup:
@@ -37,6 +49,13 @@ class ProcessGroup:
         """The processes that are expected to exit without another signal."""
         self._readers: set[Member] = set()
         """The processes whose stop signal waits for the end of their input."""
+        self._asked: set[Member] = set()
+        """The processes that have had a stop signal from the tool or a launcher."""
+        self._detached: set[Member] = set()
+        """The processes that a launcher runs outside the group."""
+        self._at_first_stop: set[Member] | None = None
+        self._foreground: list[Member] = []
+        self._follows_launchers = False
 
     def members(self) -> list[Member]:
         """Return the live processes.
@@ -44,8 +63,9 @@ class ProcessGroup:
         In a group that another program leads, an orphan might be that program's. It is
         found only if an earlier call has seen it.
         """
+        detached = [each for each in self._detached if each.is_alive]
         if self._has_group:
-            return process_tree.in_group(self._pid)
+            return process_tree.in_group(self._pid) + detached
         parents = {each: each.parent_pid for each in process_tree.in_group()}
         found = [each for each in parents if each in self._known]
         if process_tree.leads_group():
@@ -59,11 +79,11 @@ class ProcessGroup:
         for parent in found:
             found += [m for m in parents if parents[m] == parent.pid and m not in found]
         self._known = set(found)
-        return found
+        return found + detached
 
     def recipients(self, number: int) -> list[Member]:
         """Return the processes that are known to expect a signal for the child."""
-        programs = self._route(self._roots, number)[1]
+        programs = self._route(self._roots, number).programs
         return [each for each in programs if any(each.handling(number) or ())]
 
     def handling(self, number: int, *, is_wrapped: bool) -> list[Handling]:
@@ -74,20 +94,54 @@ class ProcessGroup:
         return [
             # A shell blocks signals whenever it starts a command, and loses none.
             found._replace(is_blocked=False) if each.is_shell else found
-            for each in self._route(roots, number)[1]
+            for each in self._route(roots, number).programs
             if (found := each.handling(number))
         ]
 
     def _children(self, parent: Member) -> list[Member]:
-        return [each for each in self.members() if each.parent_pid == parent.pid]
+        members = self.members()
+        launcher = launcher_of(parent.arguments) if self._follows_launchers else None
+        if parent in self._detached or (launcher and launcher.detaches):
+            found = map(process_tree.find, process_tree.children_of([parent]))
+            outside = [m for m in found if m and m.is_alive and m not in members]
+            self._detached.update(outside)
+            members += outside
+        return [each for each in members if each.parent_pid == parent.pid]
 
-    def stop(self, number: int) -> bool:
+    def stop(self, number: int, *, follows_launchers: bool = True) -> bool:
         """Send a stop signal; return ``False`` if the processes cannot be examined."""
-        self._readers = process_tree.pipe_readers(self.members()) - set(self._roots)
+        self._follows_launchers = follows_launchers
+        members = self.members()
+        self._readers = process_tree.pipe_readers(members) - set(self._roots)
+        route = self._route(self._roots, number, is_stop=True)
+        if self._at_first_stop is None:
+            self._at_first_stop = set(members)
+            # Later, the foreground command could be the trap's own.
+            self._foreground = self._foreground_of(route.programs)
         # The scripts come first, so that none continues with its next command.
-        for each in chain(*self._route(self._roots, number, is_stop=True)):
-            self._stop(each, number)
+        for each in (*route.scripts, *route.programs):
+            self._stop(each, number, is_skipped=each in route.skipped)
         return bool(self._roots)
+
+    def _foreground_of(self, programs: list[Member]) -> list[Member]:
+        """Return the commands that delay the traps of any scripts in ``programs``."""
+        found: list[Member] = []
+        for shell in (each for each in programs if each.is_shell):
+            children = [m for m in self._children(shell) if m not in self._readers]
+            if command := scripts.foreground(shell, children):
+                found.append(command)
+        return found
+
+    def stop_foreground(self, number: int) -> bool:
+        """Stop the commands that still delay a trap; return whether there were any."""
+        commands = [m for m in self._foreground if m.is_alive and m not in self._asked]
+        has_found = bool(commands)
+        while commands:
+            route = self._route(commands, number, is_stop=True)
+            commands = self._foreground_of(route.programs)
+            for each in (*route.scripts, *route.programs):
+                self._stop(each, number, is_skipped=each in route.skipped)
+        return has_found
 
     async def stop_readers(self, number: int) -> None:
         """Signal each pipe's reader that keeps running after the end of its input."""
@@ -95,75 +149,85 @@ class ProcessGroup:
             ended = self._readers - process_tree.pipe_readers(self.members())
             await asyncio.sleep(FLUSH_S)
             self._readers -= ended
-            for each in ended & self._stopping:
-                self._stop(each, signal.SIGTERM if _ignores(each, number) else number)
+            self.ask((ended & self._stopping) - self._asked, number)
 
-    def note_signalled(self, number: int) -> None:
-        """Record that the whole group gets a stop signal."""
-        self._stopping |= {m for m in self.members() if not _ignores(m, number)}
+    def note_signalled(self, number: int, *, to_all: bool) -> None:
+        """Record that the child, or its whole group, gets a stop signal."""
+        members = self.members()
+        if self._at_first_stop is None:
+            self._at_first_stop = set(members)
+        self._stopping |= {m for m in members if not ignores(m, number)}
+        self._asked.update(members if to_all else self._roots)
 
     def stop_orphans(self, number: int) -> bool:
         """Stop what the exited child has left; return whether any is still stopping."""
         members = self.members()
         pids = {each.pid for each in members}
         orphans = [m for m in set(members) - self._stopping if m.parent_pid not in pids]
-        for each in chain(*self._route(orphans, number, is_stop=True)):
+        route = self._route(orphans, number, is_stop=True)
+        for each in (*route.scripts, *route.programs):
             if each not in self._stopping:
-                # A shell starts background jobs with SIGINT ignored.
-                self._stop(each, signal.SIGTERM if _ignores(each, number) else number)
+                is_skipped = each in route.skipped
+                self._stop(each, _usable(each, number), is_skipped=is_skipped)
         return not self._stopping.isdisjoint(members)
 
-    def _stop(self, member: Member, number: int) -> None:
-        if member in self._readers:
+    def unasked(self, number: int) -> list[Member]:
+        """Return the processes that have had no stop signal, and could get one."""
+        members = (each for each in self.members() if each not in self._asked)
+        return [each for each in members if not ignores(each, _usable(each, number))]
+
+    def predates_stop(self, member: Member) -> bool:
+        """Return whether a process was running when the child was told to stop."""
+        return self._at_first_stop is None or member in self._at_first_stop
+
+    def ask(self, members: Iterable[Member], number: int) -> None:
+        """Send a stop signal to exactly these processes, to the oldest first."""
+        for each in sorted(members, key=lambda each: each.start_order):
+            self._readers.discard(each)
+            self._stop(each, _usable(each, number))
+
+    def kill_detached(self) -> None:
+        """Kill the processes that a signal to the group does not reach."""
+        for each in self._detached:
+            each.send(SIGKILL)
+
+    def _stop(self, member: Member, number: int, *, is_skipped: bool = False) -> None:
+        if member in self._readers and not is_skipped:
             # Without its log pipe's reader, a draining application would get SIGPIPE.
             self._stopping.add(member)
             return
-        if not _ignores(member, number):
+        self._asked.add(member)
+        if not ignores(member, number):
             self._stopping.add(member)
-        member.send(number)
+        if not is_skipped:
+            member.send(number)
         if member.is_stopped:
             member.send(SIGCONT)
 
     def _route(
         self, roots: list[Member], number: int, *, is_stop: bool = False
-    ) -> tuple[list[Member], list[Member]]:
-        """Return the shells that would not forward a signal, and what they run."""
-        scripts, programs, queue = list[Member](), list[Member](), list(roots)
+    ) -> _Route:
+        route, queue = _Route([], [], set()), list(roots)
+        follows_launchers = is_stop and self._follows_launchers
         for each in queue:
-            is_script = each.is_shell and not _traps(each, number)
-            children = self._children(each) if is_script else []
-            if is_stop and _catches(each, number) and all(map(_is_job, children)):
-                children = []  # A trap on INT or EXIT stops them, or they are orphaned.
-            (scripts if children else programs).append(each)
+            children: list[Member] = []
+            if follows_launchers and (launcher := launcher_of(each.arguments)):
+                children = self._children(each)
+                if launcher.is_bypassed:
+                    route.skipped.update([each] if children else ())
+                elif number in launcher.forwards:
+                    route.skipped.update(children)
+                else:
+                    route.skipped.update(self._detached.intersection(children))
+            elif each.is_shell and not scripts.traps(each, number):
+                children = self._children(each)
+                if is_stop and scripts.might_stop_jobs(each, children, number):
+                    children = []  # The trap stops them, or they are orphaned.
+            (route.scripts if children else route.programs).append(each)
             queue += children
-        return scripts, programs
+        return route
 
 
-def _is_job(member: Member) -> bool:
-    """Return whether a shell has started a program with ``&``, as POSIX marks it."""
-    return _ignores(member, parse_signal("SIGQUIT")) and not member.is_shell
-
-
-def _ignores(member: Member, number: int) -> bool:
-    return (handling := member.handling(number)) is not None and handling.is_ignored
-
-
-def _traps(shell: Member, number: int) -> bool:
-    """Return whether a script might handle a signal itself."""
-    if (handling := shell.handling(number)) is None:
-        return number != signal.SIGINT
-    if not handling.is_caught:
-        return False
-    if _catches(shell, parse_signal("SIGVTALRM")):
-        # bash catches every signal for a trap on EXIT, so only the script can tell.
-        if _EXIT_TRAP.search(text := _QUOTE_OR_COMMENT.sub(r"\1", shell.script())):
-            name = name_of(number).removeprefix("SIG")
-            pattern = rf"\b(SIG)?{name}\b|\btrap\b.*\s{number}(\s|$)"
-            return re.search(pattern, text, re.IGNORECASE) is not None
-        return number != signal.SIGINT
-    # Shells catch SIGINT without a trap.
-    return number != signal.SIGINT or _catches(shell, signal.SIGTERM)
-
-
-def _catches(member: Member, number: int) -> bool:
-    return (handling := member.handling(number)) is not None and handling.is_caught
+def _usable(member: Member, number: int) -> int:
+    """Return SIGTERM for an ignored signal, such as SIGINT in a background job."""
+    return signal.SIGTERM if ignores(member, number) else number

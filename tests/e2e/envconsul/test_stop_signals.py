@@ -1,0 +1,218 @@
+"""Launchers, traps and the kill timeout: each process is asked to stop, and once."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+
+import psutil
+import pytest
+from envconsul_process import put
+from scale import sampled
+from supervised_scene import APP, RUN, Scene
+from template_process import until
+
+TRAP = "cleanup() { echo trap >> events; kill $!; wait; exit; }\ntrap cleanup INT TERM"
+NODE_APP = """
+const note = text => require("fs").appendFileSync("events", text + "\\n");
+process.on("SIGTERM", () => note("signalled"));
+note("started");
+setInterval(() => require("fs").existsSync("draining") || process.exit(), 20);
+"""
+SCRIPTS = {
+    "entry point": f"#!/bin/bash\ntrap 'echo trap >> events' INT TERM\n{RUN}\n",
+    "logged": f"#!/bin/sh\ntrap 'echo trap >> events' INT TERM\n{RUN} | cat\n",
+    "nested": "#!/bin/sh\ntrap 'echo trap >> events' TERM\n"
+    f"sh -c 'trap : TERM; {RUN}; :'\n",
+    "with a helper": f"#!/bin/bash\n{TRAP}\nsleep 120 &\n{RUN}\n",
+    "tail": f"#!/bin/bash\n{TRAP}\n{RUN} &\ntail -f /dev/null\n",
+    "job": f"#!/bin/bash\n{TRAP}\n{RUN} &\nwait\n",
+    "subshell job": f"#!/bin/bash\n{TRAP}\n(exec {RUN}) &\nwait\n",
+    "node job": f"#!/bin/sh\n{TRAP}\nnode app.js &\nwait\n",
+    "plain": f"#!/bin/bash\n{RUN}\necho continued >> events\n",
+    "crash": f"#!/bin/sh\n{RUN} &\nuntil rm crash 2>&-; do sleep .1; done\nexit 1",
+}
+NOBODY = "runuser", "nobody", "-s", "/bin/sh", "-c"
+LAUNCHERS = [
+    (("npm", "start"), "SIGINT"),
+    (("make", "shell"), "SIGTERM"),
+    (("make", "direct"), "SIGTERM"),
+    (("runuser", "-u", "root", "--", *RUN.split()), "SIGINT"),
+    (("npm", "run", "direct"), "SIGTERM"),
+    (("npm", "start"), "SIGTERM"),
+    (("npm", "run", "direct"), "SIGINT"),
+    (("npm", "run", "make"), "SIGINT"),
+    (("make", "shell"), "SIGINT"),
+    (("make", "direct"), "SIGINT"),
+    (("runuser", "-u", "root", "--", *RUN.split()), "SIGTERM"),
+    (("yarn", "start"), "SIGINT"),
+    (("yarn", "start"), "SIGTERM"),
+    (("yarn", "direct"), "SIGINT"),
+    (("yarn", "direct"), "SIGTERM"),
+]
+
+
+@pytest.fixture
+def scene(tmp_path, agent):
+    # A tool that inherits an ignored SIGQUIT cannot recognize background jobs by it.
+    before = signal.signal(signal.SIGQUIT, lambda *_: None)
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(signal.signal, signal.SIGQUIT, before)
+        yield Scene(tmp_path, agent, cleanup)
+
+
+def restart_and_stop(scene, process):
+    put(scene.agent, app__v="2")
+    scene.until("started", 2)
+    process.terminate()
+    process.wait(60)
+
+
+def add_launcher_files(scene):
+    scripts = {"start": RUN, "direct": f"exec {RUN}", "make": "make shell"}
+    (scene.folder / "package.json").write_text(json.dumps({"scripts": scripts}))
+    rules = f"direct:\n\t{RUN}\nshell:\n\t{RUN}; echo continued >> events\n"
+    (scene.folder / "Makefile").write_text(rules)
+    scene.environ["npm_config_update_notifier"] = "false"
+
+
+@pytest.mark.parametrize(("command", "kill_signal"), sampled(LAUNCHERS, 0, 1, 2, 3))
+def test_the_application_behind_a_launcher_gets_one_signal(scene, command, kill_signal):
+    if command[0] == "runuser" and os.getuid():
+        pytest.skip("runuser needs root")
+    if not shutil.which(command[0]):
+        pytest.skip(f"{command[0]} is not installed")
+    add_launcher_files(scene)
+    if command[0] == "yarn":
+        subprocess.run(["yarn"], cwd=scene.folder, env=scene.environ, check=True)
+    keys = {"command": command, "kill_signal": kill_signal, "kill_timeout": "10m"}
+    restart_and_stop(scene, scene.tool("envconsul", **keys))
+    assert scene.events == ["started", "drained"] * 2
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="runuser needs root")
+def test_an_application_in_the_session_of_runuser_is_stopped(scene, capfd):
+    # That user cannot reach this test's directory or interpreter.
+    app = "trap 'echo drained; exit' INT TERM; echo started; while :; do sleep .1; done"
+    with open(scene.folder / "events", "a") as events:
+        argv = "envconsul", "-prefix=app", *NOBODY, f'sh -c "{app}"; echo continued'
+        process = scene.run(*argv, stdout=events)
+    scene.until("started")
+    restart_and_stop(scene, process)
+    assert scene.events == ["started", "drained"] * 2
+
+
+@pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed")
+def test_ctrl_c_reaches_the_application_behind_a_launcher_once(scene):
+    add_launcher_files(scene)
+    process = scene.tool("envconsul", command=["npm", "start"], has_terminal=True)
+    os.write(scene.keyboard, b"\x03")
+    assert (process.wait(60), scene.events) == (12, ["started", "drained"])
+
+
+def test_a_foreground_application_can_ignore_sigquit(scene):
+    ignore = "import signal; signal.signal(signal.SIGQUIT, signal.SIG_IGN)"
+    (scene.folder / "app.py").write_text(ignore + APP)
+    scene.script("plain", SCRIPTS)
+    scene.tool("envconsul", kill_timeout="10m").send_signal(signal.SIGINT)
+    scene.until("drained")
+
+
+@pytest.mark.parametrize(
+    ("tool", "script", "target"),
+    [("envconsul", "entry point", "child"), ("pyconsul-template", "logged", "auto")],
+)
+def test_the_kill_timeout_first_asks_the_other_processes(
+    scene, capfd, tool, script, target
+):
+    scene.script(script, SCRIPTS)
+    scene.tool(tool, kill_timeout="0.2s", signal_target=target)
+    put(scene.agent, app__v="2")
+    scene.until("started", 2)
+    assert scene.events == ["started", "drained", "trap", "started"]
+    assert 'this delay, set exec.signal_target = "group"' in capfd.readouterr().err
+
+
+def test_a_process_that_does_not_use_its_extra_time_is_killed(scene):
+    scene.script("entry point", SCRIPTS)
+    (scene.folder / "draining").touch()
+    process = scene.tool("envconsul", kill_timeout="0.1s")
+    tree = psutil.Process(process.pid).children(recursive=True)
+    process.send_signal(signal.SIGINT)
+    assert (process.wait(60), scene.events) == (12, ["started"])
+    until("the exit", lambda: not any(map(is_alive, tree)))
+
+
+def is_alive(process):
+    with contextlib.suppress(psutil.Error):
+        return process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+@pytest.mark.parametrize(
+    ("tool", "script", "events"),
+    [
+        ("envconsul", "with a helper", ["drained", "trap"]),
+        ("envconsul", "tail", ["trap", "drained"]),
+        ("pyconsul-template", "nested", ["drained", "trap"]),
+    ],
+)
+def test_a_forwarded_sigterm_reaches_the_command_behind_a_trap(
+    scene, tool, script, events
+):
+    # As with nginx, the signal masks do not show whether this is a background job.
+    handler = "import signal; signal.signal(signal.SIGQUIT, print)"
+    (scene.folder / "app.py").write_text(handler + APP)
+    scene.script(script, SCRIPTS)
+    if tool == "envconsul":
+        flags = "-prefix=app", "-exec-kill-timeout=0.2s"
+        process = scene.run(tool, *flags, "./start.sh", "run")
+        scene.until("started")
+    else:
+        process = scene.tool(tool, command="./start.sh run", kill_timeout="0.2s")
+    time.sleep(0.2)
+    process.terminate()
+    process.wait(60)
+    assert scene.events == ["started", *events]
+
+
+@pytest.mark.parametrize("script", sampled(["job", "subshell job", "node job"], 1, 2))
+def test_a_forwarded_sigterm_is_not_repeated_for_a_job(scene, capfd, script):
+    if script == "node job" and not shutil.which("node"):
+        pytest.skip("node is not installed")
+    scene.script(script, SCRIPTS)
+    (scene.folder / "app.js").write_text(NODE_APP)
+    (draining := scene.folder / "draining").touch()
+    flags = "-prefix=app", "-exec-kill-timeout=0.5s"
+    process = scene.run("envconsul", *flags, "./start.sh", "run")
+    scene.until("started")
+    process.terminate()
+    scene.until("trap")
+    until("the warning", lambda: "has not stopped yet" in capfd.readouterr().err)
+    draining.unlink()
+    process.wait(60)
+    last = "signalled" if script == "node job" else "drained"
+    assert scene.events == ["started", "trap", last]
+
+
+def test_the_leftovers_of_a_crashed_child_stop_before_its_restart(scene):
+    scene.script("crash", SCRIPTS)
+    scene.tool("pyconsul-template", restart="on-failure")
+    (scene.folder / "crash").touch()
+    scene.until("started", 2)
+    assert scene.events == ["started", "drained", "started"]
+
+
+def test_a_failed_job_of_lock_finishes_its_log(scene):
+    (scene.folder / "job.sh").write_text(
+        "exec > >(sleep .5; sort > log) 2>&1\n"
+        f"{RUN} &\n"
+        "sleep 120 | (cat; echo uploaded >> events) &\n"
+        "until grep -q started events; do sleep .1; done; echo failed; exit 1\n"
+    )
+    assert scene.lock("bash job.sh").wait(60) == 2
+    assert {"draining", "failed"} <= {*(scene.folder / "log").read_text().split()}
+    assert scene.events == ["started", "drained"]
