@@ -8,6 +8,7 @@ acts as the only one.
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Generator
@@ -25,10 +26,16 @@ JOIN_S = 10.0
 
 
 def is_replaceable_worker() -> bool:
-    """Return whether a parent, such as uvicorn or uWSGI, can replace this process."""
+    """Return whether a parent, such as gunicorn or uWSGI, can replace this process."""
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "masterpid"):
         return uwsgi.masterpid() not in (0, os.getpid())
+    if workers := sys.modules.get("gunicorn.workers.base"):
+        # Only the signal handlers tell a gunicorn worker from its master.
+        handlers = map(signal.getsignal, signal.valid_signals())
+        owners = (getattr(handler, "__self__", None) for handler in handlers)
+        if any(isinstance(owner, workers.Worker) for owner in owners):
+            return True
     multiprocessing: Any = sys.modules.get("multiprocessing")
     return multiprocessing is not None and multiprocessing.parent_process() is not None
 

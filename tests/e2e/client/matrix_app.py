@@ -21,7 +21,12 @@ def register():
 
 
 if (uwsgi := sys.modules.get("uwsgi")) and not uwsgi.worker_id():
-    uwsgi.post_fork_hook = register  # The master runs no atexit functions.
+    if uwsgi.masterpid():  # The master runs no atexit functions.
+        import uwsgidecorators
+
+        uwsgidecorators.postfork(register)
+    else:
+        uwsgi.post_fork_hook = register
 else:
     register()
 query = consul.queries.kv_key(f"{NAME}/setting")

@@ -113,11 +113,11 @@ def test_the_application_works(secured, name, tmp_path, capfd):
         secured.put(f"/v1/agent/service/deregister/{name}")
         eventually(lambda: name in secured.get("/v1/agent/services"))
 
-        if name in ("uwsgi-master", "uwsgi-lazy", "uvicorn"):
+        if name in ("uwsgi-master", "uwsgi-lazy", "uvicorn", "gunicorn-gevent"):
             secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
             old = both_workers_return("/loop", False)
             for pid in old:
-                os.kill(pid, signal.SIGTERM if name == "uvicorn" else signal.SIGHUP)
+                os.kill(pid, signal.SIGHUP if "uwsgi" in name else signal.SIGTERM)
             eventually(lambda: not any(map(psutil.pid_exists, old)))
             both_workers_return("/setting", "three")
             assert f"_service_maintenance:{name}" in secured.get("/v1/agent/checks")

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -79,6 +80,8 @@ def test_an_application_of_the_guide(secured, program):
         try:
             eventually(lambda: call("databases") == ["127.0.0.1:5432"])
             eventually(lambda: agent.get("/v1/health/service/shop?passing"))
+            # Discovery returns the node's address, which is rarely 127.0.0.1.
+            socket.create_connection(("127.0.0.2", port), 60).close()
             agent.put("/v1/kv/shop/greeting", program.encode())
             eventually(
                 lambda: all(call("greeting") == {"text": program} for _ in range(10))
