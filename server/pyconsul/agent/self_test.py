@@ -162,7 +162,10 @@ class SelfTest:
             # The RPC test reports unreachable servers.
             is_own = kind in self._agent.tokens.configured()
             is_invalid = is_own and "ACL not found" in str(error)
-            return Failure("token", "invalid", kind) if is_invalid else None
+            # A restarted server has not applied its log until it has a leader.
+            if is_invalid and await self._test_rpc() is None:
+                return Failure("token", "invalid", kind)
+            return None
         if kind == "agent" and not all(answer.allow for answer in reply.value):
             return Failure("token", "denied", kind)
         return None

@@ -200,6 +200,7 @@ from pyconsul.types.operator import (
     RaftStats,
     RaftTransferLeaderRequest,
     ReplicationStatus,
+    ServerIdentity,
     UsageRequest,
 )
 from pyconsul.types.passthrough import PassthroughRequest
@@ -821,6 +822,13 @@ _TABLE = (
     ),
     _read(
         "Operator.ServerHealth", EmptyRequest, AutopilotHealth, OPERATOR_READ, LEADER
+    ),
+    _read(
+        "Operator.ServerIdentities",
+        EmptyRequest,
+        list[ServerIdentity],
+        OPERATOR_READ,
+        LOCAL,
     ),
     _read(
         "Operator.Usage",

@@ -15,6 +15,7 @@ from pyconsul.doctor import (
     operations,
     peerings,
     replication,
+    restore_ids,
     rollouts,
     self_tests,
     servers,
@@ -125,7 +126,10 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
     if (root := cluster.mesh_root) is not None:
         left_s = root.not_after.timestamp() - limits.now
         if (level := severity(left_s)) != "ok":
-            fix = "Rotate the root with 'pyconsul connect ca set-config'."
+            fix = (
+                "Rotate the root with 'pyconsul connect ca set-config'. The "
+                "configuration needs a new PrivateKey, or the root stays the same."
+            )
             yield Finding(level, f"The mesh CA root {_expiry(left_s)}.", fix)
 
 
@@ -333,6 +337,7 @@ CHECKS: dict[str, Check] = {
     "mesh-settings": mesh_settings.check,
     "rollouts": rollouts.check,
     "replication": replication.check,
+    "restore-ids": restore_ids.check,
     "wan-gateways": self_tests.wan_gateways,
     "wan-join": _wan_join,
     "backup": _backup,

@@ -13,6 +13,7 @@ import msgspec
 
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Status
+from pyconsul.types.operator import ServerIdentity
 from pyconsul_client.records import KVPair
 
 T = TypeVar("T")
@@ -348,6 +349,15 @@ class Cluster:
         if self._get(path)[0] != 200:
             return None
         return self._read(path, Identity, "no permission")
+
+    @cached_property
+    def server_identities(self) -> list[ServerIdentity]:
+        """The IDs of all datacenters' live servers; earlier releases report none."""
+        path = "operator/identities?stale"
+        is_old = self._get(path)[0] == 404 or self._is_off(path, b"rpc: can't find")
+        if is_old:
+            return []
+        return self._read(path, list[ServerIdentity] | None, "operator:read") or []
 
     def config_entries(self, kind: str) -> tuple[list[dict[str, Any]], bool]:
         """Return the config entries of a kind, and whether ACLs hid any."""

@@ -104,7 +104,7 @@ from pyconsul.endpoints.connect.intention_migration import IntentionMigration
 from pyconsul.endpoints.connect.rebuilt_primary import reject_rebuilt_primary
 from pyconsul.endpoints.context import Log, ServerOptions
 from pyconsul.endpoints.coordinate import CoordinateBatches
-from pyconsul.endpoints.federation import areas, federation_state
+from pyconsul.endpoints.federation import areas, federation_state, identities
 from pyconsul.endpoints.federation.gateway_sync import GatewaySync
 from pyconsul.endpoints.federation.replication import Replication, Replicator
 from pyconsul.endpoints.history import charts
@@ -200,6 +200,7 @@ _HANDLERS: dict[str, Any] = {
     **catalog.HANDLERS,
     **history_reads.HANDLERS,
     **charts.HANDLERS,
+    **identities.HANDLERS,
     **config_entry.HANDLERS,
     **coordinate.HANDLERS,
     **disabled.HANDLERS,

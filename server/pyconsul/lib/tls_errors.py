@@ -25,10 +25,11 @@ _CLIENT_ALERTS = {
 def describe_handshake_error(error: OSError) -> str:
     """Return a message that says which side rejected a TLS handshake, and why."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"rejected: its certificate is not trusted: {error.verify_message}: add "
-            "its CA to ca_file"
-        )
+        cause = error.verify_message
+        fix = "add its CA to ca_file"
+        if "expired" in cause or "not yet valid" in cause:
+            fix = "renew the certificate or its CA, and check both hosts' clocks"
+        return f"rejected: its certificate is not trusted: {cause}: {fix}"
     reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
     if text := _LOCAL_REASONS.get(reason):
         return f"rejected: {text}"

@@ -144,6 +144,14 @@ class DatacenterIdentity(Record, frozen=True, kw_only=True):
     """The ID of the new primary, while this datacenter has paused replication."""
 
 
+class ServerIdentity(Record, frozen=True, kw_only=True):
+    """An item of the reply of ``Operator.ServerIdentities``."""
+
+    datacenter: str = ""
+    node: str = ""
+    restore_id: str = msgspec.field(name="RestoreID", default="")
+
+
 REPLICATION_PAUSED = "the primary datacenter is a new cluster"
 """The start of ``ReplicatorStatus.error`` during a pause, also in pyconsul 0.4."""
 

@@ -320,6 +320,7 @@ _OPERATOR = [
     Case("DELETE operator/raft/peer?id=$unknown", error=NO_PEER),
     Case("POST operator/raft/transfer-leader", error=NO_OTHER_SERVER),
     Case("PUT operator/raft/transfer-leader", error=NO_OTHER_SERVER),
+    Case("GET operator/identities"),
     Case("GET operator/replication"),
     Case("GET operator/segment"),
     Case("GET operator/usage", shows='"connect-proxy": 1'),

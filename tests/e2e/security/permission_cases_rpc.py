@@ -258,6 +258,7 @@ RPC_CASES = [
     Case("Operator.RaftRemovePeerByAddress", {"Address": "127.0.0.9:1"}, error=NO_PEER),
     Case("Operator.RaftRemovePeerByID", {"ID": "$unknown"}, error=NO_PEER),
     Case("Operator.ReplicationStatus"),
+    Case("Operator.ServerIdentities"),
     Case("Operator.ServerHealth"),
     Case("Operator.TransferLeader", error=NO_OTHER_SERVER),
     Case("PreparedQuery.Apply", {"Op": "create", "Query": NEW_QUERY}),

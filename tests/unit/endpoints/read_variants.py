@@ -49,6 +49,7 @@ EXEMPT = {
     "Operator.ListSegments": _GOSSIP,
     "Operator.RaftGetConfiguration": _RAFT,
     "Operator.ReplicationStatus": _LEADER,
+    "Operator.ServerIdentities": "it asks other servers, and has no index or cache",
     "Operator.ServerCharts": "it reads metrics, and has no index or cache",
     "Operator.ServerHealth": _LEADER,
     "Status.Identity": "it does not block, and no cache keeps it",

@@ -771,6 +771,7 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
         "Peering.ExchangeSecret",  # tests/e2e/cluster/test_peering_failover.py
         "Peering.TrustBundle",  # tests/e2e/security/test_declared_permissions.py
         "Peering.TrustBundles",  # tests/e2e/mesh/test_mesh_peering.py
+        "Operator.ServerIdentities",  # tests/e2e/cli/test_cli_doctor_restore_ids.py
         "Status.LargeReply",  # tests/e2e/cli/test_cli_doctor_drill.py
         "Status.LogRules",  # tests/e2e/agent/test_log_rules_upgrade.py
         "Status.Ping",

@@ -83,6 +83,7 @@ LATER = AREAS | {
     "Internal.HistoryCopyConfirm",
     "Internal.Timeline",
     "Operator.ServerCharts",
+    "Operator.ServerIdentities",
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",

@@ -271,6 +271,7 @@ class ServerDelegate:
             GATEWAY_LIMITS if gateways else WAN_LIMITS, tls=everywhere
         )
         self.wan = self.server.wan = WanCaller(self._wan_pool, Random(), times)
+        self.server.cluster.wan_remote = self._wan_pool
         self._wan_pool.on_silent = self.wan.suspect
         self.driver.on_restored.extend((self.server.on_restored, _freeze))
         self.driver.on_leader_change.append(_freeze)

@@ -9,6 +9,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.autopilot import Autopilot
 from pyconsul.endpoints.leader.gossip_pools import (
     Pool,
+    Remote,
     ServerPools,
 )
 from pyconsul.endpoints.leader.reconcile import MemberReconciler
@@ -37,6 +38,8 @@ class ClusterTasks:
         self._server = server
         self.lan, self.wan = pools.lan, pools.wan
         self.segments, self.areas = pools.segments, pools.areas
+        self.wan_remote: Remote | None = None
+        """Calls the members of the WAN pools. The agent assigns it."""
         self.autopilot = Autopilot(server, self.lan, pools.remote)
         self.autopilot.wan = self.wan
         self.members = MemberReconciler(server, self.segments, self.autopilot)

@@ -191,6 +191,15 @@ def add_routes(routes: Routes) -> None:
     Shared: dc
     Example: /v1/operator/replication
     """
+    routes.add("operator/identities", GET=identities, acl=OPERATOR_READ)
+    """
+    GET /v1/operator/identities
+    Lists the `RestoreID` of each live server in this datacenter and the federated ones.
+    It omits servers that have no IDs or do not respond in two seconds. This endpoint
+    is a pyconsul extension.
+    Shared: dc
+    Example: /v1/operator/identities
+    """
     routes.add("operator/segment", GET=segments, acl=OPERATOR_READ)
     """
     GET /v1/operator/segment
@@ -363,6 +372,11 @@ def dismiss_server(request: Request) -> HandlerResult:
     """Stop reporting a lost server."""
     dismissal = dismiss(request.app.caller, request.argument, **write_options(request))
     return then(asyncio.ensure_future(dismissal), lambda _: Response())
+
+
+def identities(request: Request) -> HandlerResult:
+    """Return the IDs that the live servers of all datacenters report."""
+    return call(request, "Operator.ServerIdentities", EmptyRequest(**_options(request)))
 
 
 def replication(request: Request) -> HandlerResult:
