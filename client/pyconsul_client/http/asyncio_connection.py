@@ -166,7 +166,7 @@ class ResponseParser:
     def close(self) -> None:
         """Break the reference cycle with httptools, and free a failed response."""
         self._parser = None
-        if not self.is_complete or (self.size > self._max_body and not self._tail):
+        if not self._tail and (not self.is_complete or self.size > self._max_body):
             self._parts = []  # The error's traceback keeps the parser alive.
 
     def _is_ended_by(self, error: OSError | None) -> bool:
