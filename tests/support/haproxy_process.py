@@ -1,4 +1,4 @@
-"""Run a real HAProxy. ``HAPROXY_NEW`` can name a second version to test."""
+"""Run a real HAProxy. ``HAPROXY_NEW`` can list more versions to test, like ``PATH``."""
 
 import contextlib
 import csv
@@ -14,7 +14,7 @@ HAPROXY, NGINX = (
     shutil.which(name) or shutil.which(name, path="/usr/sbin:/usr/local/sbin")
     for name in ("haproxy", "nginx")
 )
-VERSIONS = [path for path in (HAPROXY, os.environ.get("HAPROXY_NEW")) if path]
+VERSIONS = [*filter(None, [HAPROXY, *os.getenv("HAPROXY_NEW", "").split(os.pathsep)])]
 GLOBAL = """\
 global
   maxconn 100
@@ -47,6 +47,14 @@ class RunningHaproxy:
     def table(self, command, delimiter=" "):
         lines = self.command(command).partition("# ")[2].splitlines()
         return list(csv.DictReader(lines, delimiter=delimiter))
+
+    def address_of(self, path):
+        """Return the host and port of ``BACKEND/SERVER``, if it exists."""
+        backend, name = path.split("/")
+        for row in self.table(f"show servers state {backend}"):
+            if row["srv_name"] == name:
+                return row["srv_addr"], int(row["srv_port"])
+        return None
 
     def servers(self):
         """Return everything that HAProxy shows about each server's configuration."""

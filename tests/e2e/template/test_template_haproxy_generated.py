@@ -4,9 +4,12 @@ import asyncio
 import contextlib
 import itertools
 import socket
-from random import Random
+from http.client import IncompleteRead
 
 import pytest
+from haproxy_comparison import Balancer, Client
+from haproxy_histories import History
+from haproxy_instances import Instances
 from haproxy_process import GLOBAL, VERSIONS, running_haproxy
 from running_agent import free_port
 from scale import scaled
@@ -15,79 +18,116 @@ from pyconsul_template.actions.haproxy.client import Haproxy
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 
 pytestmark = [pytest.mark.interop, pytest.mark.parametrize("program", VERSIONS)]
-OPTIONS = (
-    *("check", "check", "no-check", "rise 4", "fall 5", "inter 1h", "port {port}"),
-    *("addr 127.0.0.8", "maxconn 50", "maxconn 7", "minconn 9", "maxqueue 3"),
-    *("weight 9", "weight 0", "disabled", "enabled", "backup", "no-backup", "ssl"),
-    *("no-ssl", "sni str(a.b)", "send-proxy", "no-send-proxy", "send-proxy-v2"),
-    *("agent-check agent-port {port}", "no-agent-check", "init-addr libc,none"),
-    *("resolve-prefer ipv4", "pool-max-conn 4", "pool-purge-delay 9s", "slowstart 1s"),
-    *("observe layer4", "on-marked-down shutdown-sessions", "source 127.0.0.1"),
-)
-SETTINGS = (
-    *("balance leastconn", "balance random", "option httpchk", "# don't edit"),
-    "balance uri\n hash-type consistent",
-    "cookie S insert dynamic\n dynamic-cookie-key k",
-)
-# A history without these must never need a reload.
-HARD_OPTIONS = ("cookie check", 'maxconn "8"', "non-stick", "alpn h2", "no-check-ssl")
-HARD_SETTINGS = ("balance first", "balance static-rr", "no option allbackups")
 FRONTEND = 'frontend f\n bind "$SOCKET.front"\n'
 
 
-class History:
-    """A configuration as a list of texts, and of groups of servers that change."""
+@pytest.fixture
+def balancer(program, tmp_path):
+    with contextlib.closing(Instances(tmp_path)) as instances:
+        yield Balancer(program, tmp_path, instances)
 
-    def __init__(self, seed):
-        self.random = random = Random(seed)
-        self.is_hard = seed % 3 == 2
-        self.ports = free_port(), free_port()
-        self.parts, names = [GLOBAL], []
-        for number in range(4):
-            if not number or random.random() < 0.5:
-                name = f"d{number}" * (random.random() < 0.7)
-                self.section(f"defaults {name}", names if name else [])
-                self.parts.append(" mode http\n option allbackups\n")
-                names += [name] * bool(name)
-            self.section(f"backend b{number}", names)
-            self.parts += [{}, f" default-server {self.options()}\n", {}]
-        self.parts.append(FRONTEND)
-        for _ in range(3):
-            self.step()
 
-    def section(self, header, parents):
-        if parents and self.random.random() < 0.4:
-            header += f" from {self.random.choice(parents)}"
-        setting = self.random.choice(SETTINGS + HARD_SETTINGS * self.is_hard)
-        self.parts.append(f"{header}\n {setting}\n default-server {self.options()}\n")
+class Users:
+    """Clients with sticky sessions, and clients whose responses are in flight."""
 
-    def options(self):
-        known = OPTIONS + HARD_OPTIONS * self.is_hard
-        chosen = self.random.sample(known, self.random.randrange(4))
-        return " ".join(chosen).format(port=self.ports[0])
+    def __init__(self, balancer):
+        self.balancer, self.count = balancer, itertools.count()
+        self.sessions, self.downloads = [], {}
 
-    def step(self):
-        random = self.random
-        groups = [pair for pair in enumerate(self.parts) if isinstance(pair[1], dict)]
-        for number, group in random.sample(groups, random.randint(1, 4)):
-            name = f"s{number}-{random.randrange(2)}"
-            hosts = ["127.0.0.1", "127.0.0.2", "[::1]"] + ["localhost"] * self.is_hard
-            address = f"{random.choice(hosts)}:{random.choice(self.ports)}"
-            state = random.choice(["", "", "weight 3", "disabled", "enabled"])
-            if name not in group:
-                group[name] = address, self.options(), state
-            elif random.random() < 0.5:
-                del group[name]
-            else:
-                group[name] = address, group[name][1], state
+    def arrive(self, backends):
+        self.sessions = []
+        for backend, _ in itertools.product(backends, range(3)):
+            key = str(next(self.count))
+            client, headers = Client(self.balancer.live), {"x-client": key}
+            response = client.get(f"/{backend.name}/hold/{key}", headers)
+            path = f"{backend.name}/{response.getheader('x-server')}"
+            address = self.balancer.live.address_of(path)
+            self.downloads[key] = path, address, client, response
+            if backend.is_sticky:
+                cookie = response.getheader("set-cookie", "").partition(";")[0]
+                self.sessions.append((backend.name, headers | {"cookie": cookie}))
 
-    def text(self):
-        return "".join(
-            part
-            if isinstance(part, str)
-            else "".join(f" server {n} {' '.join(part[n])}\n" for n in sorted(part))
-            for part in self.parts
-        )
+    def finish(self, paths=None):
+        """Complete the responses from these servers. Only a crash might cut one."""
+        balancer, alive = self.balancer, self.balancer.instances.alive
+        for key, (path, address, client, response) in list(self.downloads.items()):
+            if paths is None or path in paths:
+                self.balancer.instances.release(key)
+                with contextlib.closing(client), response:
+                    try:
+                        response.read()
+                    except (OSError, IncompleteRead):
+                        # With shutdown-sessions, any failed check closes connections.
+                        balancer.undo_timeouts(balancer.live)
+                        now = balancer.live.address_of(path) or address
+                        is_alive = address and {address[1], now[1]} <= alive.keys()
+                        if is_alive and path.split("/")[0] not in balancer.timed_out:
+                            raise
+                del self.downloads[key]
+
+    def abandon(self):
+        for _, _, client, response in self.downloads.values():
+            response.close()
+            client.close()
+
+    def compare_sticky_requests(self, fresh):
+        usable = {
+            (row["be_name"], row["srv_name"], row["srv_port"])
+            for row in fresh.table("show servers state")
+            if row["srv_admin_state"] == "0"
+        }
+
+        def observe(haproxy, _):
+            found = {}
+            with contextlib.closing(Client(haproxy)) as client:
+                for backend, headers in self.sessions:
+                    server, text = client.outcome(f"/{backend}/", headers)
+                    # A new process has an empty stick table, so any server is right.
+                    is_error = text.isdecimal()
+                    is_right = is_error or (backend, server, text.split()[0]) in usable
+                    is_kept = headers["cookie"] and not (client.cookie or is_error)
+                    key = backend, *headers.values()
+                    found[key] = (server, text) if is_kept or not is_right else None
+            return found
+
+        self.balancer.assert_same("sticky requests", fresh, observe)
+
+
+@pytest.mark.parametrize("seed", range(scaled(13, 150, quick=2)))
+def test_the_running_process_equals_a_fresh_one(balancer, seed):
+    history = History(seed, balancer.instances, free_port())
+    users, backends = Users(balancer), history.backends
+    with balancer.running(history.text()), contextlib.ExitStack() as stack:
+        stack.callback(users.abandon)
+        for _ in range(8):
+            if history.random.random() < 0.5:
+                history.crash()
+            balancer.wait_for_checks(balancer.live)
+            users.arrive(backends)
+            version = history.version
+            history.step()
+            print(history.text())
+            try:
+                balancer.update(history.text())
+            except ReloadRequiredError as error:
+                print("reload:", error)
+                is_expected = version != history.version or history.is_hard
+                if error.reason in ("socket", "state") or not (
+                    is_expected or error.reason == "connections"
+                ):
+                    raise
+                balancer.reload(before_exit=users.finish)
+            with balancer.fresh() as fresh:
+                # The connections to removed servers stay open.
+                users.finish({key.split()[0] for key in fresh.servers()})
+                for backend in backends:
+                    by_key = backend.naming == "with id"
+                    balancer.compare_new_requests(fresh, backend.name, by_key=by_key)
+                users.compare_sticky_requests(fresh)
+                checked = [b.name for b in backends if b.has_http_check]
+                balancer.compare_checks(fresh, checked)
+                balancer.compare_settings(fresh)
+        users.finish()
 
 
 def update(haproxy, path, text):
@@ -99,26 +139,6 @@ def update(haproxy, path, text):
             await client.apply(path, old, text.encode())
 
     asyncio.run(apply())
-
-
-@pytest.mark.parametrize("seed", range(scaled(6, 150, quick=2)))
-def test_the_running_process_equals_a_fresh_one(program, seed, tmp_path):
-    history, path = History(seed), tmp_path / "cfg"
-    path.write_text(history.text())
-    with contextlib.ExitStack() as stack:
-        live = stack.enter_context(running_haproxy(program, tmp_path / "a", path))
-        for _ in range(8):
-            history.step()
-            try:
-                update(live, path, history.text())
-            except ReloadRequiredError as error:
-                if not history.is_hard or error.reason in ("socket", "state"):
-                    raise
-                stack.close()
-                stack.enter_context(running_haproxy(program, tmp_path / "a", path))
-                continue
-            with running_haproxy(program, tmp_path / "b", path) as fresh:
-                assert live.servers() == fresh.servers(), history.text()
 
 
 def test_a_new_server_sends_the_same_check_as_one_from_the_file(program, tmp_path):

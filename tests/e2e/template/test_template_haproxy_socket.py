@@ -329,6 +329,31 @@ def test_a_change_right_after_a_childs_reload_is_not_lost(
     until("the new worker has the server", has_server)
 
 
+def test_health_fails_until_a_failed_reload_succeeds(
+    make: Make, start: Start, agent: RunningAgent
+) -> None:
+    scene = make()
+    status, script = f"127.0.0.1:{free_port()}", scene.folder / "reload.sh"
+    reload = script.read_text()
+    script.write_text("true")
+    one = start(write(scene, haproxy_socket=scene.admin), f"-status-addr={status}")
+
+    def health() -> int:
+        with contextlib.closing(http.client.HTTPConnection(status, timeout=30)) as own:
+            own.request("GET", "/health")
+            return own.getresponse().status
+
+    until("good health", lambda: health() == 200)
+    agent.put("/v1/kv/timeout", b"9s")
+    one.said("did not reload HAProxy")
+    assert health() == 503
+    done = run(scene.folder, "status", f"-status-addr={status}")
+    assert done.returncode
+    assert "command did not reload HAProxy: no new process" in done.stdout
+    subprocess.run(["sh", "-c", reload], cwd=scene.folder, check=True)
+    until("good health", lambda: health() == 200)
+
+
 def test_no_request_fails_while_instances_change() -> None:
     script = Path(__file__).parents[2] / "bench/haproxy_traffic.py"
     command = [sys.executable, script, str(scaled(20, 1000))]

@@ -52,6 +52,10 @@ def outcome(old, new):
         ("10.0.0.1:80", "10.0.0.1:+1", "server"),
         ("weight 5", "weight 257", "server"),
         ("weight 5", "weight", "server"),
+        ("weight 5", "weight '6'", ["web"]),
+        ("b 10.0.0.2:80", 'c 10.0.0.2:80 maxconn "5"', ["web"]),
+        ("b 10.0.0.2:80", "c 10.0.0.2:80 future-keyword", "server"),
+        ("b 10.0.0.2:80", """c 10.0.0.2:80 cookie "a'b'c" """, "server"),
         # No name or option becomes a command.
         ("server b", "server c;shutdown", "configuration"),
         ("b 10.0.0.2:80", "c 10.0.0.2:80 check;disable frontend f", "server"),
@@ -77,6 +81,26 @@ def test_only_servers_can_change_at_runtime(before, after, expected):
 def test_inherited_settings_can_prevent_an_addition(line, expected):
     old = OLD.replace("mode http", line)
     assert outcome(old, old.replace("server b ", "server c ")) == expected
+
+
+@pytest.mark.parametrize("line", ["server c 10.0.0.2:80", "server b 10.0.0.2:81", ""])
+def test_any_change_of_a_server_with_an_unknown_keyword_needs_a_reload(line):
+    old = OLD.replace("mode http", "default-server namespace n")
+    assert outcome(old, old.replace("server b 10.0.0.2:80 check", line)) == "server"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'defaults\n "default-server" maxconn 7\nbackend b\n@',
+        "'defaults'\n default-server 'maxconn' \"7\"\nbackend \"b\"\n@",
+        "defaults d\n default-server maxconn 7\nbackend b from d\n@defaults d\n",
+    ],
+)
+def test_a_server_inherits_what_haproxy_would_give_it(text):
+    old, new = (text.replace("@", s).encode() for s in ("", " server a 10.0.0.1:1\n"))
+    [pair] = changed_backends(old, new)
+    assert Outline(new).backend(*pair).new["a"].options.rest == (("maxconn", "7"),)
 
 
 def test_too_many_changes_need_a_reload():
@@ -126,28 +150,33 @@ def anyio_backend():
 
 
 STATE = """1
-# be_name srv_name srv_addr srv_port srv_uweight srv_admin_state srv_check_state
-web a 10.0.0.1 80 {} 0 6
-web b 10.0.0.2 80 1 0 6
+# be_name srv_name srv_addr srv_port srv_uweight srv_admin_state srv_check_state \
+srv_id srv_op_state
+web a 10.0.0.1 80 {} 0 6 1 2
+web b 10.0.0.2 80 1 0 6 2 2
 """
 CHANGE = OLD.encode(), OLD.replace("weight 5", "weight 6").encode()
 
 
 @contextlib.asynccontextmanager
-async def scripted(path, pids):
+async def scripted(path, pids, weights=(5, 6)):
     """Respond as each of the workers in turn, and record their commands."""
-    received, weights = [], [5, 6]
+    received, weights = [], [*weights]
 
     async def serve(reader, writer):
         command = (await reader.readline()).decode().strip().partition(";")[2]
         pid = pids.pop(0) if pids[1:] else pids[0]
-        received.extend([(pid, command)] if command else [])
-        reply = STATE.format(weights.pop(0)) if command.startswith("show") else ""
+        is_update = command.startswith(("show servers", "set "))
+        received.extend([(pid, command)] if is_update else [])
+        reply = STATE.format(weights.pop(0)) if "servers" in command else ""
         writer.write(f"Name: HAProxy\nPid: {pid}\n\n{reply}\n".encode())
         writer.close()
 
-    async with await asyncio.start_unix_server(serve, path / "s"):
-        yield client.Haproxy(str(path / "s")), received
+    async with (
+        await asyncio.start_unix_server(serve, path / "s"),
+        contextlib.aclosing(client.Haproxy(str(path / "s"))) as haproxy,
+    ):
+        yield haproxy, received
 
 
 @pytest.mark.anyio
@@ -168,13 +197,8 @@ async def test_an_update_fails_if_another_worker_takes_over(tmp_path):
 
 
 @pytest.mark.anyio
-async def test_a_command_that_reloads_nothing_is_awaited_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(client, "RELOAD_S", 0.05)
-    async with scripted(tmp_path, [1]) as (haproxy, _):
-        async with haproxy.reload():
-            pass
-        with pytest.raises(ReloadRequiredError, match="no new process"):
-            await haproxy.apply(tmp_path, *CHANGE)
+async def test_a_change_that_takes_effect_after_its_response_is_accepted(tmp_path):
+    async with scripted(tmp_path, [1], weights=(5, 5, 6)) as (haproxy, _):
         assert await haproxy.apply(tmp_path, *CHANGE) == 1
 
 

@@ -97,6 +97,7 @@ class Commands:
         self.gate = HealthGate(settings.options)
         """Blocks commands until the service that was last reloaded is healthy."""
         self._haproxies: dict[str, Haproxy] = {}
+        self._child_delay_s = _child_delay(settings)
         self.errors: dict[Command, str] = {}
         """The error of each command whose last run failed."""
         self.on_reload: Callable[[str, int, list[str]], Awaitable[None]] | None = None
@@ -157,6 +158,19 @@ class Commands:
         from pyconsul_template.actions.haproxy.client import Haproxy
 
         return self._haproxies.setdefault(address, Haproxy(address))
+
+    def reload_error(self, plan: TemplatePlan) -> str:
+        """Return why a template's HAProxy has not completed its last reload, if so."""
+        haproxy = self._haproxies.get(plan.haproxy)
+        return haproxy.reload_error if haproxy else ""
+
+    async def expect_child_reload(self, plan: TemplatePlan) -> None:
+        """Record that a template's HAProxy is a child that will be reloaded."""
+        paths = [plan.target.path] if plan.target else []
+        async with self.haproxy(plan.haproxy).reload(
+            paths, delay_s=self._child_delay_s
+        ):
+            pass  # The child gets its signal after this render pass.
 
     async def aclose(self) -> None:
         """Stop the background tasks."""
@@ -260,7 +274,12 @@ class Commands:
         sockets = {address for own, address in self._sockets if own == command}
         async with AsyncExitStack() as reloads:
             for address in sockets - {""}:
-                await reloads.enter_async_context(self.haproxy(address).reload())
+                from pyconsul_template.actions.haproxy.reload_command import purpose
+
+                own = [p for p, c in due.files.items() if c.plan.haproxy == address]
+                is_plain = purpose(command) == "reload"
+                reload = self.haproxy(address).reload(own, is_plain=is_plain)
+                await reloads.enter_async_context(reload)
             if self.on_reload is not None:
                 await self.on_reload(str(command), 0, [*map(str, due.files)])
             await run_command(command, environment)
@@ -323,6 +342,17 @@ class Commands:
             "CT_DESTINATION": str(plan.target.path) if plan.target else "",
             "CT_CHANGED": "\n".join(str(path) for path in changed),
         }
+
+
+def _child_delay(settings: Settings) -> float:
+    """Return for how many seconds the settings can postpone a child's reload."""
+    waits = (plan.wait.max_s for plan in settings.templates if plan.wait)
+    return max(waits, default=0.0) + sum(
+        child.command.splay_s
+        + (0.0 if child.reload_signal else child.command.kill_timeout_s)
+        + (child.health.timeout_s if child.health else 0.0)
+        for child in settings.children
+    )
 
 
 def server_environment(settings: Settings) -> dict[str, str]:

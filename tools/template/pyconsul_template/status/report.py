@@ -199,7 +199,8 @@ def status_of(
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
             error=state.problem,
             command=str(plan.command or ""),
-            command_error=runner.delivery.command_error(plan),
+            command_error=runner.delivery.command_error(plan)
+            or commands.reload_error(plan),
             command_ran_at=commands.ran_at.get(plan.command, 0.0)
             if plan.command
             else 0.0,

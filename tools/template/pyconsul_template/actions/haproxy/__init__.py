@@ -1,6 +1,6 @@
 """Apply a changed HAProxy configuration through the runtime API, without a reload.
 
 ``diff`` finds the backends whose servers changed, ``servers`` computes their effective
-options, and ``plan`` turns them into commands. Only ``client``, ``connection`` and
-``included`` perform I/O.
+options, and ``plan`` turns them into commands. ``client`` sends these, ``retired``
+deletes the removed servers later, and ``verification`` checks the result of a reload.
 """

@@ -4,26 +4,60 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
-from collections.abc import AsyncGenerator
+import logging
+import time
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
 
-from pyconsul_template.actions.haproxy.connection import Worker, pid_at
-from pyconsul_template.actions.haproxy.diff import Backend, Outline, changed_backends
+from msgspec import Struct
+
+from pyconsul_template.actions.haproxy import usage
+from pyconsul_template.actions.haproxy.connection import Worker
+from pyconsul_template.actions.haproxy.diff import (
+    Backend,
+    Outline,
+    changed_backends,
+    has_sections,
+)
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.included import earlier_files
 from pyconsul_template.actions.haproxy.plan import Plan, Running, differences, validate
-from pyconsul_template.actions.haproxy.servers import Section, Server
+from pyconsul_template.actions.haproxy.retired import RetiredServers, deletion
+from pyconsul_template.actions.haproxy.servers import Section
+from pyconsul_template.actions.haproxy.verification import (
+    File,
+    Process,
+    Verifier,
+    process_of,
+    read_files,
+)
+
+log = logging.getLogger("pyconsul_template")
 
 RELOAD_S = 10.0
 """Seconds to wait for a new worker process after a reload."""
 POLL_S = 0.02
-"""Seconds between polls for the new worker process."""
-DELETE_S = 2.0
-"""Seconds between attempts to delete the removed servers that were still in use."""
+"""Seconds between the first polls for the new worker process."""
+WATCH_S = 2.0
+"""Seconds between the runs of the background task."""
 SECTIONS_PER_STEP = 100
 """The number of sections that are parsed before other tasks can run."""
-_STREAM = re.compile(r" be=(\S+) srv=(\S+)")
+
+
+class _Reload(Struct):
+    """A reload whose result has not been verified."""
+
+    before: Process | None
+    """The worker that it replaces, if one responded."""
+    changed: set[Path]
+    files: dict[Path, File]
+    """All known files of this HAProxy, as they were before the command."""
+    deadline: float
+    """The monotonic time until which updates wait for the new worker."""
+    fails_at: float
+    problem: str = ""
+    error: str = ""
+    """The problem, once it has lasted until ``fails_at``."""
 
 
 class Haproxy:
@@ -31,29 +65,58 @@ class Haproxy:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._old_worker = ""
-        """The PID of the worker that serves until the current reload completes."""
         self._outline: tuple[bytes, Outline] | None = None
         """The file of the last update, and its outline."""
-        self._retired: dict[str, dict[str, Server | None]] = {}
-        """The removed servers that the worker ``_retired_in`` still has, by backend."""
-        self._retired_in = ""
+        self._retired = RetiredServers()
+        self._verifier = Verifier()
+        self._reload: _Reload | None = None
+        self._is_reloading = False
+        """Whether the reload command is running."""
         self._lock = asyncio.Lock()
-        self._deleter: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._wake = asyncio.Event()
+
+    @property
+    def reload_error(self) -> str:
+        """Why HAProxy does not run its files after a reload, or ``""``."""
+        return self._reload.error if self._reload else ""
 
     @contextlib.asynccontextmanager
-    async def reload(self) -> AsyncGenerator[None]:
+    async def reload(
+        self, changed: Iterable[Path] = (), *, is_plain: bool = True, delay_s: float = 0
+    ) -> AsyncGenerator[None]:
         """An async context manager that wraps the command that reloads HAProxy.
 
-        The command might return before the reload completes. The context manager
-        therefore records the PID of the old worker, so that the next update can wait
-        for the new worker.
+        The command might return before the reload completes, so the result is verified
+        in the background, and the next update waits for it. ``changed`` has the files
+        that need this reload. It might only begin ``delay_s`` after the block. Unless
+        the command ``is_plain``, it might load a map or a certificate in another way.
         """
-        with contextlib.suppress(ReloadRequiredError):
-            await self._wait_for_reload()
-        worker = await pid_at(self._address)
-        yield
-        self._old_worker = worker
+        await self._wait_for_reload()
+        async with self._lock:
+            last, before, worker = self._reload, None, Worker(self._address)
+            with contextlib.suppress(ReloadRequiredError):
+                before = await process_of(worker)
+                if self._verifier.watched and last is None:
+                    await self._verifier.observe(worker)
+            own, earlier = {*changed}, last.changed if last else set[Path]()
+            files = await read_files(own | earlier | self._verifier.loaded.keys())
+            paths = earlier | {
+                path
+                for path in own & files.keys()
+                if is_plain or has_sections(files[path].content)
+            }
+            self._is_reloading = True
+        try:
+            yield
+        finally:
+            self._is_reloading = False
+        deadline = time.monotonic() + RELOAD_S
+        self._reload = _Reload(before, paths, files, deadline, deadline + delay_s)
+        if last is not None:
+            self._reload.before, self._reload.error = before or last.before, last.error
+        self._wake.set()
+        self.resume()
 
     async def apply(self, path: Path, old: bytes, new: bytes) -> int:
         """Apply a change of the file ``path``, and return the number of commands sent.
@@ -61,15 +124,22 @@ class Haproxy:
         Raises ``ReloadRequiredError`` if the runtime API cannot make the change, or if
         the changed backends do not match ``old`` before it or ``new`` after it.
         """
+        self._verifier.loaded.setdefault(path, old)
         backends = await self._backends(path, old, new)
         if not backends:
             return 0
         for backend in backends:
             validate(backend)
         await self._wait_for_reload()
-        async with self._lock:
-            count = await self._update(backends)
-        self.resume()
+        try:
+            async with self._lock:
+                count = await self._update(backends)
+        finally:
+            self.resume()
+        if self._reload is not None and self._reload.before is not None:
+            # The old worker now has the servers, and another reload might succeed.
+            raise ReloadRequiredError("state", self._reload.problem)
+        self._verifier.loaded[path] = new
         return count
 
     async def worker(self) -> Worker:
@@ -78,17 +148,23 @@ class Haproxy:
         return Worker(self._address)
 
     def resume(self) -> None:
-        """Delete each removed server in the background, when it is no longer used."""
-        if self._retired and (self._deleter is None or self._deleter.done()):
-            self._deleter = asyncio.create_task(self._delete_retired())
+        """Verify a reload and delete removed servers in the background."""
+        if self._has_work and (self._task is None or self._task.done()):
+            self._task = asyncio.create_task(self._work())
 
     async def aclose(self) -> None:
-        """Stop the background task, after a last attempt to delete removed servers."""
-        if self._deleter is not None:
-            self._deleter.cancel()
-            await asyncio.wait([self._deleter])
-            with contextlib.suppress(ReloadRequiredError, TimeoutError):
-                await asyncio.wait_for(self._delete_idle(), DELETE_S)
+        """Stop the background task, after a last attempt to finish its work."""
+        if self._task is None:
+            return
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        files = self._reload.files.values() if self._reload else ()
+        if any(b"load-server-state-from-file" in file.content for file in files):
+            await self._wait_for_reload()  # No later run would know what to correct.
+        with contextlib.suppress(ReloadRequiredError, TimeoutError):
+            await asyncio.wait_for(self._delete_idle(), WATCH_S)
+
+    # Runtime updates
 
     async def _backends(self, path: Path, old: bytes, new: bytes) -> list[Backend]:
         pairs: list[tuple[Section, Section]] = []
@@ -102,111 +178,164 @@ class Haproxy:
         backends = [outline.backend(*pair) for pair in pairs]
         if all(backend.settings.is_known for backend in backends):
             return backends
-        await self._wait_for_reload()
-        outline = Outline(new, await earlier_files(Worker(self._address), path))
+        outline = Outline(new, await earlier_files(await self.worker(), path))
         return [outline.backend(*pair) for pair in pairs]
 
     async def _update(self, backends: list[Backend]) -> int:
-        worker = Worker(self._address)
+        worker, verifier = Worker(self._address), self._verifier
         running = await worker.servers(backend.name for backend in backends)
-        if worker.pid != self._retired_in:
-            self._retired, self._retired_in = {}, worker.pid
+        if worker.pid != self._retired.pid:
+            self._retired = RetiredServers(worker.pid)
+        loads_state = any(backend.settings.loads_state for backend in backends)
+        if loads_state and await verifier.notice_restart(worker):
+            running = await worker.servers(running)
         plan = Plan(worker.version)
         for backend in backends:
-            plan.add(
-                backend, running[backend.name], self._retired.get(backend.name, {})
-            )
+            plan.add(backend, running[backend.name], self._retired.of(backend.name))
         replies = await worker.send(plan.additions)
         added = sum(command.startswith("add ") for command in plan.additions)
         if replies.count("New server registered") != added:
             raise _rejected("a server could not be added", replies)
+        obstacle = ""
         if plan.changes:
             replies = await worker.send(plan.changes)
+            obstacle = await _finish(worker, plan)
+            running = await worker.servers(running)
+        if plan.changes and not obstacle and _difference(backends, running):
+            # HAProxy 3.2 can apply an address after it has responded.
+            await asyncio.sleep(POLL_S)
             running = await worker.servers(running)
         for backend in backends:
-            if problem := next(differences(backend, running[backend.name]), ""):
-                raise _rejected(problem, replies)
-            self._retire(backend, running[backend.name])
+            self._retired.record(backend, running[backend.name])
+            if backend.settings.loads_state:
+                verifier.watch(backend, running[backend.name])
+        if obstacle:
+            raise ReloadRequiredError("connections", obstacle)
+        if problem := _difference(backends, running):
+            raise _rejected(problem, replies)
         return len(plan.additions) + len(plan.changes)
 
-    def _retire(self, backend: Backend, running: Running) -> None:
-        """Record the servers to delete, including those that an earlier run left."""
-        known = {**self._retired.pop(backend.name, {}), **backend.old}
-        if retired := {
-            name: known.get(name)
-            for name, state in running.items()
-            if name not in backend.new
-            and state.is_withdrawn
-            and (name in known or not backend.has_other_servers)
-        }:
-            self._retired[backend.name] = retired
+    # The background task
 
-    async def _delete_retired(self) -> None:
-        while self._retired:
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._reload or self._verifier.watched or self._retired.deletable())
+
+    async def _work(self) -> None:
+        while self._has_work:
+            self._wake.clear()
+            await self._wait_for_reload(is_background=True)
             with contextlib.suppress(ReloadRequiredError):
                 await self._delete_idle()
-            await asyncio.sleep(DELETE_S)
+                async with self._lock:
+                    if self._verifier.watched and not (
+                        self._reload or self._is_reloading
+                    ):
+                        await self._verifier.observe(Worker(self._address))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._wake.wait(), WATCH_S)
 
     async def _delete_idle(self) -> None:
-        """Delete the removed servers that no request uses."""
-        if not self._retired:
+        if not self._retired.deletable():
             return
         worker = Worker(self._address)
         async with self._lock:
             await worker.identify()
-            if worker.pid != self._retired_in:
-                self._retired = {}
+            if worker.pid == self._retired.pid:
+                await self._retired.delete_idle(worker)
+            else:
+                self._retired = RetiredServers()
+
+    # Reloads
+
+    async def _wait_for_reload(self, *, is_background: bool = False) -> None:
+        """Wait until the last reload is verified, but not beyond its deadline.
+
+        If no worker responded before it, the socket might never respond, so only the
+        background task waits.
+        """
+        pause = POLL_S
+        while (reload := self._reload) is not None:
+            is_late = time.monotonic() >= reload.deadline
+            async with self._lock:
+                if reload is self._reload and not self._is_reloading:
+                    await self._verify(reload)
+            if reload is not self._reload:
+                continue
+            if is_late or (reload.before is None and not is_background):
                 return
-            running = await self._forget_deleted(worker)
-            idle = {(b, name) for b, names in self._retired.items() for name in names}
-            idle -= await _connected(worker, idle)
-            is_draining = not all(running[b][name].in_maintenance for b, name in idle)
-            # Before 2.9, HAProxy can free a server that a request still refers to, for
-            # example between two connection attempts.
-            if idle and (is_draining or worker.version < (2, 9)):
-                idle -= set(_STREAM.findall(await worker.send(["show sess"])))
-            if idle:
-                await worker.send(
-                    f"set server {b}/{name} state maint;del server {b}/{name}"
-                    for b, name in idle
-                )
-                await self._forget_deleted(worker)
+            await asyncio.sleep(pause)
+            pause = min(pause * 1.1, 10 * POLL_S)
 
-    async def _forget_deleted(self, worker: Worker) -> dict[str, Running]:
-        """Keep only the retired servers that exist and that no operator has enabled."""
-        running = await worker.servers(self._retired)
-        for backend, states in running.items():
-            if kept := {
-                name: server
-                for name, server in self._retired.pop(backend, {}).items()
-                if name in states and states[name].is_withdrawn
-            }:
-                self._retired[backend] = kept
-        return {**running}
-
-    async def _wait_for_reload(self) -> None:
-        """Wait until HAProxy's new worker process responds after a reload."""
-        old, self._old_worker = self._old_worker, ""
-        if not old:
-            return
+    async def _verify(self, reload: _Reload) -> None:
+        now = time.monotonic()
         try:
-            async with asyncio.timeout(RELOAD_S):
-                while True:
-                    if await pid_at(self._address) not in (old, ""):
-                        return
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            text = f"no new process {RELOAD_S:g}s after its reload"
-            raise ReloadRequiredError("state", text) from None
+            reload.problem = await self._problem(reload, now >= reload.deadline)
+        except ReloadRequiredError as error:
+            reload.problem = "no process responds after the reload"
+            is_denied = isinstance(error.__cause__, PermissionError)
+            if now >= reload.fails_at and (reload.before is None or is_denied):
+                # HAProxy might be stopped on purpose, or run well behind this socket.
+                text = "haproxy at %s: cannot verify the reload: %s"
+                log.warning(text, self._address, error)
+                self._reload = None
+                return
+        if not reload.problem:
+            self._reload = None
+            if reload.error:
+                log.info("haproxy at %s: the reload has completed", self._address)
+        elif now >= reload.fails_at:
+            error = f"did not reload HAProxy: {reload.problem}; see HAProxy's log"
+            if error != reload.error:
+                log.error("haproxy at %s: the command %s", self._address, error)
+            reload.error = error
+
+    async def _problem(self, reload: _Reload, is_late: bool) -> str:
+        """Return why the worker does not run the files, or ``""``."""
+        worker, verifier = Worker(self._address), self._verifier
+        process = await process_of(worker)
+        is_old = reload.before and process.identity == reload.before.identity
+        # A command need not replace a worker that already has the files.
+        if is_old and not (
+            is_late
+            and all(
+                file.changed_at < process.started_at
+                or file.content == verifier.loaded.get(path)
+                for path, file in reload.files.items()
+                if path in reload.changed
+            )
+        ):
+            return "no new process has started"
+        for path, file in reload.files.items():
+            if await verifier.runs(worker, path, file.content):
+                continue
+            # The worker can also have read a file that was written after the command.
+            newer = (await read_files([path])).get(path, file).content
+            if newer == file.content or not await verifier.runs(worker, path, newer):
+                return f"the new process does not have the servers of {path}"
+        await verifier.accept(worker, process, reload.files)
+        return ""
 
 
-async def _connected(
-    worker: Worker, servers: set[tuple[str, str]]
-) -> set[tuple[str, str]]:
-    """Return the servers with connections, without listing all streams."""
-    text = await worker.send({f"show stat {backend} 4 -1" for backend, _ in servers})
-    rows = (line.split(",", 5) for line in text.split("\n"))
-    return {(row[0], row[1]) for row in rows if len(row) > 5 and row[4] != "0"}
+async def _finish(worker: Worker, plan: Plan) -> str:
+    """Take the steps that need idle servers, or return why a reload is needed."""
+    if plan.moved and (busy := await usage.pooled(worker, plan.moved)):
+        return "{}/{} would reuse connections to its old address".format(*min(busy))
+    if not (servers := plan.to_disable | plan.to_delete):
+        return ""
+    busy = await usage.connected(worker, servers)
+    if busy := busy or await usage.referenced(worker, plan.to_delete):
+        text = "{}/{} cannot be withdrawn without closing its connections"
+        return text.format(*min(busy))
+    await worker.send(f"set server {b}/{name} state maint" for b, name in servers)
+    replies = await worker.send(map(deletion, plan.to_delete))
+    if replies.count("Server deleted") != len(plan.to_delete):
+        return "a removed server cannot be deleted, and would get sticky requests"
+    return ""
+
+
+def _difference(backends: list[Backend], running: Mapping[str, Running]) -> str:
+    return next((d for b in backends for d in differences(b, running[b.name])), "")
 
 
 def _rejected(problem: str, replies: str) -> ReloadRequiredError:

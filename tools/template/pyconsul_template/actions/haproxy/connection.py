@@ -88,6 +88,9 @@ class Worker:
             response = bytearray()
             while part := await reader.read(65536):
                 response += part
+                if response.startswith(b"Unknown command"):  # It would never close.
+                    text = "this is not a stats socket; is it HAProxy's master socket?"
+                    raise ReloadRequiredError("socket", text)
                 if len(response) > RESPONSE_BYTES_MAX:
                     raise ReloadRequiredError("socket", "the response is too large")
         finally:

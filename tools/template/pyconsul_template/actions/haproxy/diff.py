@@ -24,9 +24,9 @@ from pyconsul_template.actions.haproxy.servers import (
 COMMANDS_MAX = Limit(2000, "template_haproxy_commands")
 """Runtime commands in one HAProxy update; a larger update reloads HAProxy instead."""
 _HEADER = re.compile(
-    rb"\n[^\S\n]*+(global|defaults|frontend|backend|listen|peers|resolvers|userlist"
-    rb"|mailers|cache|program|http-errors|ring|fcgi-app|log-forward|log-profile"
-    rb"|crt-store|traces|acme|\.if)(?![^\s#])"
+    rb"\n[^\S\n]*+[\"']?(global|defaults|frontend|backend|listen|peers|resolvers"
+    rb"|userlist|mailers|cache|program|http-errors|ring|fcgi-app|log-forward"
+    rb"|log-profile|crt-store|traces|acme|\.if)[\"']?(?![^\s#])"
 )
 _START = b"#\n"
 """Goes before a file, so that every section header follows a newline."""
@@ -64,13 +64,16 @@ class Outline:
 
     def __init__(self, content: bytes, earlier: bytes | None = None) -> None:
         self._named: dict[str, Defaults] = {}
-        self._preceding: dict[bytes, Defaults] = {}
+        self._inherited: dict[bytes, Defaults] = {}
         self._last = UNKNOWN_DEFAULTS if earlier is None else Defaults()
         parts = _HEADER.split(b"\n".join((b"", earlier or b"", content)))
         for kind, text in zip(parts[1::2], parts[2::2], strict=True):
             if kind in (b"backend", b"listen"):
-                name = b"".join(text.split(None, 1)[:1]).partition(b"#")[0]
-                self._preceding[name] = self._last
+                # A later defaults section can have the same name as the parent.
+                header = text.partition(b"\n")[0]
+                lines = split_lines(header) if b"from" in header else ()
+                words = [word for line in lines for word in line]
+                self._inherited[_name(header)] = self._parent(words, self._last)
             elif kind == b"defaults":
                 self._add_defaults(Section(kind + text))
             elif kind == b".if":
@@ -90,13 +93,31 @@ class Outline:
 
     def backend(self, old: Section, new: Section) -> Backend:
         """Resolve the options of the two versions of a backend."""
-        preceding = self._preceding.get(new.backend.encode(), UNKNOWN_DEFAULTS)
-        inherited = self._parent(new.lines[0], preceding)
+        inherited = self._inherited.get(new.backend.encode(), UNKNOWN_DEFAULTS)
         settings, servers = new.resolve(inherited)
         has_others = any(w[0] in ("server", "server-template") for w in new.lines)
         return Backend(
             new.backend, settings, old.resolve(inherited)[1], servers, has_others
         )
+
+
+def has_sections(content: bytes) -> bool:
+    """Return whether a file is a configuration, and not a map or a certificate."""
+    return bool(_HEADER.search(b"\n" + content))
+
+
+def backend_texts(content: bytes) -> dict[str, bytes]:
+    """Return the text of each backend by its name."""
+    parts = _HEADER.split(b"\n" + content)
+    return {
+        _name(text).decode("latin-1"): kind + text
+        for kind, text in zip(parts[1::2], parts[2::2], strict=True)
+        if kind in (b"backend", b"listen")
+    }
+
+
+def _name(text: bytes) -> bytes:
+    return b"".join(text.split(None, 1)[:1]).partition(b"#")[0].strip(b"\"'")
 
 
 def changed_backends(

@@ -4,7 +4,7 @@ from typing import Literal
 
 Reason = Literal[
     "configuration", "server", "order", "size", "pending", "rejected", "state",
-    "socket", "content", "group", "command",
+    "socket", "content", "group", "command", "connections",
 ]  # fmt: skip
 
 
@@ -18,4 +18,4 @@ class ReloadRequiredError(Exception):
     @property
     def is_failure(self) -> bool:
         """Whether a runtime update was attempted."""
-        return self.reason in ("rejected", "state", "socket")
+        return self.reason in ("rejected", "state", "socket", "connections")

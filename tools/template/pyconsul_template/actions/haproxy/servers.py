@@ -1,7 +1,4 @@
-"""Parse a section of an HAProxy configuration into servers with effective options.
-
-The keywords follow section 5.2 of HAProxy's configuration manual.
-"""
+"""Parse a section of an HAProxy configuration into servers with effective options."""
 
 from __future__ import annotations
 
@@ -13,6 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.keywords import CANCELS, WITH_VALUE
 from pyconsul_template.hosts import parse_host
 
 # Only these characters are sent to the socket, where a semicolon starts a new command.
@@ -21,24 +19,7 @@ is_plain = re.compile(r"[A-Za-z0-9_.:/,=@%+*~()!-]+").fullmatch
 _WORDS = re.compile(
     r"""(?:[^\s"'\\#]+|\\.|"(?:\\.|[^"\\])*"|'[^']*')+|["'\\#].*""", re.ASCII
 ).findall
-_WITH_VALUE = frozenset((
-    "addr", "agent-addr", "agent-inter", "agent-port", "agent-send", "alpn", "ca-file",
-    "check-alpn", "check-proto", "check-sni", "ciphers", "ciphersuites", "cookie",
-    "client-sigalgs", "crl-file", "crt", "curves", "downinter", "error-limit", "fall",
-    "fastinter", "guid", "hash-key", "id", "init-addr", "inter", "interface", "maxconn",
-    "max-reuse", "maxqueue", "minconn", "namespace", "npn", "observe", "on-error",
-    "on-marked-down", "on-marked-up", "pool-conn-name", "pool-low-conn", "port",
-    "pool-max-conn", "pool-purge-delay", "proto", "proxy-v2-options", "redir", "rise",
-    "resolve-net", "resolve-opts", "resolve-prefer", "resolvers", "shard", "sigalgs",
-    "slowstart", "sni", "socks4", "source", "ssl-max-ver", "ssl-min-ver", "tcp-ut",
-    "track", "usesrc", "verify", "verifyhost", "weight", "ws",
-))  # fmt: skip
-_CANCELS = {
-    **{f"no-{n}": n for n in ("check", "agent-check", "backup", "ssl", "tfo")},
-    **{f"no-{n}": n for n in ("send-proxy", "check-send-proxy")},
-    **{"stick": "non-stick", "ssl-reuse": "no-ssl-reuse"},
-}
-"""Keywords that only undo an inherited one. ``add server`` rejects them."""
+_QUOTED = re.compile(r"""'([^']*)'|"([^"]*)\"""")
 
 
 class Options(Struct, frozen=True):
@@ -58,13 +39,16 @@ class Options(Struct, frozen=True):
         weight, disabled, rest = self.weight, self.disabled, list(self.rest)
         remaining = iter(words)
         for word in remaining:
-            option = (word, next(remaining, "")) if word in _WITH_VALUE else (word,)
+            option = (word, next(remaining, "")) if word in WITH_VALUE else (word,)
             if word == "weight" and _is_weight(option[-1]):
                 weight = int(option[-1])
             elif word in ("disabled", "enabled"):
                 disabled = word == "disabled"
-            elif word in _CANCELS:
-                rest = [other for other in rest if other[0] != _CANCELS[word]]
+            elif word in CANCELS:
+                rest = [other for other in rest if other[0] not in CANCELS[word]]
+                # HAProxy then clears only some of the flags of send-proxy-v2-ssl.
+                if "-v2" in word and any("proxy-v2-" in other[0] for other in rest):
+                    rest.append(option)
             else:
                 rest.append(option)
                 if word == "weight":
@@ -83,6 +67,13 @@ class Defaults(Struct, frozen=True):
     uses_all_backups: bool = False
     has_dynamic_cookies: bool = False
     has_external_check: bool = False
+    is_sticky: bool = False
+    """Whether a request can select a server, even one in drain mode."""
+    forces_persistence: bool = False
+    """Whether a sticky request can even select a server in maintenance mode."""
+    is_http: bool = False
+    closes_connections: bool = False
+    loads_state: bool = False
 
     def extended(self, words: list[str]) -> Defaults:
         """Apply one line of a section."""
@@ -95,14 +86,29 @@ class Defaults(Struct, frozen=True):
             case [*negation, "option", "allbackups"]:
                 return replace(self, uses_all_backups=not negation)
             case ["cookie", _, *flags]:
-                return replace(self, has_dynamic_cookies="dynamic" in flags)
+                is_dynamic = "dynamic" in flags
+                return replace(self, has_dynamic_cookies=is_dynamic, is_sticky=True)
+            case ["stick" | "use-server" | "persist", *_]:
+                return replace(self, is_sticky=True)
+            case ["option", "persist"] | ["force-persist", *_]:
+                return replace(self, forces_persistence=True)
+            case ["mode", mode]:
+                return replace(self, is_http=mode != "tcp")
+            case [*negation, "option", "httpclose" | "http-server-close"]:
+                return replace(self, closes_connections=not negation)
+            case ["option", "http-keep-alive"]:
+                return replace(self, closes_connections=False)
+            case ["load-server-state-from-file", source]:
+                return replace(self, loads_state=source != "none")
             case ["option", "external-check"]:
                 return replace(self, has_external_check=True)
             case _:
                 return self
 
 
-UNKNOWN_DEFAULTS = Defaults(Options(None, None), is_known=False)
+UNKNOWN_DEFAULTS = Defaults(
+    Options(None, None), is_known=False, is_sticky=True, is_http=True
+)
 
 
 class Server(Struct, frozen=True):
@@ -159,13 +165,20 @@ class Section:
 
 
 def split_lines(text: bytes) -> Iterator[list[str]]:
-    """Yield the words of each line, with their quotes but without comments."""
+    """Yield the words of each line without comments. Only plain words lose quotes."""
     for line in text.decode("latin-1").split("\n"):
         words: list[str] = _WORDS(line)
         if words and words[-1].startswith("#"):
             words.pop()
+        if '"' in line or "'" in line:
+            words = [*map(_unquoted, words)]
         if words:
             yield words
+
+
+def _unquoted(word: str) -> str:
+    text = _QUOTED.sub(r"\1\2", word)
+    return text if is_plain(text) else word
 
 
 def _is_weight(text: str) -> bool:

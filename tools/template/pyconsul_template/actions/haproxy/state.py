@@ -20,6 +20,9 @@ class ServerState(Struct, frozen=True):
     weight: int
     admin_state: int
     check_state: int
+    id: int
+    is_down: bool
+    """Whether the server has failed its checks, or is in maintenance mode."""
 
     @property
     def in_maintenance(self) -> bool:
@@ -35,6 +38,10 @@ class ServerState(Struct, frozen=True):
     def is_checked(self) -> bool:
         """Whether health checks are enabled."""
         return bool(self.check_state & _CHECK_ENABLED)
+
+    def has_state(self, *, is_disabled: bool | None) -> bool:
+        """Return whether the server is disabled or enabled as in the configuration."""
+        return self.in_maintenance if is_disabled else not self.is_withdrawn
 
     def is_at(self, server: Server) -> bool:
         """Return whether the server has the configured IP address and port, if any."""
@@ -61,6 +68,8 @@ def parse_state(text: str) -> dict[str, dict[str, ServerState]]:
                     int(row["srv_uweight"]),
                     int(row["srv_admin_state"]),
                     int(row["srv_check_state"]),
+                    int(row["srv_id"]),
+                    row["srv_op_state"] == "0",
                 )
             except KeyError:
                 raise ValueError(line[:200]) from None

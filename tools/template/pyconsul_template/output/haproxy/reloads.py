@@ -73,5 +73,4 @@ async def fall_back(
     report("haproxy at %s: %s; falling back to a reload", plan.haproxy, text)
     is_child = scheduler.relies_on_child(plan) and plan.child_action != NONE
     if is_child and not scheduler.is_child_pending(plan):
-        async with scheduler.commands.haproxy(plan.haproxy).reload():
-            pass  # The child gets its signal after this pass.
+        await scheduler.commands.expect_child_reload(plan)
