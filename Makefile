@@ -17,7 +17,7 @@
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make compare    the tools, compared with earlier releases and the original programs
 #   make test-image builds the container image and runs clusters from it (as root)
-#   make dist       self-contained archives, a .deb and an .rpm, in dist/
+#   make dist       self-contained archives, a .deb, an .rpm and zips, in dist/
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
@@ -135,7 +135,7 @@ dist: $(VENV)/.runtime
 dist-pins: $(VENV)/.runtime
 	$(BIN)/python -m standalone.inputs
 
-# These targets also need bubblewrap, curl and dig.
+# These targets also need bubblewrap, curl, dig, ip and unzip.
 test-dist: $(VENV)/.dev
 	$(BIN)/python -m standalone --variant=basic --formats=tree
 	$(BIN)/python -m pytest -q $(ARGS) tests/distribution/check_*.py

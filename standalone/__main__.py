@@ -1,4 +1,4 @@
-"""Build the self-contained archives and packages of the working copy."""
+"""Build the self-contained archives, packages and zips of the working copy."""
 
 from __future__ import annotations
 
@@ -12,13 +12,19 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 
-from . import packages, tree
+from . import packages, single_file, tree, zips
 from .architectures import ARCHITECTURES, Architecture, native
 from .common import ROOT, VERSION, BuildError, sha256, write
 from .inputs import EXTRAS
 from .progress import report
 
-_FORMATS = {"tree": "readelf", "archive": "xz", "deb": "dpkg-deb", "rpm": "rpmbuild"}
+_FORMATS = {
+    "tree": "readelf",
+    "archive": "xz",
+    "deb": "dpkg-deb",
+    "rpm": "rpmbuild",
+    "zip": "readelf",
+}
 """The program that each output format needs."""
 _REPORT_INTERVAL_S = 15
 
@@ -36,7 +42,7 @@ def _parse_arguments() -> argparse.Namespace:
     add(
         "--variant",
         choices=EXTRAS,
-        help="default: both, with the full one in the .deb and the .rpm",
+        help="default: both, with the full one in the .deb, the .rpm and the zips",
     )
     add(
         "--formats",
@@ -46,7 +52,12 @@ def _parse_arguments() -> argparse.Namespace:
         help="default: all; the unpacked tree is OUTPUT/VARIANT/pyconsul, or "
         "OUTPUT/VARIANT-ARCH/pyconsul for another architecture than the host's",
     )
-    add("--revision", type=int, default=1, help="revision of the packages (default: 1)")
+    add(
+        "--revision",
+        type=int,
+        default=1,
+        help="revision of the packages and the zips (default: 1)",
+    )
     return parser.parse_args()
 
 
@@ -76,6 +87,10 @@ def _build_trees(
     for name, pack in (("deb", packages.deb), ("rpm", packages.rpm)):
         if name in options.formats:
             yield partial(pack, trees[-1], output, options.revision)
+    if "zip" in options.formats:
+        contents = single_file.Contents(trees[-1])
+        for product in zips.PRODUCTS:
+            yield partial(zips.pack, contents, product, output, options.revision)
 
 
 def _compress(jobs: list[Callable[[], Path]], output: Path) -> None:
@@ -85,7 +100,8 @@ def _compress(jobs: list[Callable[[], Path]], output: Path) -> None:
     try:
         pending = {pool.submit(job) for job in jobs}
         while pending:
-            files = (path.stat() for path in _packed_files(output))
+            paths = (*_packed_files(output), *output.glob("*/*/*.zip"))
+            files = (path.stat() for path in paths)
             size = sum(file.st_size for file in files if file.st_mtime >= started)
             count = f"{len(jobs) - len(pending)} of {len(jobs)}"
             report(f"Compressing: {count} files done, {size / 1e6:.0f} MB written")
@@ -102,8 +118,9 @@ def _packed_files(output: Path) -> list[Path]:
 
 
 def _write_checksums(output: Path) -> None:
-    paths = _packed_files(output)
-    write(output / "SHA256SUMS", "".join(f"{sha256(p)}  {p.name}\n" for p in paths))
+    if paths := _packed_files(output):
+        lines = (f"{sha256(path)}  {path.name}\n" for path in paths)
+        write(output / "SHA256SUMS", "".join(lines))
 
 
 def _build(options: argparse.Namespace) -> None:
@@ -114,6 +131,7 @@ def _build(options: argparse.Namespace) -> None:
     if jobs := [job for arch in targets for job in _build_trees(arch, output, options)]:
         _compress(jobs, output)
         _write_checksums(output)
+        zips.write_checksums(output, options.revision)
     report("Done")
 
 

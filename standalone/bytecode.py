@@ -15,6 +15,7 @@ from .common import PYTHON, run
 from .progress import report
 
 _TAG = f"cpython-{PYTHON.replace('.', '')}"
+HEADER_BYTES = 16
 _MODULES_PER_PROCESS = 300
 
 
@@ -26,9 +27,9 @@ def add(runtime: Path) -> None:
     for module in runtime.rglob("*.py"):
         key = bytes(module.relative_to(runtime)) + b"\0" + module.read_bytes()
         entry = cache / hashlib.sha256(key).hexdigest()
-        _compiled(module).parent.mkdir(exist_ok=True)
+        compiled(module).parent.mkdir(exist_ok=True)
         if entry.exists():
-            shutil.copyfile(entry, _compiled(module))
+            shutil.copyfile(entry, compiled(module))
         else:
             missing[module] = entry
     if missing:
@@ -36,10 +37,11 @@ def add(runtime: Path) -> None:
         _compile(runtime, list(missing))
     for module, entry in missing.items():
         # An interrupted build must not leave a truncated entry.
-        shutil.copyfile(_compiled(module), entry.with_suffix(".new")).rename(entry)
+        shutil.copyfile(compiled(module), entry.with_suffix(".new")).rename(entry)
 
 
-def _compiled(module: Path) -> Path:
+def compiled(module: Path) -> Path:
+    """Return the path of a module's bytecode."""
     return module.parent / "__pycache__" / f"{module.stem}.{_TAG}.pyc"
 
 

@@ -16,7 +16,9 @@ FILES = HERE / "files"
 ROOT = HERE.parent
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 COMMANDS: dict[str, str] = PYPROJECT["project"]["scripts"]
-VERSION: str = runpy.run_path(str(ROOT / "server/pyconsul/__init__.py"))["__version__"]
+_VERSIONS = runpy.run_path(str(ROOT / "server/pyconsul/__init__.py"))
+VERSION: str = _VERSIONS["__version__"]
+CONSUL_VERSION: str = _VERSIONS["CONSUL_VERSION"]
 
 PREFIX = "/opt/pyconsul"
 PYTHON = "3.12"

@@ -27,6 +27,18 @@ def sysroot(arch: Architecture) -> Path:
     return inputs.conda_packages(arch) / f"{arch.machine}-conda-linux-gnu/sysroot"
 
 
+def compiler_options(arch: Architecture) -> list[str]:
+    """Return the options with which GCC uses this glibc instead of the host's."""
+    root = sysroot(arch)
+    # A cross compiler searches its own glibc before the sysroot.
+    paths = (
+        f"-isystem{root}/usr/include",
+        f"-B{root}/usr/lib64",
+        f"-L{root}/usr/lib64",
+    )
+    return [f"--sysroot={root}", *paths]
+
+
 def source(arch: Architecture) -> tuple[str, str]:
     """Return the exact version, and the URL of its source package."""
     recipe = inputs.conda_packages(arch) / f"info/sysroot_{arch.conda}/recipe"
@@ -48,10 +60,17 @@ def copy_libraries(arch: Architecture, target: Path) -> None:
 
 def check(binary: Path, arch: Architecture, bundled: set[str]) -> None:
     """Reject a binary that needs more than this glibc and the ``bundled`` libraries."""
-    headers = run("readelf", "--dynamic", "--version-info", binary)
+    headers = run("readelf", "--version-info", binary)
     versions = re.findall(r"Name: GLIBC_2\.(\d+)", headers)
     if (minor := max(map(int, versions), default=0)) > GLIBC_MINOR:
         raise BuildError(f"{binary} needs glibc 2.{minor}, not 2.{GLIBC_MINOR}")
-    needed = set(re.findall(r"Shared library: \[(.+)\]", headers))
-    if missing := sorted(needed - {*bundled, *LIBRARIES, Path(arch.loader).name}):
+    if missing := sorted(other_libraries(binary, arch) - bundled):
         raise BuildError(f"{binary} needs {', '.join(missing)}, which the build lacks")
+
+
+def other_libraries(binary: Path, arch: Architecture) -> set[str]:
+    """Return the names of the libraries that a binary needs in addition to glibc."""
+    needed = re.findall(
+        r"Shared library: \[(.+)\]", run("readelf", "--dynamic", binary)
+    )
+    return set(needed) - {*LIBRARIES, Path(arch.loader).name}

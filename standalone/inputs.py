@@ -173,7 +173,9 @@ def _resolve_conda(
     options = ("--dry-run", "--json", "--prefix", f"{scratch}/conda")
     plan = _create_prefix(arch, *options, *specs.values())
     records = json.loads(plan)["actions"]["LINK"]
-    return (_conda_pin(one) for one in records if one["name"] in specs)
+    # Only recent builds of Python have their shared library in a separate package.
+    names = {*specs, "libpython"}
+    return (_conda_pin(one) for one in records if one["name"] in names)
 
 
 def _resolve_wheels(

@@ -72,12 +72,8 @@ def macros(arch: Architecture, command: str) -> list[str]:
 
 
 def _compile(arch: Architecture, target: Path) -> None:
-    sysroot = glibc.sysroot(arch)
     options = (
-        *("-O2", "-s", "-static", "-Wl,--gc-sections", f"--sysroot={sysroot}"),
-        # A cross compiler searches its own glibc before the sysroot.
-        *(f"-isystem{sysroot}/usr/include", f"-B{sysroot}/usr/lib64"),
-        f"-L{sysroot}/usr/lib64",
+        *("-O2", "-s", "-static", "-Wl,--gc-sections", *glibc.compiler_options(arch)),
         # A recent GCC's unwinder needs glibc 2.35, but the launcher never unwinds.
         "-Wl,--defsym=_dl_find_object=abort",
     )

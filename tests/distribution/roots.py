@@ -74,6 +74,7 @@ class Root:
         self.directory = directory
         self.tree = tree
         self.wrapper = []
+        self.last_options = []
         for name in ("dev", "proc", "tmp", "opt", "usr/bin", MOUNT):
             self.path(name).mkdir()
         self.path("bin").symlink_to("usr/bin")
@@ -139,7 +140,8 @@ class Root:
                 *(shutil.which("bwrap") or "bwrap", "--die-with-parent", *options),
                 *("--unshare-user", "--unshare-all", "--hostname", "host"),
                 *("--dev", "/dev", "--proc", "/proc", "--tmpfs", "/tmp"),
-                *("--ro-bind", self.tree, MOUNT, "--chdir", "/tmp", "bash", "/script"),
+                *("--ro-bind", self.tree, MOUNT, *self.last_options),
+                *("--chdir", "/tmp", "bash", "/script"),
             ],
             env={"PATH": f"{MOUNT}/bin:/usr/bin"},
             stdin=subprocess.DEVNULL,

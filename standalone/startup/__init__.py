@@ -1,0 +1,1 @@
+"""The code that starts a single-file program. It runs only inside that program."""
