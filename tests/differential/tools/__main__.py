@@ -90,8 +90,9 @@ def run_all(checks, pool):
 
 def main():
     options = parse()
-    # A background job ignores SIGINT, and the tools would inherit that.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # A background job ignores these signals, and the tools would inherit that.
+    for number in (signal.SIGINT, signal.SIGQUIT):
+        signal.signal(number, signal.default_int_handler)
     programs.install()
     root = Path(tempfile.mkdtemp(prefix="compare-"))
     with contextlib.ExitStack() as stack:

@@ -5,14 +5,13 @@ import json
 from differential.tools import histories
 from differential.tools.histories import History, draw
 from differential.tools.run import Run
+from differential.tools.suites import ORIGINAL
+
+_TOKEN_FLAG = "-config=token.json"
 
 
 class Envconsul(Run):
     rules = staticmethod(histories.read_rules)
-
-    @staticmethod
-    def has_original(setup):
-        return False
 
     @staticmethod
     def generate(rng):
@@ -57,14 +56,26 @@ class Envconsul(Run):
             config["service"] = [{"query": "%NS-web", "format_port": "APP_port"}]
         if "script" in setup:
             config["exec"] = histories.exec_block(setup)
-            script = histories.start_script(setup)
+            if setup.get("form") == "arguments":
+                del config["exec"]["command"]
+            files = histories.child_files(setup)
         else:
             config["exec"] = {"command": ["./start.sh"]}
             script = "#!/bin/sh\necho $(env | grep ^APP_ | sort) >>journals/job\n"
             script += histories.START_DAEMON * setup["starts_daemon"]
-            script += f"exit {setup['exit']}\n"
-        return {"config.json": json.dumps(config), "start.sh": script}
+            files = {"start.sh": f"{script}exit {setup['exit']}\n"}
+        return files | {"config.json": json.dumps(config)}
 
     @staticmethod
     def arguments(setup):
-        return ["envconsul", "-config=config.json", "-consul-token-file=token"]
+        words = ["envconsul", "-config=config.json", "-consul-token-file=token"]
+        if setup.get("form") == "arguments":
+            words += histories.command_line(setup).split()
+        return words
+
+    def launch(self, words):
+        if self.suite.name == ORIGINAL:  # It has no flag for a token file.
+            token = {"consul": {"token": self.read("token")}}
+            self.write("token.json", json.dumps(token))
+            words = [w.replace("-consul-token-file=token", _TOKEN_FLAG) for w in words]
+        super().launch(words)

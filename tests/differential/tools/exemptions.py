@@ -7,7 +7,7 @@ says what the reference does differently. The other references still judge that 
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from differential.tools.histories import KEYS, SCRIPTS_WITHOUT_FORWARDING
+from differential.tools.histories import KEYS, LAUNCHERS, SCRIPTS_WITHOUT_FORWARDING
 
 EXEMPTIONS = []
 SUPERVISORS = "template envconsul"
@@ -51,7 +51,7 @@ def _starts(history):
 
 
 def _can_signal(history):
-    return ["start"] in history.steps[:-1]
+    return any(step[0].startswith("start") for step in history.steps[:-1])
 
 
 def _is_stopped_by(history, name):
@@ -72,6 +72,18 @@ def is_killed_after_one_signal(history, seen):
     return history.last != "stop" or seen.get("signals") == ["SIGTERM"]
 
 
+def drains_after_one_signal(history, seen):
+    is_forwarded = _is_stopped_by(history, "SIGTERM")
+    name = "SIGTERM" if is_forwarded else history.setup["kill_signal"]
+    restarts = ["started"] * (history.last != "stop")
+    is_running = seen["status"] == "running"
+    return (seen.get("signals"), is_running, len(seen.get("applications", ()))) == (
+        [name, "drained", *restarts],
+        bool(restarts),
+        len(restarts),
+    )
+
+
 def has_written_no_settings(history, seen):
     return "settings:" not in str(seen.get("files"))
 
@@ -85,15 +97,15 @@ def stopped_by_the_kill_signal(history):
     return _is_stopped_by(history, "SIGINT")
 
 
-@exempt("template", "original", "status")
+@exempt(SUPERVISORS, "original", "status")
 def stopped_by_sigterm(history):
-    """consul-template ignores it without a child, and its status varies with one."""
+    """The originals ignore it without a child, and their status varies with one."""
     return _is_stopped_by(history, "SIGTERM")
 
 
-@exempt("template", "original", "signals")
+@exempt(SUPERVISORS, "original", "signals")
 def sigterm_with_a_drain_beyond_the_timeout(history):
-    """consul-template also applies the kill timeout to a signal that it forwards."""
+    """The originals also apply the kill timeout to a signal that they forward."""
     return (
         _is_stopped_by(history, "SIGTERM") and history.setup.get("drain") == "too-slow"
     )
@@ -108,7 +120,7 @@ def reload_with_a_child(history):
 # -- Start scripts
 
 
-@exempt(SUPERVISORS, "0.3 original", f"status {CHILD}")
+@exempt(SUPERVISORS, "0.3", f"status {CHILD}")
 def script_does_not_forward(history):
     """Only the script gets the signal, so the application is killed or left running."""
     return history.setup.get("script") in SCRIPTS_WITHOUT_FORWARDING and _can_signal(
@@ -149,16 +161,75 @@ def forwarded_drain_exceeds_half_the_timeout(history):
     )
 
 
-@exempt("template", "original", "signals")
+@exempt(SUPERVISORS, "original", "signals")
 def forwarded_drain_exceeds_the_timeout(history):
-    """consul-template kills only the script, so the old application keeps running."""
+    """The originals kill only the script, so the old application keeps running."""
     return (
         forwarded_drain_exceeds_half_the_timeout(history)
         and history.setup["drain"] == "too-slow"
     )
 
 
-@exempt(SUPERVISORS, "0.4", "signals")
+@exempt(SUPERVISORS, "0.3 0.5", "signals")
+def forwarded_drain_reaches_the_kill_timeout(history):
+    """The application is killed without a stop signal from the tool itself."""
+    return forwarded_drain_exceeds_the_timeout(history) and not _is_stopped_by(
+        history, "SIGTERM"
+    )
+
+
+@exempt(SUPERVISORS, "0.3 0.5", f"status {CHILD}", requires=drains_after_one_signal)
+def trap_waits_for_the_application(history):
+    """The application gets only SIGKILL, or no signal after a forwarded SIGTERM."""
+    return history.setup.get("script") == "trap" and _can_signal(history)
+
+
+@exempt(SUPERVISORS, "0.3 0.4 0.5", "signals", requires=drains_after_one_signal)
+def launcher_drops_sigint(history):
+    """The application gets only SIGKILL."""
+    return (
+        history.setup.get("script") in LAUNCHERS
+        and history.setup["kill_signal"] == "SIGINT"
+        and _can_signal(history)
+        and not _is_stopped_by(history, "SIGTERM")
+    )
+
+
+@exempt(SUPERVISORS, "0.3", CHILD)
+def launcher_starts_a_shell(history):
+    """Only the shell gets SIGTERM, so the application is killed or left running."""
+    return history.setup.get("script") in ("npm", "make-shell") and _can_signal(history)
+
+
+@exempt(SUPERVISORS, "original", f"status {CHILD}")
+def list_hides_the_application(history):
+    """Only the launcher or script gets a signal, so the application keeps running."""
+    setup = history.setup
+    hides = setup.get("script") in (*SCRIPTS_WITHOUT_FORWARDING, *LAUNCHERS, "trap")
+    return hides and setup.get("form") != "arguments" and _can_signal(history)
+
+
+@exempt(SUPERVISORS, "original", "signals")
+def group_signal_is_also_forwarded(history):
+    """The application of a command with arguments gets two stop signals."""
+    setup = history.setup
+    forwards = setup.get("script") == "forwarding" or (
+        setup.get("script") == "make" and not launcher_drops_sigint(history)
+    )
+    return forwards and setup.get("form") == "arguments" and _can_signal(history)
+
+
+@exempt(SUPERVISORS, "original", "signals")
+def sigterm_ends_the_commands_shell(history):
+    """The next application starts while the old one is still draining."""
+    return (
+        history.setup.get("form") == "arguments"
+        and history.setup["kill_signal"] == "SIGTERM"
+        and history.last == "restart_with"
+    )
+
+
+@exempt(SUPERVISORS, "0.4 original", "signals status")
 def application_logs_to_a_pipe(history):
     """The reader also gets the stop signal, so the application cannot finish."""
     return history.setup.get("script") == "pipeline" and _can_signal(history)

@@ -1,5 +1,6 @@
 """The parts of generated set-ups and histories that several tools share."""
 
+import json
 from dataclasses import dataclass, field
 
 from differential.tools.run import rule
@@ -25,7 +26,14 @@ APP
     "pipeline": "#!/bin/bash\nAPP 2>&1 | tee app.log\n",
 }
 SCRIPTS_WITHOUT_FORWARDING = ("no-exec", "exit-trap", "pipeline")
-DRAINS = {"quick": (0.5, 20), "slow": (12, 20), "too-slow": (10, 3)}
+TRAP = "#!/bin/bash\ntrap 'rm -f ready' INT TERM\nAPP\n"
+LAUNCHERS = {
+    "npm": ("npm start", "package.json", json.dumps({"scripts": {"start": "APP"}})),
+    "make": ("make run", "Makefile", "run:\n\tAPP\n"),
+    "make-shell": ("make run", "Makefile", "run:\n\tumask 027; APP; :\n"),
+}
+"""Each launcher's command, and the name and content of its file."""
+DRAINS = {"quick": (0.5, 20), "slow": (12, 20), "too-slow": (10, 3), "brief": (0.5, 6)}
 """The seconds that the application needs to stop, and the tool's kill timeout."""
 START_DAEMON = "nohup %APP 0 >app.log 2>&1 &\n"
 
@@ -42,14 +50,26 @@ def draw_child(rng):
     )
 
 
-def start_script(setup):
-    return SCRIPTS[setup["script"]].replace("APP", f"%APP {DRAINS[setup['drain']][0]}")
+def child_files(setup):
+    """Return the start script, or the file that tells a launcher what to run."""
+    app, script = f"%APP {DRAINS[setup['drain']][0]}", setup["script"]
+    if script not in LAUNCHERS:
+        return {"start.sh": SCRIPTS.get(script, TRAP).replace("APP", app)}
+    _, name, text = LAUNCHERS[script]
+    return {name: text.replace("APP", app), ".npmrc": "update-notifier=false\n"}
+
+
+def command_line(setup):
+    script = setup["script"]
+    return LAUNCHERS[script][0] if script in LAUNCHERS else "./start.sh run"
 
 
 def exec_block(setup):
+    line = command_line(setup)
+    forms = {None: ["./start.sh"], "list": line.split(), "arguments": line}
     return {
-        "command": ["./start.sh"],
-        "kill_signal": "SIGTERM",
+        "command": forms[setup.get("form")],
+        "kill_signal": setup.get("kill_signal", "SIGTERM"),
         "kill_timeout": f"{DRAINS[setup['drain']][1]}s",
     }
 
@@ -81,7 +101,7 @@ class History:
     def add(self, *step):
         self.steps.append([*step])
         match step:
-            case ("put" | "edit_under_lock", key, _):
+            case ("put" | "edit_under_lock" | "restart_with", key, _):
                 self.keys.add(key)
             case ("load" | "reimport", keys):
                 self.keys.update(keys)

@@ -53,7 +53,7 @@ class Lock(Run):
         record = 'echo "held=$CONSUL_LOCK_HELD input=$(cat)" >>journals/job\n'
         files = {"job.sh": f"#!/bin/sh\n{record}{JOBS[setup['job']]}", "input": "text"}
         if "script" in setup:
-            files["start.sh"] = histories.start_script(setup)
+            files |= histories.child_files(setup)
         return files
 
     @staticmethod

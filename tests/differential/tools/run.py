@@ -208,6 +208,16 @@ class Run(contextlib.ExitStack):
     def start(self):
         self.launch(self.arguments(self.setup))
 
+    def start_application(self):
+        self.start()
+        self.wait(self.applications)
+
+    def restart_with(self, key, value):
+        """Change a key, and wait for a restart that can take the whole kill timeout."""
+        before = {*self.applications()}
+        self.put(key, value)
+        self.wait(lambda: {*self.applications()} - before)
+
     def once(self):
         program, *arguments = self.arguments(self.setup)
         self.launch([program, "-once", *arguments])

@@ -5,6 +5,7 @@ import json
 import random
 from dataclasses import dataclass
 
+from differential.tools import commands
 from differential.tools.envconsul import Envconsul
 from differential.tools.lock import Lock
 from differential.tools.remote_exec import Exec
@@ -12,7 +13,9 @@ from differential.tools.replicate import Replicate
 from differential.tools.template import Template
 from differential.tools.watch import Watch
 
-SEEDS = (*range(200), 2056, 2058, 2065)
+COMMANDS_FROM = 100_000
+"""The first of the seeds that vary only the command of a supervised child."""
+SEEDS = (*range(200), 2056, 2058, 2065, *range(COMMANDS_FROM, COMMANDS_FROM + 60))
 """The seeds that have recordings in the repository, and that use every exemption."""
 TOOLS = {
     "template": Template,
@@ -48,10 +51,14 @@ class Scenario:
 
 
 def tool_of(seed):
-    return _ROTATION[seed % len(_ROTATION)]
+    rotation = _ROTATION if seed < COMMANDS_FROM else commands.TOOLS
+    return rotation[seed % len(rotation)]
 
 
 def generate(seed):
-    tool = tool_of(seed)
-    history = TOOLS[tool].generate(random.Random(seed))
+    tool, rng = tool_of(seed), random.Random(seed)
+    if seed < COMMANDS_FROM:
+        history = TOOLS[tool].generate(rng)
+    else:
+        history = commands.generate(tool, rng)
     return Scenario(f"seed{seed:04}", tool, history.setup, history.steps)

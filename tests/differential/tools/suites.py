@@ -16,11 +16,15 @@ from secured_agent import ACL, MANAGEMENT
 
 CHECKOUT = "checkout"
 ORIGINAL = "original"
-RELEASES = {"b698270b": "0.3", "1ea88dd4": "0.4"}
+RELEASES = {"b698270b": "0.3", "1ea88dd4": "0.4", "36b156e8": "0.5"}
 REFERENCES = (*RELEASES, ORIGINAL)
 """The suites whose recordings are in the repository."""
 
-_ORIGINALS = {"pyconsul": "CONSUL_NEW", "pyconsul-template": "CONSUL_TEMPLATE"}
+_ORIGINALS = {
+    "pyconsul": "CONSUL_NEW",
+    "pyconsul-template": "CONSUL_TEMPLATE",
+    "envconsul": "CONSUL_ENVCONSUL",
+}
 _SERVER = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }")
 _EXEC = "-hcl=disable_remote_exec = false"
 _AGENT_FLAGS = {

@@ -134,7 +134,7 @@ class Template(Run):
         if setup["wait"]:
             config["wait"] = {"min": "100ms", "max": "300ms"}
         if "script" in setup:
-            files["start.sh"] = histories.start_script(setup)
+            files |= histories.child_files(setup)
             config["exec"] = histories.exec_block(setup)
             if setup["on_change"] == "reload":
                 config["exec"]["reload_signal"] = "SIGHUP"

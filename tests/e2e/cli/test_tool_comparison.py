@@ -9,7 +9,7 @@ from differential.tools.suites import CHECKOUT, REFERENCES, Suite
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS = (0, 6, 7, 8, 10, 12, 13, 17, 23, 47)
+SEEDS = (0, 6, 7, 8, 10, 12, 13, 17, 23, 47, 100_034, 100_058)
 CAUSES = [
     ("template", "mistyped_datacenter"),
     ("template", "check_before_certificate"),

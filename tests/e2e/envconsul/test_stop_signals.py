@@ -72,7 +72,8 @@ def restart_and_stop(scene, process):
 
 
 def add_launcher_files(scene):
-    scripts = {"start": RUN, "direct": f"exec {RUN}", "make": "make shell"}
+    # The built-in shell of Yarn 4 has no exec, and does not need it.
+    scripts = {"start": RUN, "direct": f"exec {RUN} || {RUN}", "make": "make shell"}
     (scene.folder / "package.json").write_text(json.dumps({"scripts": scripts}))
     rules = f"direct:\n\t{RUN}\nshell:\n\t{RUN}; echo continued >> events\n"
     (scene.folder / "Makefile").write_text(rules)
