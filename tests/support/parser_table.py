@@ -18,6 +18,7 @@ from functools import cache, partial
 from random import Random
 from urllib.parse import quote_from_bytes
 
+import consul_store_parsers as consul_files
 import parser_inputs as inputs
 import peering_inputs
 from gossip_peers import encode_compress
@@ -42,6 +43,8 @@ from pyconsul.lib.grpc import framed
 from pyconsul.lib.protobuf_structs import decode_struct, encode_struct
 from pyconsul.lib.regex_check import PatternBudget
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.net.consul_store.errors import StoreError
+from pyconsul.net.consul_store.wal import decode_segments
 from pyconsul.net.disk import records as log_records
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.reply_decoder import ReplyDecoder
@@ -847,6 +850,11 @@ def _aws_token(headers: int) -> bytes:
 
 
 def _file_parsers() -> dict[str, Parser]:
+    consul_file = partial(
+        Parser, errors=(StoreError,), is_on_loop=False, cpu_s=0.5, memory_mib=24
+    )
+    segment_list = partial(consul_files.repeated, consul_files.SEGMENTS, b'{"ID')
+    snapshot_meta = partial(consul_files.repeated, consul_files.META, b'{"Suffrage')
     log, _ = log_records.encode_records([log_records.Entry(1, 1, 0, b"a")])
     return {
         "snapshot archive": _network(
@@ -880,6 +888,43 @@ def _file_parsers() -> dict[str, Parser]:
             largest=[lambda: log + bytes(8 * MIB)],
             limited_by="the server's own file",
             is_on_loop=False,
+        ),
+        "consul boltdb": consul_file(
+            modules="consul_store/bolt consul_store/log",
+            parse=consul_files.read_bolt,
+            samples=[consul_files.bolt_of(3), consul_files.bolt_of(8, 1000)],
+            largest=[
+                partial(consul_files.bolt_of, 20_000),
+                partial(consul_files.bolt_of, 1, 4 * MIB),
+            ],
+            beyond=[
+                (consul_files.bolt_with_nested_maps, "cannot be decoded"),
+                (consul_files.bolt_with_oversized_page, "too large"),
+            ],
+        ),
+        "consul wal": consul_file(
+            modules="consul_store/wal",
+            parse=consul_files.read_wal,
+            samples=[consul_files.WAL],
+            largest=[partial(consul_files.wal_with_frames, 65_000)],
+            beyond=[
+                (partial(consul_files.wal_with_frames, 66_000), "too large"),
+                (consul_files.wal_with_false_batches, "checksum"),
+            ],
+        ),
+        "consul wal segment list": consul_file(
+            modules="consul_store/wal",
+            parse=decode_segments,
+            samples=[consul_files.SEGMENTS],
+            largest=[partial(segment_list, 4 * MIB - 100)],
+            beyond=[(partial(segment_list, 5 * MIB), "too large")],
+        ),
+        "consul snapshot metadata": consul_file(
+            modules="consul_store/snapshots",
+            parse=consul_files.read_meta,
+            samples=[consul_files.META],
+            largest=[partial(snapshot_meta, MIB - 200)],
+            beyond=[(partial(snapshot_meta, 2 * MIB), "too large")],
         ),
     }
 

@@ -8,12 +8,14 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import threading
 
 import polling
 from differential import writes
+from differential.known import avoid_splitter_crash
 from differential.runs import perform
 from running_agent import RunningAgent, free_port
 
@@ -182,13 +184,22 @@ class SwappedCluster(contextlib.ExitStack):
             server.start(program)
             self.settle()
 
-    def replace_all(self, program, number=signal.SIGKILL):
+    def stop(self, number):
         for server in self.servers:
             server.process.send_signal(number)
         for server in self.servers:
             server.process.wait(60)
+
+    def replace_all(self, program, number=signal.SIGKILL):
+        self.stop(number)
+        for server in self.servers:
             self.convert(server, program)
         self.start(program)
+
+    def try_hand_back(self, number):
+        """Stop and convert all servers, and return the errors."""
+        self.stop(number)
+        return "".join(server.hand_back().stderr for server in self.servers)
 
     @contextlib.contextmanager
     def load(self, seed):
@@ -219,9 +230,9 @@ class SwappedCluster(contextlib.ExitStack):
     def write_history(self, seed, length=60):
         """Send generated writes of every kind that needs no second cluster."""
         ids = {}
-        for operation in writes.sequence(seed, length):
-            is_local = not operation.get("remote")
-            if is_local and not operation["path"].startswith(("peering", "operator")):
+        avoid_splitter_crash(operations := writes.sequence(seed, length))
+        for operation in operations:
+            if not (operation.get("remote") or _OMITTED.search(json.dumps(operation))):
                 self.generated += perform(self, operation, ids)[0] == 200
 
     def records(self):
@@ -254,12 +265,21 @@ class SwappedCluster(contextlib.ExitStack):
             for (kind, name), version in data.records.items()
             if name.partition("/")[0] not in own
             and kind not in _LEADERS_KINDS
-            and name != "builtin/global-read-only"
+            and name not in _BUILT_IN
         }
         return type(data)(0, kept)
 
 
-_LEADERS_KINDS = ("system metadata", "federation state")
+_OMITTED = re.compile(
+    r'"path": "(peering|operator|internal/service-virtual-ip)|(?i:sameness)|"Ports"'
+)
+"""Writes that need a second cluster, or whose data a hand-back rejects."""
+_LEADERS_KINDS = (
+    *("system metadata", "federation state", "bound-api-gateway entry"),
+    "CA provider state",
+)
+"""Records that a new leader computes again. The CA's root is compared."""
+_BUILT_IN = ("builtin/global-read-only", "global-management")
 
 
 def _base64(value):

@@ -164,6 +164,9 @@ _MODULES = {
     ".commands.migrate.command": {
         "migrate check": "Reports what a migration would not carry over"
     },
+    ".commands.migrate.hand_back": {
+        "migrate hand-back": "Converts a stopped server's data for Consul"
+    },
     ".commands.migrate.status": {
         "migrate status": "Shows a live migration's progress and its next step"
     },

@@ -37,6 +37,8 @@ class OlderServers:
         """This datacenter's servers that drop fields of the latest Consul, by name."""
         self.behind: dict[str, ServerInfo] = {}
         """This datacenter's servers that run Consul or an earlier pyconsul, by name."""
+        self.expects_consul = False
+        """Whether a stopped server might return as Consul and replay today's writes."""
 
     def on_members(self, event: MemberEvent) -> None:
         """Update ``local`` and ``behind`` from a LAN membership event."""
@@ -71,8 +73,10 @@ class OlderServers:
 
     @property
     def has_consul(self) -> bool:
-        """Whether a server of this datacenter runs Consul."""
-        return bool(self.behind) and any(one.is_consul for one in self.behind.values())
+        """Whether a server of this datacenter runs Consul, or might return as one."""
+        return self.expects_consul or (
+            bool(self.behind) and any(one.is_consul for one in self.behind.values())
+        )
 
     def marked(self, command: bytes) -> bytes:
         """Make a Raft command follow Consul's rules if a local server runs Consul."""

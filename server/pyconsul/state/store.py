@@ -233,10 +233,14 @@ class StateStore:
         is applied and its result is returned.
         """
         try:
-            command = self._tables.chunks.add(term, data, extensions)
+            command = self.add_chunk(term, data, extensions)
         except CommandError as error:
             return error
         return None if command is None else self.apply(index, command)
+
+    def add_chunk(self, term: int, data: bytes, extensions: bytes) -> bytes | None:
+        """Buffer a chunk, and return its command if that is now complete."""
+        return self._tables.chunks.add(term, data, extensions)
 
     def _register(self, index: int, body: memoryview) -> object:
         request = decode(body, RegisterRequest)

@@ -86,6 +86,7 @@ UNRECORDED = {
     "kv history",
     "kv rollback",
     "migrate check",
+    "migrate hand-back",
     "migrate status",
     "secure-init",
     "snapshot agent",

@@ -5,6 +5,10 @@ from pathlib import Path
 
 import pytest
 from newer_snapshots import UNUSED, archive_of, bound_gateway, entry, record, virtual_ip
+from power_cuts import read_image
+from raft_directories import KEYS, consul_directory, pyconsul_directory, seen_by_consul
+
+from pyconsul_support.platform.files import lock
 
 
 def check(run, *flags):
@@ -184,3 +188,64 @@ def test_registrations_in_a_data_dir_are_reported(run, tmp_path, server, status)
     assert result == status
     assert ("again: billing" in text, "again: disk" in text) == (server, server)
     assert all(path.exists() for path in saved)
+
+
+def server_config(tmp_path):
+    path = tmp_path / "server.json"
+    path.write_text(json.dumps({"server": True, "data_dir": str(tmp_path / "data")}))
+    path.chmod(0o600)
+    return path
+
+
+def test_check_and_validate_predict_the_import(run, tmp_path):
+    raft, config = consul_directory(tmp_path / "data", "wal"), server_config(tmp_path)
+    status, findings = check(run, f"-config-file={config}")
+    assert (status, findings) == (
+        0,
+        f"note: The server will import {raft}/wal when it first starts",
+    )
+    assert run("validate", str(config))[:2] == (0, "Configuration is valid!\n")
+
+    raft.with_name("node-id").write_text("x")
+    assert "blocker: An agent that" in check(run, f"-config-file={config}")[1]
+    raft.with_name("node-id").unlink()
+
+    next(raft.glob("snapshots/*/state.bin")).write_bytes(b"x")
+    status, findings = check(run, f"-config-file={config}")
+    assert status == 3
+    assert "state.bin: the checksum is wrong" in findings
+    status, _, error = run("validate", "-quiet", str(config))
+    assert status == 1
+    assert "state.bin: the checksum is wrong" in error
+
+
+def test_hand_back_converts_a_directory_and_leaves_no_lock_file(run, tmp_path):
+    raft = pyconsul_directory(tmp_path)
+    status, out, _ = run(
+        "migrate", "hand-back", f"-data-dir={tmp_path}", "-consul-version=1.21.3"
+    )
+    assert status == 0
+    assert f"pyconsul's files are in {raft}/pyconsul-backup" in out
+    assert seen_by_consul(raft)[1] == KEYS
+    assert not (tmp_path / "agent.lock").exists()
+
+
+@pytest.mark.parametrize(
+    ("flag", "text"),
+    [
+        ("-consul-version=1.19", "supports Consul 1.20 and later"),
+        ("-consul-version=new", "MAJOR.MINOR"),
+        ("-data-dir=", "Missing the required -data-dir"),
+        ("-data-dir=/nonexistent", "/nonexistent/raft does not exist"),
+        ("-consul-version=1.20", "is used by another agent"),
+    ],
+)
+def test_hand_back_refuses_and_changes_nothing(run, tmp_path, flag, text):
+    pyconsul_directory(tmp_path)
+    with open(tmp_path / "agent.lock", "w") as held:
+        lock(held.fileno())
+        before = read_image(tmp_path)
+        status, _, error = run("migrate", "hand-back", f"-data-dir={tmp_path}", flag)
+    assert status == 1
+    assert text in error
+    assert read_image(tmp_path) == before

@@ -177,6 +177,16 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     return choices.get(text)
 
 
+def read_rules(directory: Path, state: StateStore) -> None:
+    """Give an empty store the rules of a stopped server; raises ``StartError``."""
+    if not (path := directory / FILE).exists():
+        raise StartError(f"{path} is missing: start this version of the server once")
+    if (rules := _read_or_create(path, None)) is not None:
+        state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
+        state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
+        state.start_with(rules, is_old_log=not (directory / NEW_LOG_FILE).exists())
+
+
 class LogRules:
     """Selects and upgrades the version of the log rules that a server uses.
 

@@ -22,6 +22,7 @@ import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_authenticated
+from pyconsul.agent.cluster import way_back
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
 from pyconsul.agent.cluster.bootstrap_guard import (
@@ -426,12 +427,17 @@ class ServerDelegate:
         """Start Raft, bootstrapping and network areas; raises ``StartError``."""
         self._tls.on_change.append(self._advertise_tls)
         history_file = None
+        directory = Path(self._config.data_dir, "raft")
+        older_servers = self.server.older_servers
         if self._config.data_dir:
-            history_file = HistoryFile(self.server, Path(self._config.data_dir, "raft"))
+            history_file = HistoryFile(self.server, directory)
             await history_file.load()
+            older_servers.expects_consul = way_back.has_consul_backup(directory)
         await self.driver.start()
         self._log_rules.on_log_loaded()
         _freeze()
+        if self._config.data_dir:
+            closing.push_async_callback(way_back.save_applied, directory, self.driver)
         closing.push_async_callback(self.driver.stop)
         closing.callback(self.server.stop)
         closing.callback(self._bootstrap.stop)
@@ -446,6 +452,8 @@ class ServerDelegate:
         )
         tasks.start(self.server.history_copies.run())
         tasks.start(watch_clocks(self.server))
+        if older_servers.expects_consul:
+            tasks.start(way_back.watch_backup(directory, older_servers))
         if history_file is not None:
             tasks.start(history_file.run())
             closing.push_async_callback(history_file.save)

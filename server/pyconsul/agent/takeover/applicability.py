@@ -29,6 +29,7 @@ _BULK_RECORDS = {
     commands.REGISTER: RegisterRequest,
 }
 """The types that fill large snapshots. Decoding them is enough, and is much faster."""
+_BULK_COMMANDS = {commands.KVS: commands.decode_kvs, commands.TXN: commands.decode_txn}
 _ENTERPRISE_FIELD = b"\xa9Namespace"
 
 
@@ -99,8 +100,8 @@ class Applicability:
                 return
         if command is None:
             return
-        if command[:1] == bytes((commands.KVS,)):
-            commands.decode_kvs(memoryview(command)[1:])
+        if command and (decode := _BULK_COMMANDS.get(command[0])):
+            decode(memoryview(command)[1:])
             return
         if self._stored_bytes > _STORE_BYTES:
             self._store.free()

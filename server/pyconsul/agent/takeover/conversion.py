@@ -16,6 +16,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 from pyconsul.agent.cluster import bootstrap_guard, history_file, log_rules
+from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, WAL_DIRECTORY
 from pyconsul_support.platform.files import open_descriptor, replace
@@ -25,11 +26,9 @@ LOG = "log"
 SNAPSHOTS = "snapshots"
 TAKEN_OVER_FILE = "taken-over"
 """An empty file that shows that this log began with an import."""
-APPLIED_FILE = "applied-index"
-"""The last index that the server had applied when it last stopped in order."""
 STALE_BOLT_FILE = "raft.db.stale"
 """A ``raft.db`` that pyconsul had ignored, because it already had its own log."""
-CONSUL_BACKUP, PYCONSUL_BACKUP = "consul-backup", "pyconsul-backup"
+PYCONSUL_BACKUP = "pyconsul-backup"
 GUARD = b"""\
 pyconsul has converted this directory. This file keeps Consul from starting with stale
 or empty data, so do not delete it. To return to Consul, stop the server and run:
@@ -126,12 +125,26 @@ class Conversion:
             shutil.rmtree(self._staging)
 
     def stage_guard(self) -> None:
-        """Write the guard, so that ``place_guard`` needs no disk space."""
+        """Write the guard, so that the commit needs no disk space."""
         replace_file(self._staging / BOLT_FILE, GUARD, 0o644)
 
-    def place_guard(self) -> None:
-        """Replace ``raft.db`` with the guard."""
+    def commit_import(self) -> Path | None:
+        """Replace Consul's files with the staged ones, and return the backup."""
         move(self._staging / BOLT_FILE, self.directory / BOLT_FILE)
+        return self.finish()
+
+    def commit_hand_back(self) -> Path | None:
+        """Replace pyconsul's files with the staged ones, and return the backup."""
+        database, stale = self.directory / BOLT_FILE, self.directory / STALE_BOLT_FILE
+        if not self.has_guard:
+            if database.exists():
+                stale.unlink(missing_ok=True)
+                link_or_copy(database, stale)
+                _seal(stale, self.directory.stat())
+                sync_directory(self.directory)
+            move(self._staging / BOLT_FILE, database)
+        move(self.directory / LOG, self.old / LOG)
+        return self.finish()
 
     def finish(self) -> Path | None:
         """Move the files of a committed conversion, and return a new backup's path."""

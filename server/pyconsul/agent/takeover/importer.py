@@ -90,8 +90,7 @@ class Importer:
         if (found := self._found) is None:
             return
         with _finishing():
-            self._conversion.place_guard()
-            backup = self._conversion.finish()
+            backup = self._conversion.commit_import()
         log.info(
             "Imported Consul's Raft data: snapshot_index=%d entries=%d term=%d "
             "duration=%.1fs backup=%s",

@@ -104,7 +104,7 @@ def lock_consul(directory: Path, closing: contextlib.ExitStack) -> None:
             ) from None
 
 
-def survey(directory: Path, progress: Progress = lambda *_: None) -> Survey:
+def survey(directory: Path, progress: Progress = lambda _step, _size: None) -> Survey:
     """Verify Consul's data and the disk space; raises ``StoreError`` or ``OSError``."""
     found = Survey()
     vote = consul_log.read_vote(directory)

@@ -58,13 +58,16 @@ def find_method(server: Context, name: str) -> ACLAuthMethod | None:
 
 def _check_spelling(server: Context, name: str) -> None:
     """Reject a name that a Consul server would take for another method's name."""
-    for consul in server.older_servers.behind.values():
-        for other in server.state.table(AUTH_METHODS).all() if consul.is_consul else ():
-            if other.name != name and other.name.lower() == name.lower():
-                raise BadRequestError(
-                    f'server "{consul.name}" runs Consul, which ignores case and would '
-                    f'replace the auth method "{other.name}"; choose another name'
-                )
+    older = server.older_servers
+    for other in server.state.table(AUTH_METHODS).all() if older.has_consul else ():
+        if other.name != name and other.name.lower() == name.lower():
+            names = (one.name for one in older.behind.values() if one.is_consul)
+            consul = next(names, None)
+            subject = f'server "{consul}" runs Consul, which' if consul else "Consul"
+            raise BadRequestError(
+                f"{subject} ignores case and would replace the auth method "
+                f'"{other.name}"; choose another name'
+            )
 
 
 # -- auth methods

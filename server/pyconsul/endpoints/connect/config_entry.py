@@ -221,12 +221,12 @@ def _propose(
             warn_of_evasion(server, request.entry.name, request.entry.kind)
         return Reply(result is not False)
 
-    if (
-        request.entry.kind == ProxyDefaults.KIND
-        and server.older_servers.consul_server()
+    older = server.older_servers
+    if request.entry.kind == ProxyDefaults.KIND and (
+        older.expects_consul or older.consul_server()
     ):
         request = replace(request, entry=with_protocol_field(request.entry))
-    command = server.older_servers.marked(encode_config_entry(request))
+    command = older.marked(encode_config_entry(request))
     proposed = server.log.propose(command)
     server.pending.track(proposed, claims)
     return then_shielded(proposed, applied)

@@ -66,7 +66,8 @@ def check_unused(server: Context, entry: ConfigEntry) -> None:
 
 def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> None:
     """Raise ``BadRequestError`` if a Consul server would reject a write or deletion."""
-    if (consul := server.older_servers.consul_server()) is None:
+    consul = server.older_servers.consul_server()
+    if consul is None and not server.older_servers.expects_consul:
         return
     try:
         entries = server.state.entries_in_consul(server.options.datacenter)
@@ -74,6 +75,11 @@ def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> Non
         if not gone:
             check_nested_headers(server.state, entry)
     except CommandError as error:
+        if consul is None:
+            raise BadRequestError(
+                f"Consul would reject this change: {error}; if you will not return to "
+                "Consul, delete raft/consul-backup* in each server's data_dir"
+            ) from None
         raise BadRequestError(
             f'server "{consul.name}" runs Consul and would reject this change: {error}'
         ) from None

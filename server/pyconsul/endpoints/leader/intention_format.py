@@ -12,10 +12,10 @@ from pyconsul.serf.member import Status
 from pyconsul.state import commands
 from pyconsul.state.tables.declared import INTENTIONS, SYSTEM_METADATA
 
-_KEY = "intention-format"
+KEY = "intention-format"
 SET_FORMAT = commands.encode_plain(
     commands.SYSTEM_METADATA,
-    {"Datacenter": "", "Entry": {"Key": _KEY, "Value": "config-entry"}, "Op": "upsert"},
+    {"Datacenter": "", "Entry": {"Key": KEY, "Value": "config-entry"}, "Op": "upsert"},
 )
 """The Raft command that sets the key."""
 _CONFIG_ENTRIES_TAG = "ft_si"
@@ -40,7 +40,7 @@ def uses_legacy_format(server: Context, pool: Pool) -> bool:
 
 def is_format_set(server: Context) -> bool:
     """Return whether the key is set."""
-    return server.state.table(SYSTEM_METADATA).find(_KEY) is not None
+    return server.state.table(SYSTEM_METADATA).find(KEY) is not None
 
 
 async def prepare_newcomer(server: Context) -> None:

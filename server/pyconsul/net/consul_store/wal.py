@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import struct
 from collections.abc import Iterator
 from typing import Annotated, BinaryIO, NamedTuple
@@ -25,7 +27,8 @@ BATCH_ENTRIES_MAX = 1 << 16
 LIST_BYTES_MAX = 4 << 20
 _SECTOR = 512
 _SEARCH_BYTES = 1 << 20
-_COMMIT_START = FRAME.pack(COMMIT, 0)[:4]
+_SEARCH_ATTEMPTS = 10_000
+_ENTRY_START = re.compile(FRAME.pack(ENTRY, 0)[:4])
 
 _Unsigned = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -65,6 +68,7 @@ def decode_segments(data: bytes) -> list[Segment]:
 
 class _Batch(NamedTuple):
     payloads: list[bytes]
+    frames: list[int]
     end: int
     has_commit: bool
     is_valid: bool
@@ -83,10 +87,11 @@ def read_segment(file: BinaryIO, segment: Segment) -> Iterator[Entry]:
     while index <= last:
         batch = _read_batch(file, start, size, checksum)
         if not batch.is_valid:
+            batch.payloads.clear()
             is_written = batch.has_commit and not _has_empty_sector(
                 file, 0 if start == HEADER.size else start, batch.end
             )
-            if segment.max_index or is_written or _has_batch(file, start, size):
+            if segment.max_index or is_written or _has_batch(file, start, size, index):
                 raise DamagedError(
                     f"the checksum of entry {index} at offset {start} is wrong"
                 )
@@ -104,24 +109,28 @@ def read_segment(file: BinaryIO, segment: Segment) -> Iterator[Entry]:
 
 def _read_batch(file: BinaryIO, start: int, size: int, checksum: int) -> _Batch:
     payloads: list[bytes] = []
+    frames: list[int] = []
     at = file.seek(start)
     while len(frame := file.read(FRAME.size)) == FRAME.size:
         kind, length = FRAME.unpack(frame)
+        frames.append(at)
         at += FRAME.size
         if kind == COMMIT:
-            return _Batch(payloads, at, has_commit=True, is_valid=length == checksum)
+            return _Batch(
+                payloads, frames, at, has_commit=True, is_valid=length == checksum
+            )
         padding = -length % FRAME.size
         if kind not in (ENTRY, OFFSETS) or at + length + padding > size:
             break
         at += length + padding
-        if at - start > BATCH_BYTES_MAX or len(payloads) >= BATCH_ENTRIES_MAX:
+        if at - start > BATCH_BYTES_MAX or len(frames) > BATCH_ENTRIES_MAX:
             raise UnsupportedError(f"the batch at offset {start} is too large")
         payload = file.read(length)
         checksum = crc32c(payload, crc32c(frame, checksum))
         checksum = crc32c(file.read(padding), checksum)
         if kind == ENTRY:
             payloads.append(payload)
-    return _Batch([], at, has_commit=False, is_valid=False)
+    return _Batch([], frames, at, has_commit=False, is_valid=False)
 
 
 def _has_empty_sector(file: BinaryIO, start: int, end: int) -> bool:
@@ -135,21 +144,34 @@ def _has_empty_sector(file: BinaryIO, start: int, end: int) -> bool:
     return False
 
 
-def _has_batch(file: BinaryIO, start: int, size: int) -> bool:
-    """Return whether a valid batch follows, which proves that ``start`` was synced."""
-    resume = start
+def _has_batch(file: BinaryIO, start: int, size: int, index: int) -> bool:
+    """Return whether a valid batch follows, which proves that ``start`` was synced.
+
+    The search is limited. If it cannot finish, it assumes that there is such a batch.
+    """
+    within_batch: set[int] = set()
+    bytes_left, attempts_left = 2 * size, _SEARCH_ATTEMPTS
+    for at in _entry_frames(file, start, size, index):
+        if at not in within_batch:
+            batch = _read_batch(file, at, size, 0)
+            within_batch = {*batch.frames}
+            bytes_left, attempts_left = bytes_left - (batch.end - at), attempts_left - 1
+            if batch.is_valid or min(bytes_left, attempts_left) < 0:
+                return True
+    return False
+
+
+def _entry_frames(file: BinaryIO, start: int, size: int, index: int) -> Iterator[int]:
+    """Yield each offset that looks like the frame of an entry soon after ``index``."""
     for offset in range(start, size, _SEARCH_BYTES):
         file.seek(offset)
-        data = file.read(_SEARCH_BYTES)
-        while (at := data.find(_COMMIT_START, max(resume - offset, 0))) >= 0:
-            resume = offset + at + 1
-            if at % FRAME.size == 0:
-                batch = _read_batch(file, offset + at + FRAME.size, size, 0)
-                if batch.is_valid and batch.payloads:
-                    return True
-                # Its last frame can be a commit. Skipping the rest keeps this linear.
-                resume = max(resume, batch.end - FRAME.size)
-    return False
+        data = file.read(_SEARCH_BYTES + 3 * FRAME.size)
+        for match in _ENTRY_START.finditer(data, 0, _SEARCH_BYTES):
+            if match.start() % FRAME.size == 0:
+                with contextlib.suppress(DamagedError):
+                    found, _ = _varint(data, match.start() + FRAME.size)
+                    if index < found <= index + BATCH_ENTRIES_MAX:
+                        yield offset + match.start()
 
 
 def _decode_entry(payload: bytes) -> Entry:

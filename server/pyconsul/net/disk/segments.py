@@ -71,7 +71,10 @@ class LogSegments:
     ``directory`` is the agent's ``raft`` directory.
     """
 
-    def __init__(self, directory: Path, segment_bytes: int) -> None:
+    def __init__(
+        self, directory: Path, segment_bytes: int, *, read_only: bool = False
+    ) -> None:
+        self._read_only = read_only
         self._directory = directory
         self._log_dir = directory / "log"
         self._segment_bytes = segment_bytes
@@ -139,7 +142,7 @@ class LogSegments:
             recovered.terms = []
             recovered.configurations = []
         self._next = recovered.last_index + 1
-        if not self._segments:
+        if not self._segments and not self._read_only:
             self._segments.append(self._create(self._next))
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
@@ -251,13 +254,13 @@ class LogSegments:
 
     def _scan(self, recovered: RecoveredState) -> None:
         for leftover in self._log_dir.glob("*.tmp"):
-            leftover.unlink()
+            self._delete(leftover)
         paths = sorted(self._log_dir.glob("*.seg"))
         # Empty trailing segments were preallocated and can be deleted.
         while paths and not has_records(paths[-1].read_bytes()):
             if len(paths) == 1 or not _is_zero_after_header(paths[-1]):
                 break
-            paths.pop().unlink()
+            self._delete(paths.pop())
         for position, path in enumerate(paths):
             self._open_segment(path, paths[position + 1 :], recovered)
 
@@ -273,13 +276,14 @@ class LogSegments:
         data = path.read_bytes()
         scan = self._valid_records(path, data, later, recovered)
         if scan is None:
-            path.unlink()  # The snapshot covers the whole segment.
+            self._delete(path)  # The snapshot covers the whole segment.
             return
-        fd = open_descriptor(path, _OPEN_FLAGS)
+        fd = open_descriptor(path, os.O_RDONLY if self._read_only else _OPEN_FLAGS)
         segment = _Segment(path, fd, scan.first, len(data))
         segment.offsets, segment.end = scan.offsets, scan.end
         dirty = len(data.rstrip(b"\0")) > scan.end
-        if not later and (dirty or len(data) < self._segment_bytes):
+        needs_repair = dirty or len(data) < self._segment_bytes
+        if not later and needs_repair and not self._read_only:
             if dirty:
                 _log.warning(
                     "raft: truncated a torn write at the end of the log: file=%s "
@@ -510,8 +514,12 @@ class LogSegments:
         # Delete the newest first, so that a crash leaves a log without gaps.
         for segment in reversed(dropped):
             os.close(segment.fd)
-            segment.path.unlink()
+            self._delete(segment.path)
         os.fsync(self._log_dir_fd)
+
+    def _delete(self, path: Path) -> None:
+        if not self._read_only:
+            path.unlink()
 
 
 def write_segments(directory: Path, first: int, entries: Iterable[Entry]) -> None:

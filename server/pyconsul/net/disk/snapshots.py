@@ -114,15 +114,19 @@ class _Meta(msgspec.Struct, rename="pascal"):
 class SnapshotFiles:
     """Stores snapshots as subdirectories of ``directory``."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, read_only: bool = False) -> None:
+        self._read_only = read_only
         self.directory = directory
         self._paths: dict[tuple[int, int], Path] = {}
 
     def newest(self) -> SnapshotMeta | None:
         """Return the newest valid snapshot; log and skip damaged snapshots."""
-        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for leftover in self.directory.glob("*.tmp"):
-            shutil.rmtree(leftover, ignore_errors=True)
+        if not self._read_only:
+            self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+            for leftover in self.directory.glob("*.tmp"):
+                shutil.rmtree(leftover, ignore_errors=True)
+        elif not self.directory.exists():
+            return None
         for path in self._newest_first():
             try:
                 meta = _load_meta(path)

@@ -58,14 +58,19 @@ class DiskStore:
         segment_bytes: int = SEGMENT_BYTES,
         *,
         realtime: bool = True,
+        read_only: bool = False,
     ) -> None:
-        """Create the store; ``realtime`` requests real-time priority for its thread."""
+        """Create the store; ``realtime`` requests real-time priority for its thread.
+
+        With ``read_only``, ``open`` returns the same state but repairs no file.
+        """
+        self._read_only = read_only
         self._realtime = realtime
         self.directory = directory
-        self._snapshots = SnapshotFiles(directory / "snapshots")
+        self._snapshots = SnapshotFiles(directory / "snapshots", read_only=read_only)
         self.snapshots: Snapshots = self._snapshots
         self._state_path = directory / _STATE_FILE
-        self._files = LogSegments(directory, segment_bytes)
+        self._files = LogSegments(directory, segment_bytes, read_only=read_only)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._error: OSError | None = None
@@ -87,6 +92,8 @@ class DiskStore:
         recovered = RecoveredState(hard_state=self._load_state())
         recovered.snapshot = self.snapshots.newest()
         self._files.open(recovered)
+        if self._read_only:
+            return recovered
         self._thread = threading.Thread(
             target=self._write_loop, name="raft-log", daemon=True
         )

@@ -143,6 +143,11 @@ def compare(*readers: Callable[[], ServerData]) -> Comparison:
     return Comparison(equal, len(names) - equal - len(differences), differences)
 
 
+def differences_of(servers: list[ServerData]) -> list[Difference]:
+    """Compare the records of servers that are at the same Raft index."""
+    return [*_differences({name for data in servers for name in data.records}, servers)]
+
+
 def _share_equal_versions(first: ServerData, other: ServerData) -> None:
     """Keep one copy of the hashes, so that more servers need little more memory."""
     for name, version in first.records.items():

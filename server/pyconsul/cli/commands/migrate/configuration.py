@@ -53,13 +53,9 @@ def check_configuration(flags: ParsedFlags, http_flags: Flags) -> Iterator[Findi
         )
     if config.server:
         yield from _check_server_data(config.data_dir)
-        yield from _check_import(config.data_dir)
+        yield from _check_import(config)
     elif config.data_dir != _UNSET_DATA_DIR:
-        yield from check_files(
-            config.data_dir,
-            has_tokens=config.acl_keeps_tokens,
-            has_keyring=not config.disable_keyring_file,
-        )
+        yield from _check_files(config)
     yield from _check_joining(config, http_flags)
 
 
@@ -108,10 +104,22 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
     yield from check_registrations(data_dir)
 
 
-def _check_import(data_dir: str) -> Iterator[Finding]:
-    """Report whether the server can take over Consul's Raft data."""
-    if (preview := preview_import(data_dir)) is not None:
-        severity = Severity.NOTE if preview.is_verified else Severity.WARNING
-        yield Finding(
-            Severity.BLOCKER if preview.is_refused else severity, preview.message
-        )
+def _check_import(config: AgentConfig) -> Iterator[Finding]:
+    """Report whether the server can start on Consul's ``data_dir``."""
+    if (preview := preview_import(config.data_dir)) is None:
+        return
+    if not preview.is_verified:
+        yield Finding(Severity.WARNING, preview.message)
+        return
+    severity = Severity.BLOCKER if preview.is_refused else Severity.NOTE
+    yield Finding(severity, preview.message)
+    # ``_check_server_data`` has reported the warnings about registrations.
+    yield from (one for one in _check_files(config) if one.severity is Severity.BLOCKER)
+
+
+def _check_files(config: AgentConfig) -> Iterator[Finding]:
+    return check_files(
+        config.data_dir,
+        has_tokens=config.acl_keeps_tokens,
+        has_keyring=not config.disable_keyring_file,
+    )

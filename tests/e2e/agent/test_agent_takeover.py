@@ -1,0 +1,95 @@
+"""A real server starts on the directories that Consul 1.20 has written."""
+
+import base64
+import fcntl
+import hashlib
+import json
+import shutil
+import signal
+
+import pytest
+from consul_directories import STORES, unpack
+from power_cuts import read_image
+from raft_directories import seen_by_consul
+from scale import sampled
+from swapped_servers import PYCONSUL, SwappedCluster, until
+
+ROUTING = (
+    {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
+    {"Kind": "service-defaults", "Name": "shop"},
+    {"Kind": "service-router", "Name": "shop"},
+)
+"""Consul rejects the router, because only pyconsul lets the service inherit HTTP."""
+
+
+@pytest.fixture
+def server(tmp_path):
+    with SwappedCluster(tmp_path, {"performance": {"raft_multiplier": 1}}) as cluster:
+        yield cluster.leader
+
+
+def hashes_on(server):
+    listed = json.loads(server.succeed("GET", "kv/load/?recurse"))
+    values = {item["Key"]: base64.b64decode(item["Value"]) for item in listed}
+    return {key: hashlib.sha256(value).hexdigest() for key, value in values.items()}
+
+
+@pytest.mark.parametrize("store", sampled(STORES, 1))
+def test_a_server_takes_over_hands_back_and_takes_over_again(server, store):
+    data, hashes = unpack(store, server.directory)
+    server.start(PYCONSUL)
+    assert hashes_on(server) == hashes
+    server.succeed("PUT", "kv/later", b"1")
+    assert "is used by another agent" in server.hand_back().stderr
+    server.stop(signal.SIGTERM)
+    assert (data / "raft" / "applied-index").exists()
+
+    result = server.hand_back()
+    assert result.returncode == 0, result.stderr
+    assert seen_by_consul(data / "raft")[1]["later"] == b"1"
+
+    server.start(PYCONSUL)
+    assert hashes_on(server) == hashes
+    assert server.succeed("GET", "kv/later?raw") == b"1"
+
+
+@pytest.mark.parametrize("is_waiting", sampled([False, True], 0))
+def test_consuls_rules_apply_until_its_backup_is_deleted(server, is_waiting):
+    data, _ = unpack("boltdb", server.directory)
+    server.start(PYCONSUL)
+    for entry in ROUTING[:2]:
+        server.succeed("PUT", "config", json.dumps(entry))
+    status, message = server.request("PUT", "config", ROUTING[2])
+    assert status == 400
+    assert "delete raft/consul-backup" in message
+
+    shutil.rmtree(data / "raft" / "consul-backup")
+    if not is_waiting:
+        server.stop()
+        server.start(PYCONSUL)
+    until(lambda: server.request("PUT", "config", ROUTING[2])[0] == 200, "the router")
+    server.stop()
+    assert 'cannot use the service-router "shop"' in server.hand_back().stderr
+
+
+def test_a_refusal_leaves_the_whole_data_dir_unchanged(server):
+    data, _ = unpack("wal", server.directory)
+    before, node_id = read_image(data), (data / "node-id").stat()
+    with open(data / "raft/wal/wal-meta.db", "rb") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        server.start(PYCONSUL)
+        assert server.process.wait(60) == 1
+    assert "Consul is still running" in server.output()
+    assert read_image(data) == before
+    assert (data / "node-id").stat().st_ino == node_id.st_ino
+
+
+def test_consul_can_still_start_after_a_mistake_in_the_tls_settings(server):
+    data, _ = unpack("boltdb", server.directory)
+    before = read_image(data / "raft")
+    missing = str(data / "missing.pem")
+    server.settings |= {"ca_file": missing, "verify_outgoing": True}
+    server.start(PYCONSUL)
+    assert server.process.wait(60) == 1
+    assert "missing.pem" in server.output()
+    assert read_image(data / "raft") == before
