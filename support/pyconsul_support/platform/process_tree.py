@@ -7,6 +7,7 @@ these functions find nothing there.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from contextlib import suppress
 from stat import S_ISFIFO
@@ -166,15 +167,16 @@ def in_group(leader: int = 0) -> list[Member]:
     return found
 
 
-def masters(name: str, pid: int = 0) -> dict[Member, str]:
+def masters(names: str, pid: int = 0) -> dict[Member, str]:
     """Return the command line of each process of a program that has forked itself.
 
-    With ``pid``, only that process and its descendants count.
+    ``names`` is a regular expression for the program's name. With ``pid``, only that
+    process and its descendants count.
     """
     found: dict[Member, str] = {}
     for each in filter(None, map(find, psutil.pids())):
         with suppress(psutil.Error):
-            parent = each.name() == name and find(each.ppid())
+            parent = re.fullmatch(names, name := each.name()) and find(each.ppid())
             is_worker = parent and parent.name() == name
             if parent and is_worker and pid in (0, *(p.pid for p in each.parents())):
                 found[parent] = " ".join(parent.cmdline())

@@ -211,6 +211,8 @@ def test_a_rejected_reload_fails_the_change(
         argv = [program, "-e", "stderr", "-p", str(folder), "-c", str(out)]
         contents, number, command = NGINX % port, "SIGHUP", [*argv, "-s", "reload"]
     else:
+        if reload == "reload_signal":  # Builds from source often have such a name.
+            program = str(shutil.copy(program, folder / "haproxy-2.6"))
         argv = [program, "-W", "-db", "-p", "pid", "-f", str(out)]
         contents, number = HAPROXY % port, "SIGUSR2"
         # HAProxy's systemd unit sends the same signal.

@@ -11,10 +11,16 @@ from collections.abc import Collection
 
 from pyconsul_support.platform import process_tree
 
+_VERSION = r"([-_.]?v?\d[\w.-]*)?"
+_NAMES = {
+    "haproxy": f"haproxy{_VERSION}",
+    "nginx": f"(nginx|openresty)(-debug)?{_VERSION}",
+}
+"""The names of each proxy's executables and services, such as ``haproxy-3.2``."""
 _RELOADS = {
-    "haproxy": r"SIGUSR2|p?kill\w* -(s )?(SIG)?USR2 .*(haproxy(\.pid)?|CHILD_PID)\W*",
-    "nginx": r"SIGHUP|p?kill\w* -(s )?(SIG)?HUP .*(nginx(\.pid)?|CHILD_PID)\W*"
-    r"|nginx [^;|&]*-s reload[^;|&]*",
+    "haproxy": r"SIGUSR2|p?kill\w* -(s )?(SIG)?USR2 .*({0}(\.pid)?|CHILD_PID)\W*",
+    "nginx": r"SIGHUP|p?kill\w* -(s )?(SIG)?HUP .*({0}(\.pid)?|CHILD_PID)\W*"
+    r"|{0} [^;|&]*-s reload[^;|&]*",
 }
 _COMMAND = (
     r"(.*(&&|;) *)?(sudo (-n )?)?(\S*/)?"
@@ -25,9 +31,9 @@ _FILE = re.compile(r" -[cf] (/\S+)")
 
 def proxy_of(reload: str) -> str:
     """Return the proxy that a signal or a command would reload, or ``""``."""
-    for name, own in _RELOADS.items():
-        if re.fullmatch(_COMMAND.format(name, own), reload):
-            return name
+    for proxy, names in _NAMES.items():
+        if re.fullmatch(_COMMAND.format(names, _RELOADS[proxy].format(names)), reload):
+            return proxy
     return ""
 
 
@@ -37,7 +43,7 @@ class Workers:
     def __init__(self, reload: str, pid: int, files: Collection[str]) -> None:
         """``reload`` is a signal or a command, and ``pid`` is the child's or 0."""
         self._name = proxy_of(reload)
-        lines = process_tree.masters(self._name, pid) if self._name else {}
+        lines = process_tree.masters(_NAMES[self._name], pid) if self._name else {}
         # The reload of another instance on this host must not count.
         loaded = {each: {*_FILE.findall(line)} for each, line in lines.items()}
         own = {*files, *_FILE.findall(reload)} & set[str]().union(*loaded.values())
