@@ -59,6 +59,7 @@ class Fleet:
         check_s=0,
         wait_s=0,
         probe_s=1,
+        restart_s=(1, 10),
         tools=(EnvconsulProcess, TemplateProcess),
         backends=None,
         has_templates=False,
@@ -84,6 +85,8 @@ class Fleet:
         self.rules = replace(rules, check_s=check_s and check_s + 1)
         self.has_history, self.has_caches = has_history, has_caches
         self.check_s, self.wait_s, self.probe_s = check_s, wait_s, probe_s
+        self.restart_s = restart_s
+        """The range of the init system's delay after a tool has exited."""
         self.absent = PADDING if has_group else ()
         self.fleet_probe = lambda: ""
         self.clock, self.api = Clock(), Api(self)

@@ -144,7 +144,7 @@ class Host:
         self.fleet.processes.remove(process)
         if process is self.process:
             self.exits += 1
-            self._ended(self.fleet.random.uniform(1, 10))
+            self._ended(self.fleet.random.uniform(*self.fleet.restart_s))
 
     def _ended(self, back_in):
         self.process = self.running = self.first = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import groupby
 from random import Random
 
 from msgspec.structs import replace
@@ -12,13 +13,19 @@ from rollout_tools import COUNTED, SEALED, VERSIONED, EnvconsulProcess, Template
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 
-DELAY_S = 100
-"""For how long after an event only the host without a rollout may be healthy."""
-QUIET_S = DELAY_S + 20
+OUTAGE_S = 10
+"""How much longer than without the rollout all hosts may be down."""
+DELAYS_S = {10: 100, 60: 150}
+"""By timeout, for how long after an event one host may be down while others serve."""
+QUIET_S = 120
 
 
 class OutageError(AssertionError):
     """Hosts are down that are healthy without the rollout."""
+
+
+class AdoptionError(AssertionError):
+    """An outage has left hosts on a failed change that they do not need."""
 
 
 class NoJudge(Judge):
@@ -37,7 +44,12 @@ class World:
         random = self.random = Random(seed)
         bake_s = given.pop("bake_s", random.choice([15, 3600, 3600]))
         steps = (Step(1, bake_s=bake_s), Step(50, True, bake_s))[: 2 - seed % 5 // 2]
-        rules = Rules(limit=random.randint(1, 2), steps=steps, timeout_s=10, stable_s=2)
+        # A wait for the default timeout cannot hide within ``OUTAGE_S``.
+        timeout_s = given.pop("timeout_s", random.choice([*DELAYS_S]))
+        self.delay_s = DELAYS_S[timeout_s]
+        limit = given.pop("limit", random.randint(1, 2))
+        rules = Rules(limit=limit, steps=steps, timeout_s=timeout_s, stable_s=2)
+        rules = replace(rules, has_probe=bool(steps))
         rules = replace(rules, starts_early=given.pop("starts_early", True))
         self.secret = random.choice([VERSIONED, VERSIONED, COUNTED])
         options = {
@@ -45,17 +57,24 @@ class World:
             "has_caches": random.choice([True, True, SEALED, False]),
             "tools": [(EnvconsulProcess, TemplateProcess)[seed % 2]],
             "secrets": (self.secret,),
+            "restart_s": (1, 1),
             "keys": {"app/SITE0": "on", "port/SITE0": "80", "app/NEED0": "set"},
         }
+        size = given.pop("size", 3)
         self.fleet = Fleet(
-            3, rules, seed, has_rollout=has_rollout, judge=NoJudge, **options | given
+            size, rules, seed, has_rollout=has_rollout, judge=NoJudge, **options | given
         )
+        self.fleet.fleet_probe = lambda: "errors" * bool(self._with_errors())
         self.live = [*self.fleet.hosts]
         self.need, self.site = "NEED0", "SITE0"
         self.mode, self.password = "good 0", "0"
         for host in self.live:
             host.needs = self.need
         self.events, self.health = [], []
+        self.errors = set()
+        """The values whose errors only the fleet-wide probe sees."""
+        self.misled = set()
+        """The seconds in which the session of a killed host had yet to expire."""
 
     def play(self, events):
         """Perform each named event, and let each number of seconds pass."""
@@ -67,9 +86,19 @@ class World:
                 self.fleet.run(event, self._observe)
         return self
 
+    def settle(self):
+        self.events.pop()  # The delay still counts from the last real event.
+        self.play([self.delay_s + 20])
+
     def _observe(self):
         names = {host.name for host in self.live if host.is_healthy}
         self.health.append((len(self.events), names))
+        running = {host.core.session for host in self.live if host.core}
+        if any(r.is_healthy for s, r in self.fleet.records.items() if s not in running):
+            self.misled.add(len(self.health) - 1)
+
+    def _with_errors(self):
+        return {h.name for h in self.live if h.running and h.runs_any(self.errors)}
 
     def _new(self, word):
         return f"{word}{len(self.events)}"
@@ -103,11 +132,38 @@ class World:
                 host.is_sick = is_sick
             self.play([seconds])
 
+    def outage_after_failure(self):
+        """Let the database fail after the fleet-wide probe has failed a change."""
+        fleet = self.fleet
+        self.errors.add(value := self._new("errors"))
+        fleet.put(value)
+        self.play([20])
+        is_protected = not self._with_errors() and fleet.overview.halt
+        is_protected = is_protected and all(host.is_healthy for host in self.live)
+        self.play(["database_outage", self.delay_s])
+        if is_protected and (names := self._with_errors()):
+            raise AdoptionError(sorted(names), self.events)
+
     def rotation(self):
         old, self.password = self.password, self._new("password")
         self.fleet.put_secret(self.secret, self.password)
         self.play([self.random.choice([0, 30])])
         self._break(old)
+
+    def sudden_rotation(self):
+        """Revoke the password before the new one is written."""
+        self._break(self.password)
+        self.play([self.random.choice([0, 2, 20])])
+        self.password = self._new("password")
+        self.fleet.put_secret(self.secret, self.password)
+
+    def mistyped_rotation(self):
+        self._break(self.password)
+        self._break(typo := self._new("typo"))
+        self.fleet.put_secret(self.secret, typo)
+        self.play([self.random.choice([5, 20])])
+        self.password = self._new("password")
+        self.fleet.put_secret(self.secret, self.password)
 
     def key_with_secret(self):
         """Write a user and its password, neither of which works without the other."""
@@ -156,7 +212,10 @@ def random_events(seed):
     singles = "good_key bad_key undo database_moves database_outage rotation deploy"
     stories = [[name] for name in (*singles.split(), "key_with_secret", "reboot")]
     stories += [[key, "deploy"] for key in ("added_key", "renamed_key", "nested_key")]
-    stories += [["good_key", "database_outage"]]
+    during_bake = "database_outage", "rotation", "sudden_rotation", "mistyped_rotation"
+    stories += [["good_key", name] for name in during_bake]
+    stories += [["bad_key", "database_outage"], ["sudden_rotation"]]
+    stories += [["outage_after_failure"]]
     events = []
     for story in random.choices(stories, k=5):
         for name in story:
@@ -168,16 +227,25 @@ def random_events(seed):
 def compare(seed, events, **options):
     """Return the fleet with the rollout; raise OutageError if that has done harm."""
     without, world = (
-        World(seed, has_rollout=has_rollout, **options).play([*events, QUIET_S])
+        World(seed, has_rollout=has_rollout, **options).play([*events, "settle"])
         for has_rollout in (False, True)
     )
-    lost = Counter(
-        (count, name)
+    seconds = [
+        (count, expected, found)
         for (count, expected), (_, found) in zip(
             without.health, world.health, strict=True
         )
-        for name in expected - found
+    ]
+    for is_up, period in groupby(enumerate(seconds), key=lambda s: bool(s[1][2])):
+        extra = [
+            n for at, (n, expected, _) in period if expected and at not in world.misled
+        ]
+        if not is_up and len(extra) > OUTAGE_S:
+            problem = f"no host is healthy for {len(extra)} s more"
+            raise OutageError(problem, world.events[: extra[-1]])
+    lost = Counter(
+        (count, name) for count, expected, found in seconds for name in expected - found
     )
-    if down := [each for each, seconds in lost.items() if seconds > DELAY_S]:
+    if down := [each for each, seconds in lost.items() if seconds > world.delay_s]:
         raise OutageError(down, world.events[: down[0][0]])
     return world.fleet

@@ -166,7 +166,8 @@ class Ledger(Struct, frozen=True, rename="pascal", kw_only=True):
     releases: tuple[tuple[int, dict[str, Mark]], ...] = ()
     """The version of each earlier release, and its keys that the next has replaced."""
     repair: tuple[str, int] = ("", 0)
-    """The tag of the last change that made an unhealthy host healthy, and the index."""
+    """The tag of the last change that made an unhealthy host healthy, and the index.
+    A failed change counts only after a recheck, and its tag starts with that word."""
     trial: Trial | None = None
     passed: int = 0
     """The ID of the last trial that has passed."""

@@ -38,23 +38,25 @@ def next_step(overview: Overview) -> NextStep:
     def step(purpose: str, words: str, label: str = label) -> NextStep:
         return NextStep(purpose, command_line(words, overview.prefix, label))
 
-    can_undo = any(map(key_source, overview.before_release))
+    # After a release of secrets, a revert would undo the earlier keys instead.
+    is_rotated = bool(overview.shared.ledger.rotated)
+    can_undo = not is_rotated and any(map(key_source, overview.before_release))
     if overview.can_promote and not overview.state.paused:
         return step(
             "If the change works, let it continue", "promote", overview.trial_label
         )
-    failed = overview.failure.changed if overview.failure else ()
-    needs_it = any(
-        key_source(name) and host.sources.get(name) == Mark(EARLY)
-        for host in overview.hosts
-        if host.is_early and not host.health
-        for name in failed
-    )
-    if overview.halt == "failed" and needs_it:
-        purpose = "Some hosts have no other version that works. If it is good, retry it"
-        return step(purpose, overview.retry_command)
+    early, regular = _healthy_hosts(overview)
+    if overview.halt == "failed" and early and not regular:
+        purpose = "Only hosts that run the failed change are healthy"
+        return step(f"{purpose}. If it is good, retry it", overview.retry_command)
     if overview.halt and any(map(key_source, overview.unreleased)):
         first = "Repair the unhealthy hosts. " * bool(overview.unavailable)
+        if overview.halt == "failed" and early:
+            purpose = "Some hosts run the failed change, but the released version works"
+            return step(f"{purpose}. Unless they need it, restore the keys", "revert")
+        if overview.halt == "failed" and overview.is_outage:
+            purpose = "No host is healthy. Repair them, write a fix"
+            return step(f"{purpose}, or restore the released keys", "revert")
         if is_rotating and overview.halt == "failed":
             purpose = "The hosts try a new secret, and then retry the keys with it"
             return step(f"{purpose}. Wait, or restore the released keys", "revert")
@@ -106,6 +108,10 @@ def next_step(overview: Overview) -> NextStep:
             "Repair the unhealthy hosts. If this version is the cause, undo it",
             "revert -previous",
         )
+    if is_rotated:
+        first = "Repair the unhealthy hosts" if is_unhealthy else "No action is needed"
+        purpose = f"{first}. If the new secret is wrong, correct it in Vault, and run"
+        return step(purpose, "status", "")
     if is_unhealthy:
         return step("Repair the unhealthy hosts, and check again", "status", "")
     if can_undo:
@@ -113,6 +119,17 @@ def next_step(overview: Overview) -> NextStep:
             "No action is needed. If this version is bad, undo it", "revert -previous"
         )
     return step("No action is needed. After the next change, run", "wait", "")
+
+
+def _healthy_hosts(overview: Overview) -> tuple[int, int]:
+    """Count the healthy hosts that run the failed keys early, and the other ones."""
+    failed = [*filter(key_source, overview.failure.changed if overview.failure else ())]
+    healthy = [host for host in overview.hosts if host.is_healthy]
+    early = sum(
+        any(host.sources.get(name) == Mark(EARLY) for name in failed)
+        for host in healthy
+    )
+    return early, len(healthy) - early
 
 
 def _is_release_risky(overview: Overview) -> bool:

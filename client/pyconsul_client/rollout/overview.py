@@ -17,6 +17,11 @@ from .stamps import TEMPLATES, Mark, Marks, key_source, secrets_among
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
+_HEALTH = {
+    "failing": "unhealthy",
+    "unknown": "health unknown",
+    "pending": "not healthy yet",
+}
 
 
 class UnchangedError(ValueError):
@@ -178,9 +183,7 @@ class Overview(Struct, frozen=True):
             details = (
                 host.reason or host.waiting,
                 "canary" * (host.status == "canary"),
-                {"failing": "unhealthy", "unknown": "health unknown"}.get(
-                    host.health, ""
-                ),
+                _HEALTH.get(host.health, ""),
                 "has just started" * host.is_unconfirmed,
                 "runs a change early" * host.is_early,
                 _unversioned(host),
@@ -199,8 +202,24 @@ class Overview(Struct, frozen=True):
 
     @property
     def unavailable(self) -> list[str]:
-        """The hosts that are unhealthy, or that have nothing to run."""
-        return sorted({host.host for host in self.hosts if host.is_unavailable})
+        """The hosts that are unhealthy, or that have nothing to run.
+
+        A host whose child is still starting with a change counts only in an outage.
+        """
+        is_outage = self.is_outage
+        return sorted(
+            {
+                host.host
+                for host in self.hosts
+                if host.is_unavailable or (is_outage and host.health == "pending")
+            }
+        )
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether no host is healthy, and not only because they are restarting."""
+        has_failing = any(host.is_unavailable for host in self.hosts)
+        return has_failing and not any(host.is_healthy for host in self.hosts)
 
     @property
     def alarm(self) -> str:

@@ -47,6 +47,8 @@ _REASONS: dict[WaitsFor, str] = {
     "inputs": "up-to-date keys and secrets",
     "promotion": "promotion",
 }
+RECHECK = "recheck"
+"""The ``attempt`` of a host that returns from a failed change that it ran early."""
 PROTOCOL = 2
 """The ``protocol`` of hosts that use the ledger."""
 
@@ -60,6 +62,9 @@ class Slot(Struct, frozen=True, rename="pascal"):
     """The number of the rollout if the host is on trial, and otherwise 0."""
     reserved_s: float = 0.0
     """Seconds after the claim for which the slot stays taken if its session ends."""
+    attempt: str = ""
+    """The tag of the change that an unhealthy host tries, or ``RECHECK``. The holder
+    writes it again if an older host has dropped it."""
 
 
 class State(Struct, frozen=True, rename="pascal"):
@@ -151,7 +156,8 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     is_starting: bool = False
     """Whether the host has nothing to run yet, or only its trial."""
     health: str = ""
-    """``failing`` or ``unknown``, unless the host is healthy."""
+    """``failing``, ``unknown``, or ``pending`` from a restart or a reload by the
+    rollout until the host has been stable. It is empty while the host is healthy."""
     has_failed_alone: bool = False
     """Whether the host has rolled back a version that stays released."""
     has_backlog: bool = False
@@ -168,6 +174,11 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     def is_unavailable(self) -> bool:
         """Whether the host is unhealthy, or has nothing to run."""
         return self.health == "failing" or (self.is_starting and bool(self.waits_for))
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the host has something to run, and its probes pass."""
+        return not (self.health or self.is_unavailable)
 
     @property
     def is_older(self) -> bool:

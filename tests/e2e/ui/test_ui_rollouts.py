@@ -86,6 +86,7 @@ def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_p
         assert agent.run("rollout", "wait", PREFIX).returncode == 2
         page.get_by_text("the child exited with status 3").first.wait_for()
         page.get_by_role("link", name="app/<b>").wait_for()
+        assert page.locator(".acts .main").all_inner_texts() == ["Revert…"]
         page.get_by_role("link", name="Revert…").click()
         page.get_by_role("button", name="Revert 2 keys").wait_for()
         assert "two" in page.locator(".diff .plus").inner_text()

@@ -26,6 +26,18 @@ def test_a_failed_key_does_not_lock_the_hosts_out_after_a_rotation(seed):
     compare(seed, ["good_key", 10, "database_outage", 30, "rotation"], bake_s=3600)
 
 
+@both_tools
+@pytest.mark.parametrize("rotation", ["sudden_rotation", "mistyped_rotation"])
+def test_a_rotation_during_a_bake_causes_no_outage(seed, rotation):
+    compare(seed, ["good_key", 10, rotation], bake_s=3600, timeout_s=60, limit=1)
+
+
+@both_tools
+def test_a_database_outage_leaves_no_host_on_a_failed_change(seed):
+    fleet = compare(seed, ["outage_after_failure"], bake_s=3600, timeout_s=60)
+    assert fleet.overview.word == "failed"
+
+
 def test_a_new_host_reads_nested_keys_at_the_released_version():
     fleet = compare(1, ["nested_key", 10, "deploy"], has_history=True, bake_s=3600)
     assert [host.values.get("port") for host in fleet.hosts[3:]].count("80") == 2

@@ -122,6 +122,7 @@ async def show(request: PageRequest) -> Outcome:
             "rollout": overview,
             "table": hosts,
             "next": next_step(overview),
+            "unavailable": set(overview.unavailable),
             **changes,
             "done": done,
         }

@@ -27,10 +27,11 @@ from pyconsul_client.rollout.records import HostRecord
 from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks, grouped
 
 from .host.admission import Admission
+from .host.census import VALID_S, Census
 from .host.numbering import Numbering
 from .host.pacing import Pacing
 from .host.planner import Plan, Planner
-from .host.recovery import Recovery
+from .host.recovery import Attempt, Recovery
 from .host.reports import after_stop, with_results
 from .host.steps import BASELINE_S, Steps
 from .host.turn import Turn
@@ -74,8 +75,9 @@ class Host(Generic[T]):
         self._awaits_probe = False
         self.needs_baseline = False
         """Whether the host could begin a change, and needs a recent ``measured``."""
-        self._attempt: Turn[T] | None = None
-        """The version that an unhealthy host tries as soon as it gets a slot."""
+        self._attempt: Attempt[T] | None = None
+        """The version that the host tries as soon as it gets a slot."""
+        self._census: Census | None = None
         self._missed: Marks = {}
         """The last missed release that the host has looked for in KV history."""
         # The write that is under way
@@ -116,6 +118,11 @@ class Host(Generic[T]):
             return self.turn.is_applied
         runs = self.accepted or (self.own.start and self.own.start.has_output)
         return bool(runs) and not self.rules.is_brief
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the host has other data to try, so that its health matters soon."""
+        return self.wanted is not self.accepted
 
     @property
     def needs_fleet_probe(self) -> bool:
@@ -243,19 +250,21 @@ class Host(Generic[T]):
         own, self._attempt = self.own, None
         own.tick(now)
         own.follow(now, self.shared)
+        if self._census and now > self._census.taken_at + VALID_S:
+            self._census = None
         if self._pacing.is_fresh and self._claim is None and not own.has_stopped:
-            turn, needs_slot = self._recovery.choose(now, self.shared) or (None, True)
-            if turn and not needs_slot:
-                self._begin(now, turn)
+            attempt = self._recovery.choose(now, self.shared, self._census)
+            if attempt and not attempt.needs_slot:
+                self._begin(now, attempt.turn)
             else:
-                self._attempt = turn
+                self._attempt = attempt
         if self.needs_baseline != own.needs_baseline(self.shared):
             self.needs_baseline = not self.needs_baseline
             own.condition.is_failing = None
 
     def _begin(self, now: float, turn: Turn[T]) -> None:
         if turn.was_unhealthy and turn.kind == "change":
-            self._recovery.begun(now, self.shared, turn)
+            self._recovery.begun(now, self.shared, turn, self._census)
         self.own.begin(now, turn)
 
     def deadline(self, now: float) -> float:
@@ -264,6 +273,7 @@ class Host(Generic[T]):
         refresh_by = math.inf if own.refresh_by is None else own.refresh_by
         timeout_at = math.inf if own.turn is None else own.turn.timeout_at
         timers = pacing.sleep_until, pacing.recount_at, self._steps.due_at
+        timers += (pacing.census_at,)
         return min(timeout_at, refresh_by, *(at for at in timers if at > now))
 
     # The results of requests
@@ -281,6 +291,9 @@ class Host(Generic[T]):
         self._pacing.is_fresh = True
         if live is not None:
             self._pacing.recount_at = math.inf
+        if records is not None and self.session:
+            self._census = Census.of(now, records, self.session)
+            self._pacing.census_at = math.inf
         if shared.index != self._claimed_index:  # Otherwise a claim can be under way.
             self._claimed_index = None
             self._holding &= shared.state.holders.keys()
@@ -297,6 +310,8 @@ class Host(Generic[T]):
         if not is_stored:
             return
         self._view.shared = request.shared
+        if request.shared.ledger.repair[0] == own.needed:
+            own.needed = ""
         if self._numbered is not None:
             self._assign(*self._numbered)
         own.follow(now, request.shared)
@@ -444,6 +459,17 @@ class Host(Generic[T]):
         """Watch the shared keys, and sometimes look for hosts that have died."""
         view, pacing, trial = self._view, self._pacing, self.shared.ledger.trial
         pacing.has_waited = pacing.must_read = False
+        if (
+            rivals := self._recovery.census_rivals(now, self.shared, view.hosts)
+        ) is None:
+            pacing.census_at = math.inf
+        elif not view.hosts:
+            return Fetch(with_sessions=True)
+        elif pacing.census_at <= now:
+            pacing.has_waited = True
+            return Fetch(with_records=True)
+        else:
+            pacing.schedule_census(now, rivals)
         members = trial.members.keys() - {self.own.key} if trial else set[str]()
         # A host that has read the records and let another go first looks again.
         has_others = bool(members) or view.records is not None

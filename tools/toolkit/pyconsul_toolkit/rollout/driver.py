@@ -190,7 +190,9 @@ class Rollout(Generic[T]):
         self._probing = self._kept(
             self._probing, host.needs_fleet_probe, self._probe_fleet
         )
-        if self._subject != (subject := (host.turn, host.needs_baseline)):
+        if self._subject != (
+            subject := (host.turn, host.needs_baseline, host.is_behind)
+        ):
             self._subject = subject  # The next result is due now.
             self._measuring = self._kept(self._measuring, False, self._measure)
         self._measuring = self._kept(self._measuring, host.needs_health, self._measure)
@@ -248,7 +250,7 @@ class Rollout(Generic[T]):
         else:
             text = f"applying {version}" + " as a canary" * (record.status == "canary")
         if record.is_early:
-            text += "; the host runs a change early, because it has no other that works"
+            text += "; the host runs a change early"
         if record.health == "failing" and record.status != "failed":
             text += "; the host is unhealthy"
         if host.turn is not None and host.turn.is_forced:
@@ -275,7 +277,7 @@ class Rollout(Generic[T]):
             elif host.turn is turn:
                 host.measured(self._now(), is_healthy)
             state = self._record.health
-            if is_healthy and not (turn or state or host.needs_baseline):
+            if is_healthy and not (turn or state or host.is_behind):
                 await asyncio.sleep(IDLE_PROBE_S)
                 continue
             self._wake.set()

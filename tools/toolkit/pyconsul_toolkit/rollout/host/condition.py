@@ -21,6 +21,8 @@ class Condition:
         """``unknown`` after a start, ``failing``, or ``""`` while it is healthy."""
         self.is_failing: bool | None = None
         """The last result, or ``None`` if the host needs a new one."""
+        self.was_healthy = False
+        """Whether the host has ever been healthy."""
         self.crashes = 0
         """How often in a row the child has crashed, or 0 while it is running."""
 
@@ -36,6 +38,7 @@ class Condition:
     def reset(self, health: str, *, is_start: bool = False) -> None:
         """Forget the results so far. After a start, one good result is not enough."""
         self.health = health
+        self.was_healthy |= not health
         self._stable_s = self._rules.stable_s if is_start else 0.0
         self._first_at = self._healthy_since = math.inf
         if health != "failing":

@@ -13,6 +13,11 @@ Without it, every waiting host would send a write whenever a slot becomes free.
 RECOUNT_S = 1.0
 RECOUNT_MAX_S = 30.0
 """The longest interval at which a waiting host looks for hosts that have died."""
+CENSUS_S = 1.0
+"""The longest interval between a host's censuses, for each host that might take one.
+
+One host is enough to act on an outage, so a fleet of any size takes two a second.
+"""
 VERIFY_S = 1.0
 """Seconds before a host whose data was out of date compares it again."""
 
@@ -28,7 +33,7 @@ class Pacing:
         self.has_waited = False
         """Whether the delay before the next write has passed."""
         self.sleep_until = 0.0
-        self.recount_at = math.inf
+        self.recount_at = self.census_at = math.inf
         self._random = random
         self._conflicts = 0
 
@@ -67,6 +72,12 @@ class Pacing:
         if not now < self.recount_at < math.inf:
             longest = min(rivals * RECOUNT_S, RECOUNT_MAX_S)
             self.recount_at = now + self._random.uniform(RECOUNT_S / 2, longest)
+
+    def schedule_census(self, now: float, rivals: int) -> None:
+        """Choose when to read the hosts' records, unless an earlier time is chosen."""
+        longest = max(rivals, 1) * CENSUS_S
+        if self.census_at > now + longest:
+            self.census_at = now + self._random.uniform(CENSUS_S / 4, longest)
 
     def _sleep(self, now: float, longest: float) -> None:
         self.sleep_until = now + (1.0 - self._random.random()) * max(longest, SPREAD_S)

@@ -10,10 +10,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul_client.rollout.ledger import Failure, Member, Shared, Trial, differ
-from pyconsul_client.rollout.records import Slot
+from pyconsul_client.rollout.records import RECHECK, Slot
 from pyconsul_client.rollout.stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
 
 from ..decision import UNNUMBERED, is_same_change, vouched
+from .recovery import Attempt
 from .steps import Steps
 from .turn import Turn
 from .view import View
@@ -46,7 +47,7 @@ class Planner(Generic[T]):
         self._session = ""
         self._held_by: Failure | None = None
 
-    def plan(self, now: float, session: str, attempt: Turn[T] | None) -> Plan[T]:
+    def plan(self, now: float, session: str, attempt: Attempt[T] | None) -> Plan[T]:
         """Return the next write; its goal is the present record if there is none."""
         own, view, self._session = self._own, self._view, session
         shared, turn = view.without_dead(now, session), own.turn
@@ -64,6 +65,8 @@ class Planner(Generic[T]):
         if own.is_leading(shared):
             return self._led(now)
         self._steps.stop()
+        if attempt and attempt.is_urgent:
+            return self._claimed(shared, attempt.turn, is_urgent=True) or Plan(shared)
         if turn is not None and not turn.is_over:
             # An undone change needs no verdict.
             is_undone = (
@@ -74,7 +77,7 @@ class Planner(Generic[T]):
             )
         if is_ready and (plan := self._changed(shared)) is not None:
             return plan
-        if attempt is not None and (plan := self._claimed(shared, attempt)):
+        if attempt and (plan := self._claimed(shared, attempt.turn)):
             return plan
         if turn is not None and own.accepted is None:
             own.roll_back(now, turn, "its trial has ended")
@@ -225,7 +228,9 @@ class Planner(Generic[T]):
             plan, verify=verify, needs_records=needs_records, needs_probe=needs_probe
         )
 
-    def _claimed(self, shared: Shared, claim: Turn[T]) -> Plan[T] | None:
+    def _claimed(
+        self, shared: Shared, claim: Turn[T], *, is_urgent: bool = False
+    ) -> Plan[T] | None:
         """Plan to take a slot for ``claim``; return ``None`` if none is free."""
         own, view = self._own, self._view
         state, live = shared.state, view.live
@@ -237,10 +242,17 @@ class Planner(Generic[T]):
         if claim.kind == "change" and not claim.trial and trial and trial.is_active:
             # The healthy canary of a later change can keep its slot indefinitely.
             busy -= {each.session for each in trial.members.values() if each.has_passed}
-        if len(busy) >= (limit := own.rules.slots(hosts)):
+        if claim.attempt:
+            # A recheck and the repair of another host do not wait for each other.
+            busy -= {
+                session
+                for session, slot in state.slots.items()
+                if slot.attempt and (slot.attempt == RECHECK) != bool(claim.rechecks)
+            }
+        if len(busy) >= (limit := own.rules.slots(hosts)) and not is_urgent:
             return None
         number = state.number if claim.trial else 0
-        slot = Slot(view.shared.index, number, own.rules.reserved_s)
+        slot = Slot(view.shared.index, number, own.rules.reserved_s, claim.attempt)
         state = replace(state.with_slot(self._session, slot), limit=limit, hosts=hosts)
         return Plan(shared.with_state(state), claim)
 

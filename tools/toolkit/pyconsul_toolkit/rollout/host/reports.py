@@ -11,6 +11,7 @@ from pyconsul_client.rollout.ledger import Shared
 from pyconsul_client.rollout.records import Slot
 
 from .members import BOOT_S, with_progress, with_stopped
+from .recheck import failed_among
 from .workload import Workload
 
 T = TypeVar("T")
@@ -47,14 +48,21 @@ def with_results(
         shared = with_progress(
             shared, own.key, session, turn, has_finished=has_finished
         )
+    elif own.needed:
+        shared = shared.with_ledger(repair=(own.needed, shared.index))
     elif finished and finished.is_early and finished.session in shared.state.slots:
-        shared = shared.with_ledger(repair=(finished.tag, shared.index))
+        if not (finished.rechecks or failed_among(shared, finished.changed)):
+            shared = shared.with_ledger(repair=(finished.tag, shared.index))
     elif finished is not None and finished.session in shared.state.slots:
         shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
     is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
     if turn and is_healthy and turn.trial and trial and trial.limit > 1:
         turn.session = ""
+    slot = shared.state.slots.get(turn.session) if turn else None
+    if turn and slot and slot.attempt != turn.attempt:
+        slot = replace(slot, attempt=turn.attempt)
+        shared = shared.with_state(shared.state.with_slot(turn.session, slot))
     unused = {session, *holding} - {turn.session if turn else ""}
     return shared.with_state(shared.state.without(unused))
 

@@ -7,8 +7,9 @@ from typing import Generic, Literal, TypeVar
 
 from msgspec import Struct
 
+from pyconsul_client.rollout.records import RECHECK
 from pyconsul_client.rollout.releases import tag_of
-from pyconsul_client.rollout.stamps import Candidate, Mark
+from pyconsul_client.rollout.stamps import Candidate, Mark, Marks
 
 from ..rules import Rules
 
@@ -16,6 +17,12 @@ T = TypeVar("T")
 
 BAKE_FAILURES = 3
 """Consecutive failed probes that end a trial after the host has become healthy."""
+
+
+def tag_of_change(changed: Marks) -> str:
+    """Identify a change briefly."""
+    tags = sorted(tag_of(*each) for each in changed.items())
+    return tag_of("", Mark("".join(tags)))
 
 
 class Turn(Struct, Generic[T], eq=False):
@@ -45,6 +52,15 @@ class Turn(Struct, Generic[T], eq=False):
     """Whether an operator has released the change, so that probes only pace it."""
     is_early: bool = False
     """Whether the host tries the change before its turn; see ``recovery.py``."""
+    rechecks: str = ""
+    """The tag of the failed change that the host leaves; see ``recheck.py``."""
+    is_first: bool = False
+    """Whether the host has never been healthy. It might have a new build, about which
+    the same attempt on an older host says nothing."""
+    follows_failure: bool = False
+    """Whether the turn is the rollback of a host that was not healthy."""
+    boot_s: float = 0.0
+    """For how long the probes failed before the first one passed."""
     failing_since: float = math.inf
     failing_s: float = 0.0
     """For how long the probes have failed without a break."""
@@ -56,8 +72,20 @@ class Turn(Struct, Generic[T], eq=False):
     @property
     def tag(self) -> str:
         """Identifies the change briefly."""
-        tags = sorted(tag_of(*each) for each in self.changed.items())
-        return tag_of("", Mark("".join(tags)))
+        return tag_of_change(self.changed)
+
+    @property
+    def attempt(self) -> str:
+        """What the turn's slot tells the other hosts; see ``Slot.attempt``."""
+        if self.rechecks:
+            return RECHECK
+        is_attempt = self.was_unhealthy and self.kind == "change"
+        return self.tag + " first" * self.is_first if is_attempt else ""
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last probe has failed, and the host has never been stable."""
+        return self.is_applied and self.failed_probes > 0 and not self.has_passed
 
     @property
     def can_fail(self) -> bool:
@@ -102,6 +130,7 @@ class Turn(Struct, Generic[T], eq=False):
             return is_late and self.failed_probes >= BAKE_FAILURES
         else:
             self.failed_probes, self.was_healthy = 0, True
+            self.boot_s = self.boot_s or self.failing_s
             self.failing_since, self.failing_s = math.inf, 0.0
             if self.healthy_since is None:
                 self.healthy_since = now

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from pyconsul_client.rollout.ledger import Failure, Shared, text_of
 from pyconsul_client.rollout.records import PROTOCOL, HostRecord, HostStatus, WaitsFor
-from pyconsul_client.rollout.stamps import Candidate, Marks, secrets_among
+from pyconsul_client.rollout.stamps import EARLY, Candidate, Mark, Marks, secrets_among
 
 from ..decision import Decision, changes, decide
 from ..messages import Accept, Action, Apply, Start, Stop
@@ -60,6 +60,12 @@ class Workload(Generic[T]):
         self.accepted: Candidate[T] | None = None
         self.regular: Candidate[T] | None = None
         """What the host had accepted before the change that it runs early."""
+        self.early: dict[str, Mark] = {}
+        """The stamps that the host runs early."""
+        self.previous: tuple[Candidate[T], Marks] | None = None
+        """What the last early change has replaced, which can itself be early."""
+        self.boot_s = 0.0
+        """How long the child took to pass a probe in the host's last regular turn."""
         self.turn: Turn[T] | None = None
         self.begun: Counter[str] = Counter()
         """The number of turns of each kind."""
@@ -70,6 +76,10 @@ class Workload(Generic[T]):
         """A failure that the host has yet to report, with the ID of its trial."""
         self.finished: Turn[T] | None = None
         """A successful change that the host has yet to report."""
+        self.needed = ""
+        """The tag of a failed recheck that the host has yet to report."""
+        self.rolled_back: Turn[T] | None = None
+        """The last change that has made the host unhealthy."""
         self._pacing = pacing
         self._rollback: _Rollback[T] | None = None
         self._shared = Shared()
@@ -142,6 +152,14 @@ class Workload(Generic[T]):
             data = self._with_secrets(accepted.data, newest.data)
             self._rotated = (accepted, secrets), accepted.with_secrets(newest, data)
         return self._rotated[1]
+
+    def with_present_secrets(self, earlier: Candidate[T]) -> Candidate[T]:
+        """Return earlier keys with the secrets that the host has accepted since."""
+        accepted = self.accepted or earlier
+        if not secrets_among(dict.fromkeys(accepted.differences(earlier.inputs))):
+            return earlier
+        data = self._with_secrets(earlier.data, accepted.data)
+        return earlier.with_secrets(accepted, data)
 
     def change_to(
         self, shared: Shared, candidate: Candidate[T], *, was_unhealthy: bool
@@ -249,8 +267,12 @@ class Workload(Generic[T]):
         turn = self.turn
         if turn is not None and turn.has_passed and turn.healthy_since is None:
             return "failing" if turn.failed_probes else "unknown"
+        if turn is not None and not turn.has_passed:
+            was_down = turn.was_unhealthy and not turn.rechecks
+            is_down = was_down or (turn.follows_failure and not turn.was_healthy)
+            return "failing" if is_down else "pending"
         if turn is not None:
-            return "failing" * (turn.was_unhealthy and not turn.has_passed)
+            return ""
         return self.condition.health if self.accepted else ""
 
     @property
@@ -300,6 +322,9 @@ class Workload(Generic[T]):
     def _accept(self, candidate: Candidate[T]) -> None:
         before = self.regular if self.is_early else self.accepted
         self.accepted, self.regular = candidate, before if candidate.is_early else None
+        self.previous = self.previous if candidate.is_early else None
+        marks, early = candidate.marks, Mark(EARLY)
+        self.early = {n: m for n, m in self.early.items() if marks.get(n) == early}
         self.backlog.accepted(candidate)
         self.actions.append(Accept(candidate))
 
@@ -346,7 +371,13 @@ class Workload(Generic[T]):
             self._rollback = None
 
     def _as_early(self, turn: Turn[T]) -> Candidate[T]:
-        if turn.candidate is self.regular:
+        is_return = turn.candidate is self.regular or turn.rechecks
+        was = self.accepted and (self.accepted, self.early)
+        self.previous, self.early = (
+            None if is_return else was,
+            self.early | turn.changed,
+        )
+        if is_return:
             return turn.candidate
         return turn.candidate.as_early(filter(self._shared.ledger.knows, turn.changed))
 
@@ -357,6 +388,8 @@ class Workload(Generic[T]):
             # Some turns of an unhealthy host pass whatever the probes find.
             is_measured = not turn.ignores_probes and turn.has_passed
             self.condition.reset("" if is_measured else "failing")
+            if is_measured and not turn.was_unhealthy:
+                self.boot_s = turn.boot_s
         self._pacing.wake()
         if turn.kind == "change":
             self.finished = turn
@@ -372,6 +405,7 @@ class Workload(Generic[T]):
             return
         if turn.can_fail:
             self.failure = turn.trial, self.failure_of(turn, reason)
+        self.needed = turn.rechecks
         self.roll_back(now, turn, reason)
         if not (turn.can_fail or turn.is_over or turn.is_early):
             number = self._shared.state.number
@@ -407,6 +441,10 @@ class Workload(Generic[T]):
         is_aborted = failure is not None and failure.is_aborted
         if turn.was_unhealthy and (failure or turn.is_early) and not is_aborted:
             turn.is_early = True  # The earlier version does not work here either.
+            # A secret without a version can get its number during the attempt.
+            turn.changed |= {
+                n: m for n, m in candidate.marks.items() if n in turn.changed
+            }
             return
         if failure is None and not turn.trial:
             turn.is_forced = shared.is_forced(turn.changed)
@@ -454,6 +492,8 @@ class Workload(Generic[T]):
         else:
             back = Turn("rollback", self.accepted, turn.session)
             back.was_unhealthy, back.is_early = turn.was_unhealthy, turn.is_early
+            back.follows_failure = turn.failed_probes > 0 or not turn.is_applied
+            self.rolled_back = turn if back.follows_failure else None
             self._apply(now, back)
 
     def _apply(self, now: float, turn: Turn[T]) -> None:
