@@ -176,6 +176,14 @@ def test_a_key_that_keeps_changing_does_not_move_an_unhealthy_fleet():
     assert max(host.restarts for host in fleet.hosts) <= 5
 
 
+def test_a_canary_that_makes_all_hosts_unhealthy_attracts_no_other_host():
+    fleet = Fleet(3, RULES)
+    fleet.put("bad 1")
+    fleet.run(5)
+    set_sick(fleet.hosts, True)
+    assert not fleet.run(50, lambda: len(runners(fleet, "bad 1")) > 1)
+
+
 def test_the_status_counts_a_canary_that_is_down():
     fleet = Fleet(2, RULES)
     fleet.put("bad 1")

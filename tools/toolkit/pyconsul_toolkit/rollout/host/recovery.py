@@ -200,7 +200,8 @@ class Recovery(Generic[T]):
         ranked.sort(key=lambda each: each[0].candidate is not own.backlog.newest)
         for turn, key in ranked:
             turn.is_first = not own.condition.was_healthy
-            if turn.attempt not in taken and now >= self._due_at(key, 2):
+            is_taken = turn.attempt in taken or _is_on_trial(shared, turn, passed=False)
+            if not is_taken and now >= self._due_at(key, 2):
                 return Attempt(turn, is_urgent=True)
         return None
 
@@ -329,16 +330,21 @@ class Recovery(Generic[T]):
         return tag == turn.tag and index >= self._healthy_index
 
     def _works_elsewhere(self, shared: Shared, turn: Turn[T]) -> bool:
-        trial = shared.ledger.trial
         if not turn.is_early:
             return not turn.is_forced  # It has passed its trial.
-        return self._is_repair(shared, turn) or (
-            trial is not None
-            and not trial.is_over
-            and any(m.has_passed for m in trial.members.values())
-            and not differ(trial.context | trial.changed, turn.candidate.marks)
-            and not trial.changed.keys().isdisjoint(turn.changed)
-        )
+        return self._is_repair(shared, turn) or _is_on_trial(shared, turn, passed=True)
+
+
+def _is_on_trial(shared: Shared, turn: Turn[T], *, passed: bool) -> bool:
+    """Return whether a canary that has or has not ``passed`` runs the same version."""
+    trial = shared.ledger.trial
+    return (
+        trial is not None
+        and not trial.is_over
+        and any(member.has_passed == passed for member in trial.members.values())
+        and not differ(trial.context | trial.changed, turn.candidate.marks)
+        and not trial.changed.keys().isdisjoint(turn.changed)
+    )
 
 
 def _is_unseen(turn: Turn[T]) -> bool:
