@@ -3,6 +3,7 @@
 from random import Random
 
 from haproxy_comparison import DEFAULTS, HEAD, HTTP_CHECK
+from haproxy_instances import HOSTS
 
 OPTIONS = (
     *("check", "check", "no-check", "rise 9000", "fall 2", "port {port}"),
@@ -103,7 +104,8 @@ class History:
 
     def _address(self, backend):
         used = {server[1] for server in backend.servers.values()}
-        hosts = ["127.0.0.1", "127.0.0.2", "[::1]"] * 3 + ["localhost"] * self.is_hard
+        hosts = [f"[{host}]" if ":" in host else host for host in HOSTS]
+        hosts = hosts * 3 + ["localhost"] * self.is_hard
         ports = [port for port in self.pool if port not in used]
         return self.random.choice(hosts), self.random.choice(ports)
 

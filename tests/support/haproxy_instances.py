@@ -15,7 +15,16 @@ import zlib
 from certificates import server_files
 from running_agent import free_port
 
-HOSTS = ("127.0.0.1", "127.0.0.2", "::1")
+
+def _ipv6_or(other):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return other
+    return "::1"
+
+
+HOSTS = ("127.0.0.1", "127.0.0.2", _ipv6_or("127.0.0.4"))
 _HELLO_EXTENSIONS = (0, 10, 13, 16, 43, 13172)
 """SNI, curves, signature algorithms, ALPN, versions and NPN."""
 _SERVER = re.compile(rb"name=([^;]+);")

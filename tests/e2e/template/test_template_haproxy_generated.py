@@ -111,10 +111,12 @@ def test_the_running_process_equals_a_fresh_one(balancer, seed):
                 balancer.update(history.text())
             except ReloadRequiredError as error:
                 print("reload:", error)
-                is_expected = version != history.version or history.is_hard
-                if error.reason in ("socket", "state") or not (
-                    is_expected or error.reason == "connections"
-                ):
+                # A server in use can also return with other options.
+                is_in_use = error.reason == "connections" or "still has conn" in str(
+                    error
+                )
+                is_expected = version != history.version or history.is_hard or is_in_use
+                if error.reason in ("socket", "state") or not is_expected:
                     raise
                 balancer.reload(before_exit=users.finish)
             with balancer.fresh() as fresh:

@@ -35,9 +35,11 @@ class Site(Balancer):
         """Keep a response in flight, and require that it completes."""
         with contextlib.closing(Client(self.live)) as user:
             response = user.get("/web/hold/key")
-            yield
-            self.instances.release("key")
-            assert response.read()
+            try:
+                yield
+            finally:
+                self.instances.release("key")
+                assert response.read()
 
     def command(self, action=lambda: None, *, changed=True, **options):
         """Run ``action`` as a reload command that succeeds."""
@@ -196,6 +198,40 @@ def test_a_sticky_server_needs_a_reload_only_while_it_has_connections(site, sett
         site.update(site.text("b", setting))
         with site.download():
             assert site.needs_reload(site.text("c", setting)) == "connections"
+
+
+def test_every_added_server_has_its_own_place_in_a_consistent_hash(site):
+    setting = "balance uri\n hash-type consistent"
+    site.ports |= {name: site.instances.start() for name in "de"}
+    with site.running(site.text("a", setting)):
+        site.update(site.text("abcde", setting))
+        with site.fresh() as fresh:
+            site.compare_new_requests(fresh, "web", by_key=True)
+        with contextlib.closing(Client(site.live)) as user:
+            assert {user.outcome(f"/web/{n}")[0] for n in range(200)} == {*"abcde"}
+
+
+def test_a_healthy_instance_that_moves_into_a_failed_server_gets_requests(site):
+    setting = "default-server check"
+    with site.running(site.text("ab", setting)):
+        site.instances.crash(site.ports["a"])
+        site.wait_for_checks(site.live)
+        site.ports["a"] = site.ports["b"]
+        site.update(site.text("a", setting))
+        with site.fresh() as fresh:
+            site.compare_new_requests(fresh, "web")
+
+
+def test_a_moved_server_reuses_no_connection_to_its_old_address(site):
+    with site.running(site.text("a")):
+        site.ports["a"] = site.ports["b"]
+        try:
+            with site.download():
+                site.update(site.text("a"))
+        except ReloadRequiredError:
+            site.reload()
+        with site.fresh() as fresh:
+            site.compare_new_requests(fresh, "web")
 
 
 def test_a_server_that_cannot_be_deleted_is_tried_once(site, monkeypatch):
