@@ -7,9 +7,11 @@ from scale import scaled
 from template_fakes import FakeViews, entry, pair
 
 from pyconsul_client.queries import Queries
+from pyconsul_template import languages
 from pyconsul_template.ctmpl import template as go
 from pyconsul_template.ctmpl.lookups import GoLookups
 from pyconsul_template.data import block_cache
+from pyconsul_template.data.records import ServiceName
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.settings.plans import TemplateSource
@@ -55,7 +57,7 @@ def render(template):
 
 def change(views, chance):
     name = chance.choice(NAMES)
-    match chance.choices(range(5), [10, 10, 1, 1, 1])[0]:
+    match chance.choices(range(6), [10, 10, 1, 1, 1, 4])[0]:
         case 0:
             ports = chance.sample(range(99), chance.randrange(3))
             instances = [entry("n", f"{name}-{port}", port) for port in ports]
@@ -69,6 +71,9 @@ def change(views, chance):
             listed = chance.sample(NAMES, chance.randrange(10, 15))
             tags = {one: chance.choice([[], ["x"]]) for one in listed}
             views.answer(QUERIES.services(), tags)
+        case 5:
+            tags = views.get(QUERIES.services()).data
+            views.answer(QUERIES.services(), tags | {name: chance.choice([[], ["x"]])})
         case 3:
             value = chance.choice([None, pair("shared", name), pair("shared", name)])
             views.answer(QUERIES.kv_key("shared"), value)
@@ -127,3 +132,20 @@ def test_a_change_of_one_service_repeats_the_lookups_of_one_block(monkeypatch):
     views.answer(QUERIES.service("s070", passing=True), [entry("n", "s070", 81)])
     assert template.render().content == before.replace(b"s070:80", b"s070:81") != before
     assert calls == names[64:128]
+
+
+@pytest.mark.parametrize("has_lookups", [False, True])
+def test_a_new_tag_repeats_one_block_of_a_jinja_loop(has_lookups, monkeypatch):
+    views, tags = FakeViews(), {f"s{n:03}": ["a"] for n in range(640)}
+    for name in tags:
+        views.answer(QUERIES.service(name, passing=True), [entry("n", name)])
+    views.answer(QUERIES.services(), tags)
+    lookup = "{{ service(s.name) | length }}" * has_lookups
+    text = "{% for s in services() if s.tags %}{{ s }}{{ s.tags[0] }}" + lookup
+    source = TemplateSource(contents=text + "{% endfor %}", syntax="jinja2")
+    template, printed = languages.open_template(source, Source(views)), []
+    before = template.render().content
+    monkeypatch.setattr(ServiceName, "__str__", lambda s: printed.append(s) or s.name)
+    views.answer(QUERIES.services(), tags | {"s070": ["b"]})
+    assert template.render().content == before.replace(b"s070a", b"s070b") != before
+    assert [service.name for service in printed] == [*tags][64:128]

@@ -2,7 +2,8 @@
 
 The loop's items are divided into blocks. A block's output is stored with the query
 results that its iterations read, and is reused while the list and those results are the
-same objects. If one of 10,000 services changes, only its block runs again.
+same objects. If one of 10,000 services changes, only its block runs again. A new list
+of the catalog's services keeps the blocks whose names and tags are the same.
 
 The caller guarantees that an iteration depends only on its item and on those results,
 and that it has no effect other than its output and its warnings.
@@ -17,6 +18,7 @@ from typing import Any
 from msgspec import Struct
 
 from pyconsul_template.data.lookups import QueryTracker
+from pyconsul_template.data.records import ServiceName
 from pyconsul_template.data.source import Entry
 
 BLOCK_ITEMS = 64
@@ -81,9 +83,22 @@ class BlockCache:
         if len(items) <= BLOCK_ITEMS:
             return items
         key = loop, id(items)
-        known = self._current.get(key) or self._previous.pop(key, None) or (items, {})
-        self._current[key] = known
+        known = self._current.get(key) or self._previous.pop(key, None)
+        known = self._current[key] = known or (items, self._equal_blocks(loop, items))
         return self._iterate(items, known[1], output)
+
+    def _equal_blocks(self, loop: object, items: Sequence[Any]) -> dict[int, _Block]:
+        """Return the last render's blocks that have the same services as a new list."""
+        # Other values can be equal but print differently, as 1 and 1.0 do.
+        if all(type(item) is ServiceName for item in items):
+            for (other, _), (old, blocks) in self._previous.items():
+                if other == loop:
+                    return {
+                        at: block
+                        for at, block in blocks.items()
+                        if old[at : at + BLOCK_ITEMS] == items[at : at + BLOCK_ITEMS]
+                    }
+        return {}
 
     def _iterate(
         self, items: Sequence[Any], blocks: dict[int, _Block], output: list[str]

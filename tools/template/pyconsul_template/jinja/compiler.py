@@ -205,11 +205,10 @@ class TemplateCompiler(CodeGenerator):
         )
         self.writeline(f"{items} = ", node)
         self.visit(node.iter, frame)
+        stale = f"environment.blocks.stale_items({name}, {items}, {parts})"
+        iterated = f"({stale} if {is_valid} else {items})" if loop.has_blocks else items
         if loop.has_lookups:
-            stale = f"environment.blocks.stale_items({name}, {items}, {parts})"
-            self._buffered_for(
-                node, frame, f"({stale} if {is_valid} else {items})", parts
-            )
+            self._buffered_for(node, frame, iterated, parts)
             self.simple_write(f"concat({parts})", frame)
             return
         self.writeline(f"{key} = ({name}, ")
@@ -222,7 +221,7 @@ class TemplateCompiler(CodeGenerator):
             self.simple_write(f"{text}[1]", frame)
         with self._block("else:"):
             self._is_pure = True
-            self._buffered_for(node, frame, items, parts)
+            self._buffered_for(node, frame, iterated, parts)
             self._is_pure = False
             self.simple_write(
                 f"environment.loop_cache.keep({key}, {items}, {parts})", frame

@@ -72,6 +72,8 @@ class CacheableLoop:
         """The functions that the loop calls."""
         self.has_lookups = False
         """Whether the loop's body calls lookups."""
+        self.has_blocks = False
+        """Whether ``BlockCache`` can skip some of the loop's items."""
 
     def reads_only(self, parts: Iterable[nodes.Node], names: set[str]) -> bool:
         """Return whether ``parts`` have no effects, and use only these variables."""
@@ -129,9 +131,11 @@ def cacheable_loop(node: nodes.For) -> CacheableLoop | None:
     loop = CacheableLoop(name, arguments)
     if name not in LISTS or jumps(node) or not loop.has_pure_body(node, set()):
         return None
+    # Blocks are skipped, so an iteration must not depend on the others.
+    is_independent = not (node.else_ or any(map(_uses_loop, node.body)))
+    loop.has_blocks = is_independent and (loop.has_lookups or name == "services")
     if loop.has_lookups:
-        # Blocks are skipped, so an iteration must not depend on the others.
-        return None if node.else_ or any(map(_uses_loop, node.body)) else loop
+        return loop if is_independent else None
     # The arguments are evaluated again for the cache key.
     return None if any(isinstance(n, nodes.Call) for n in walk(arguments)) else loop
 
