@@ -1,5 +1,5 @@
 # Every target creates .venv if it is missing. You need python3, make and a shell.
-#   make demo       HAProxy follows a service whose instances fail
+#   make demo       HAProxy follows a service's instances and host names
 #   make demo-rollout  a good edit reaches five instances, a bad edit only one
 #   make demo-wan   DNS fails over to a second datacenter
 #   make demo-mesh  an intention allows a request, then denies it

@@ -1,8 +1,8 @@
 """Demo of an agent, three backends, a template and, if it is installed, HAProxy.
 
 The demo renders an HAProxy configuration from health checks and KV data. It then
-shows the time and reloads that each change of an instance or a key needs. Everything
-listens on free ports of 127.0.0.1 and stops at the end or on Ctrl-C.
+shows the time and reloads that each change of an instance, a host name or a key needs.
+Everything listens on free ports of 127.0.0.1 and stops at the end or on Ctrl-C.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -26,6 +27,7 @@ from typing import NamedTuple
 
 HERE = Path(__file__).resolve().parent
 BACKENDS = ("web-1", "web-2", "web-3")
+NEW_HOST = "shop.example.com"
 TIMEOUTS = {"connect": "5s", "client": "30s", "server": "30s"}
 START_S = 30.0
 CHANGE_S = 30.0
@@ -37,8 +39,9 @@ class DemoError(Exception):
 
 
 class Mark(NamedTuple):
-    """The rendered file, the update counts and the time before a change."""
+    """A rendered file, the update counts and the time before a change."""
 
+    path: Path
     text: str
     reloads: int
     runtime_updates: int
@@ -70,12 +73,13 @@ class Scene:
     def __init__(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="pyconsul-demo-"))
         self.config = self.folder / "haproxy.cfg"
+        self.hosts = self.folder / "hosts.map"
         self.haproxy = shutil.which("haproxy") or shutil.which(
             "haproxy", path="/usr/sbin:/usr/local/sbin"
         )
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         ports = free_ports(len(BACKENDS) + 6)
-        self.backend_ports = dict(zip(BACKENDS, ports, strict=False))
+        self.backend_ports = dict[str, int](zip(BACKENDS, ports, strict=False))
         self.port, self._http_port, *self._agent_ports = ports[len(BACKENDS) :]
         self.agent_url = f"http://127.0.0.1:{self._http_port}"
 
@@ -121,15 +125,22 @@ class Scene:
             self.start(name, command)
             url = f"http://127.0.0.1:{port}/health"
             self.until(f"{name} to respond", lambda url=url: bool(http("GET", url)))
-            service = {
-                "ID": name,
-                "Name": "web",
-                "Address": "127.0.0.1",
-                "Port": port,
-                "Check": {"HTTP": url, "Interval": "1s", "Timeout": "1s"},
-            }
-            self.put("agent/service/register", json.dumps(service))
+            self.register(name)
         self.until("passing checks", lambda: len(self.healthy()) == len(BACKENDS))
+
+    def register(self, name: str, *hosts: str) -> None:
+        """Register a backend, with tags that request host names from HAProxy."""
+        port = self.backend_ports[name]
+        url = f"http://127.0.0.1:{port}/health"
+        service = {
+            "ID": name,
+            "Name": "web",
+            "Address": "127.0.0.1",
+            "Port": port,
+            "Tags": [f"host={host}" for host in ("127.0.0.1", *hosts)],
+            "Check": {"HTTP": url, "Interval": "1s", "Timeout": "1s"},
+        }
+        self.put("agent/service/register", json.dumps(service))
 
     def healthy(self) -> list[str]:
         """Return the IDs of the healthy instances."""
@@ -151,26 +162,35 @@ class Scene:
             "source": str(HERE / "haproxy.cfg.j2"),
             "destination": str(self.config),
         }
+        hosts = {"source": str(HERE / "hosts.map.j2"), "destination": str(self.hosts)}
+        self.hosts.touch()  # HAProxy's first check needs the file.
         if self.haproxy:
+            runtime = {
+                "command": self.reload_command(),
+                "haproxy_socket": str(self.folder / "haproxy.sock"),
+            }
+            hosts |= runtime
+            block |= runtime
             block["check"] = [self.haproxy, "-c", "-q", "-f", "{{ path }}"]
-            block["command"] = self.reload_command()
-            block["haproxy_socket"] = str(self.folder / "haproxy.sock")
+            block["servers_before_check"] = True
         settings = self.folder / "template.json"
         content = {
             "consul": {"address": self.agent_url},
             "log_level": "info",
-            "template": [block],
+            "template": [hosts, block],
         }
         settings.write_text(json.dumps(content))
         program = Path(sys.executable).with_name("pyconsul-template")
         environment = {
+            "DEMO_MAP": str(self.hosts),
             "DEMO_PORT": str(self.port),
             "DEMO_SOCKET": str(self.folder / "haproxy.sock"),
         }
         self.start("template", [str(program), "-config", str(settings)], environment)
         self.until("the first render", self.config.exists)
+        self.until("the first host name", lambda: bool(self.hosts.read_text()))
         if self.haproxy:
-            self.until("HAProxy to start", lambda: self.reloads() == 1)
+            self.until("HAProxy to start", lambda: self.reloads() > 0)
             self.until("HAProxy to respond", lambda: bool(self.ask()))
 
     def reload_command(self) -> str:
@@ -179,9 +199,12 @@ class Scene:
         over = f"$(test -s {pid} && echo -x {sock} -sf $(cat {pid}))"
         return f"{self.haproxy} -D -q -f {self.config} -p {pid} {over}"
 
-    def ask(self) -> str:
+    def ask(self, host: str = "127.0.0.1") -> str:
         """Send a request through HAProxy and return the name of the backend."""
-        return http("GET", f"http://127.0.0.1:{self.port}/").decode().strip()
+        url = f"http://127.0.0.1:{self.port}/"
+        request = urllib.request.Request(url, headers={"Host": host})
+        with urllib.request.urlopen(request, timeout=5) as response:
+            return response.read().decode().strip()
 
     def kill(self, name: str) -> None:
         """Kill a backend process."""
@@ -195,27 +218,30 @@ class Scene:
 
     def runtime_updates(self) -> int:
         """Return how many changes HAProxy has received without a reload."""
-        return self.log_of("template").count("commands, no reload")
+        return self.log_of("template").count(", no reload")
 
     def log_of(self, name: str) -> str:
         """Return the output of a process so far."""
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
-    def mark(self) -> Mark:
+    def mark(self, path: Path | None = None) -> Mark:
         """Record the current state for a later call to ``wait_for_change``."""
-        counts = self.reloads(), self.runtime_updates()
-        return Mark(self.config.read_text(), *counts, time.monotonic())
+        path, counts = path or self.config, (self.reloads(), self.runtime_updates())
+        return Mark(path, path.read_text(), *counts, time.monotonic())
+
+    def wait_for_haproxy(self, mark: Mark) -> None:
+        """Wait until HAProxy has been updated or reloaded."""
+        before = mark.reloads + mark.runtime_updates
+        self.until(
+            "HAProxy's update", lambda: self.reloads() + self.runtime_updates() > before
+        )
 
     def wait_for_change(self, mark: Mark) -> str:
         """Wait until the file has changed and is loaded, then return its contents."""
-        self.until("a file update", lambda: self.config.read_text() != mark.text)
+        self.until("a file update", lambda: mark.path.read_text() != mark.text)
         if self.haproxy:
-            before = mark.reloads + mark.runtime_updates
-            self.until(
-                "HAProxy's update",
-                lambda: self.reloads() + self.runtime_updates() > before,
-            )
-        return self.config.read_text()
+            self.wait_for_haproxy(mark)
+        return mark.path.read_text()
 
     def start(
         self, name: str, command: list[str], environment: dict[str, str] | None = None
@@ -273,8 +299,10 @@ def say(text: str) -> None:
 
 def show_change(scene: Scene, mark: Mark) -> None:
     """Wait for the next configuration and print the difference."""
-    new = scene.wait_for_change(mark)
+    # HAProxy gets its servers before their file has been checked and written.
+    (scene.wait_for_haproxy if scene.haproxy else scene.wait_for_change)(mark)
     took = time.monotonic() - mark.time
+    new = scene.wait_for_change(mark)
     lines = difflib.unified_diff(
         mark.text.splitlines(), new.splitlines(), "before", "after", lineterm="", n=2
     )
@@ -291,6 +319,16 @@ def show_traffic(scene: Scene) -> None:
     if scene.haproxy:
         backends = sorted({scene.ask() for _ in range(12)})
         say(f"12 requests through HAProxy were served by {', '.join(backends)}")
+
+
+def show_host(scene: Scene) -> None:
+    """Send a request for the new host name, and print the result."""
+    if scene.haproxy:
+        try:
+            say(f"a request for {NEW_HOST} was served by {scene.ask(NEW_HOST)}")
+        except urllib.error.HTTPError as error:
+            error.close()
+            say(f"a request for {NEW_HOST} got status {error.code}")
 
 
 def play(scene: Scene) -> None:
@@ -315,6 +353,13 @@ def play(scene: Scene) -> None:
         scene.put(f"agent/service/maintenance/web-3?enable={enable}", "")
         show_change(scene, mark)
         show_traffic(scene)
+
+    show_host(scene)
+    say(f"web-1 requests the host name {NEW_HOST} with a tag")
+    mark = scene.mark(scene.hosts)
+    scene.register("web-1", NEW_HOST)
+    show_change(scene, mark)
+    show_host(scene)
 
     say("killing web-2; its health check will fail within two seconds")
     mark = scene.mark()

@@ -1,11 +1,13 @@
-"""Count failed requests while instances behind HAProxy start and stop gracefully.
+"""Count failed TLS requests while instances, host names and certificates change.
 
-This is part of ``make bench-tools``. An instance deregisters, waits until HAProxy has
-withdrawn it, finishes its requests and stops. HAProxy does not retry. One permanent
-instance has a long-lived connection. The optional argument is the number of changes.
+This is part of ``make bench-tools``, and uses the guide's shared balancer. An instance
+deregisters, waits until HAProxy has withdrawn it, finishes its requests and stops.
+HAProxy does not retry. Clients verify the certificate of each connection, and one
+connection is long-lived. The optional argument is the number of changes.
 """
 
 import contextlib
+import random
 import socket
 import socketserver
 import sys
@@ -14,14 +16,11 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from haproxy_updates import RUNTIME, balancer
+from haproxy_shared import Sites, has_certificate, has_host, host, shared_balancer
 from harness import agent
 
-TEMPLATE = """\
-  default_backend web
-backend web
-  {{ service("web") | haproxy_servers(options="check inter 60s") }}
-"""
+SITES = 5
+REQUESTS_PER_CONNECTION = 5
 CLIENTS = 4
 UPGRADE = b"Connection: upgrade\r\nUpgrade: echo\r\n\r\n"
 
@@ -52,77 +51,114 @@ class Instance(socketserver.ThreadingTCPServer):
         self.server_close()
 
 
-@contextlib.contextmanager
-def connect(running):
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(60)
-        connection.connect(str(running.work / "front"))
-        with connection.makefile("rwb", buffering=0) as stream:
-            yield stream
+class Traffic:
+    def __init__(self, sites, running):
+        self.sites, self.running = sites, running
+        self.context = sites.ca.client_context()
+        self.instances = [[] for _ in range(SITES)]
+        self.aliases = [[] for _ in range(SITES)]
+
+    @contextlib.contextmanager
+    def connect(self, site):
+        with socket.socket(socket.AF_UNIX) as plain:
+            plain.settimeout(60)
+            plain.connect(str(self.running.work / "front"))
+            with (
+                self.context.wrap_socket(plain, server_hostname=host(site)) as secure,
+                secure.makefile("rwb", buffering=0) as stream,
+            ):
+                yield stream
+
+    def send_requests(self, seed, done):
+        statuses, choose = Counter(), random.Random(seed).randrange
+        while not done.is_set():
+            try:
+                with self.connect(site := choose(SITES)) as stream:
+                    for _ in range(REQUESTS_PER_CONNECTION):
+                        statuses[request(stream, host(site))] += 1
+            except OSError as error:
+                statuses[repr(error)] += 1
+        return statuses
+
+    def ports(self, site):
+        return self.running.ports(f"service_svc{site:05d}")
+
+    def change_instance(self, site):
+        if len(self.instances[site]) == 2:
+            self.stop(site)
+            return
+        self.instances[site].append(instance := Instance())
+        self.sites.register(site, instance.port, instance.port)
+        self.running.until(lambda: instance.port in self.ports(site))
+
+    def stop(self, site):
+        instance = self.instances[site].pop(0)
+
+        def is_idle():
+            lines = self.running.command("show stat").split("\n")
+            rows, address = (r.split(",") for r in lines), f"127.0.0.1:{instance.port}"
+            return all(row[4] == "0" for row in rows if address in row)
+
+        self.sites.deregister(site, instance.port)
+        self.running.until(lambda: instance.port not in self.ports(site) and is_idle())
+        instance.stop()
+
+    def change_host_name(self, site, port):
+        name, is_new = f"alias.{host(site)}", not self.aliases[site]
+        self.aliases[site] = [name] * is_new
+        self.sites.register(site, 0, port, *self.aliases[site])
+        self.running.until(lambda: has_host(self.running, name) == is_new)
+        with self.connect(site) as stream:
+            assert request(stream, name) == (b"204" if is_new else b"503")
+
+    def change_certificate(self, site):
+        self.sites.renew(site, pair := self.sites.ca.issue(host(site)))
+        self.running.until(lambda: has_certificate(self.running, site, pair))
 
 
-def request(stream, path=b"/", headers=b"\r\n"):
-    stream.write(b"GET %s HTTP/1.1\r\nHost: a\r\n%s" % (path, headers))
+def request(stream, name, path=b"/", headers=b"\r\n"):
+    stream.write(b"GET %s HTTP/1.1\r\nHost: %s\r\n%s" % (path, name.encode(), headers))
     status = stream.readline()[9:12]
     while stream.readline().strip():
         pass
     return status
 
 
-def send_requests(running, done):
-    statuses = Counter()
-    while not done.is_set():
-        with connect(running) as stream:
-            status = b"204"
-            while status == b"204" and not done.is_set():
-                statuses[status := request(stream)] += 1
-    return statuses
-
-
-def start(server, running):
-    instance = Instance()
-    service = {"ID": f"w{instance.port}", "Service": "web", "Port": instance.port}
-    body = {"Node": "n", "Address": "127.0.0.1", "Service": service}
-    server.http("PUT", "/v1/catalog/register", body)
-    running.until(lambda: instance.port in running.ports("web"))
-    return instance
-
-
-def stop(server, running, instance):
-    def is_idle():
-        rows = (row.split(",") for row in running.command("show stat").split("\n"))
-        return all(r[4] == "0" for r in rows if f"127.0.0.1:{instance.port}" in r)
-
-    body = {"Node": "n", "ServiceID": f"w{instance.port}"}
-    server.http("PUT", "/v1/catalog/deregister", body)
-    running.until(lambda: instance.port not in running.ports("web") and is_idle())
-    instance.stop()
-
-
 def measure(changes):
     """Return a sentence with the results."""
     with contextlib.ExitStack() as stack:
-        server = stack.enter_context(agent(pin=False, settle=False))
-        running = stack.enter_context(balancer(server, TEMPLATE, RUNTIME))
-        stack.callback(start(server, running).stop)
-        tunnel = stack.enter_context(connect(running))
-        assert request(tunnel, b"/echo", UPGRADE) == b"101"
+        server = stack.enter_context(agent(pin=False))
+        stack.callback((permanent := Instance()).stop)
+        sites = Sites(server)
+        sites.seed(SITES, 1, permanent.port, SITES)
+        defaults = "retries 0\n  timeout tunnel 1h\n  default-server inter 60s"
+        running = stack.enter_context(shared_balancer(server, SITES, defaults=defaults))
+        traffic, reloads = Traffic(sites, running), running.reloads()
+        tunnel = stack.enter_context(traffic.connect(0))
+        assert request(tunnel, host(0), b"/echo", UPGRADE) == b"101"
         pool, done = stack.enter_context(ThreadPoolExecutor(CLIENTS)), threading.Event()
         stack.callback(done.set)
-        clients = [pool.submit(send_requests, running, done) for _ in range(CLIENTS)]
-        instances = [start(server, running) for _ in range(2)]
-        for _ in range(changes // 2):
-            instances.append(start(server, running))
-            stop(server, running, instances.pop(0))
+        clients = [pool.submit(traffic.send_requests, n, done) for n in range(CLIENTS)]
+        kinds = (
+            traffic.change_instance,
+            lambda site: traffic.change_host_name(site, permanent.port),
+            traffic.change_certificate,
+        )
+        choices = random.Random(0)
+        for _ in range(changes):
+            choices.choice(kinds)(choices.randrange(SITES))
         done.set()
         statuses = sum((client.result() for client in clients), Counter())
-        for instance in instances:
-            stop(server, running, instance)
-        running.until(lambda: running.command("show servers state").count(" web ") == 1)
+        for site, instances in enumerate(traffic.instances):
+            while instances:
+                traffic.stop(site)
+        running.until(
+            lambda: running.command("show servers state").count(" service_") == SITES
+        )
         tunnel.write(b"ping\n")
         state = "stayed open" if tunnel.readline() == b"ping\n" else "was closed"
         return (
-            f"In {changes:,} changes with {running.reloads()} reloads, "
+            f"In {changes:,} changes with {running.reloads() - reloads} reloads, "
             f"{statuses.total() - statuses[b'204']} of {statuses.total():,} requests "
             f"failed, and the long-lived connection {state}."
         )

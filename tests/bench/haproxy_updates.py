@@ -13,11 +13,15 @@ import signal
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
 
 from harness import BIN, Http, cpu_s
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))
+import haproxy_guide
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 ORIGINAL = os.environ.get("CONSUL_TEMPLATE") or shutil.which("consul-template")
@@ -43,13 +47,15 @@ SHORT = (
     "{% for s in services() %}backend {{ s.name }}\n"
     "  {{ service(s.name) | haproxy_servers }}\n{% endfor %}"
 )
-RELOAD = f"echo >>reloads; exec {HAPROXY} -D -f cfg -p pid -sf $(cat pid) >log 2>&1"
+RELOAD = f"echo >>reloads; exec {HAPROXY} -D -f CFG -p pid -sf $(cat pid) >log 2>&1"
 RUNTIME = {"command": "sh reload", "haproxy_socket": "WORK/admin"}
+GUIDE = {"from": haproxy_guide.PAGE}
 ROWS = {
     "The file alone": (GO, {}),
     "Runtime API": (GO, RUNTIME),
     "Runtime API, `haproxy_servers`": (SHORT, RUNTIME),
-    "Runtime API, with `check`": (
+    "The guide's settings, `haproxy_servers`": (SHORT, GUIDE),
+    "Runtime API, with `check` first": (
         GO,
         RUNTIME | {"check": f"{HAPROXY} -c -q -f {{{{path}}}}"},
     ),
@@ -92,6 +98,13 @@ class Balancer:
             time.sleep(0.001)
         raise RuntimeError(f"no update: {(self.work / 'tool.log').read_text()[-2000:]}")
 
+    def rest(self):
+        """Wait for the check or reload, and consul-template's time between queries."""
+        tasks = Path(f"/proc/{self.process.pid}/task")
+        time.sleep(0.2)
+        self.until(lambda: not any(map(Path.read_text, tasks.glob("*/children"))))
+        time.sleep(0.1)
+
     def settle(self, seconds):
         """Wait until the tool has been nearly idle for some time."""
         used = -1.0
@@ -101,26 +114,43 @@ class Balancer:
 
 
 @contextlib.contextmanager
-def balancer(server, text, settings, program=BIN / "pyconsul-template"):
+def running_tool(server, program, files, cfg="cfg"):
+    """Run a tool on files in which ``WORK`` stands for their directory."""
     with tempfile.TemporaryDirectory() as name:
-        work, source = Path(name), "t.ctmpl" if "{{ range" in text else "t.j2"
-        config = {"template": [{"source": source, "destination": "cfg", **settings}]}
-        files = {source: HEAD + text, "c.json": json.dumps(config), "reload": RELOAD}
-        for file, content in (files | {"pid": "", "reloads": ""}).items():
+        work = Path(name)
+        files = files | {"reload": RELOAD.replace("CFG", cfg), "pid": "", "reloads": ""}
+        for file, content in files.items():
             (work / file).write_text(content.replace("WORK", name))
-        flags = "-config=c.json", f"-consul-addr=127.0.0.1:{server.http_port}"
+        config = "c.hcl" if "c.hcl" in files else "c.json"
+        flags = f"-config={config}", f"-consul-addr=127.0.0.1:{server.http_port}"
+        env = os.environ | {"STATE_DIRECTORY": str(work / "state")}
         with (work / "tool.log").open("w") as log:
-            process = subprocess.Popen([program, *flags], cwd=work, stderr=log)
+            process = subprocess.Popen(
+                [program, *flags], cwd=work, stdout=log, stderr=log, env=env
+            )
         try:
-            running = Balancer(work, process)
-            running.until((work / ("pid" if settings else "cfg")).read_text)
-            yield running
+            yield Balancer(work, process)
         finally:
             process.send_signal(signal.SIGINT)  # consul-template ignores SIGTERM.
             process.wait()
             for pid in (work / "pid").read_text().split():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def balancer(server, text, settings, program):
+    source = "t.ctmpl" if "{{ range" in text else "t.j2"
+    config = {"template": [{"source": source, "destination": "cfg", **settings}]}
+    files = {source: HEAD + text, "c.json": json.dumps(config)}
+    if settings is GUIDE:
+        [block] = haproxy_guide.section("Keep HAProxy up to date")
+        block = haproxy_guide.localized(block, "WORK", "sh reload", HAPROXY)
+        block = block.replace("haproxy.cfg.j2", source).replace("haproxy.cfg", "cfg")
+        files = {source: HEAD + text, "c.hcl": block}
+    with running_tool(server, program, files) as running:
+        running.until((running.work / ("pid" if settings else "cfg")).read_text)
+        yield running
 
 
 def _add_instance(http, running, service, port, has_proxy):
@@ -151,8 +181,7 @@ def print_rows(server, services, changes, ports):
             for step in range(changes):
                 name = f"svc{step * services // changes:05d}"
                 times.append(_add_instance(http, running, name, next(ports), settings))
-                # The pause exceeds consul-template's minimum time between queries.
-                time.sleep(0.3)
+                running.rest()
             cpu_ms = (cpu_s(running.process.pid) - used) * 1000 / changes
             print(
                 f"| {services:,} | {label} | {statistics.median(times):.0f} "

@@ -9,7 +9,7 @@ per lookup, so the agent's connection limit is raised for them. If ``CONSUL_NEW`
 set or ``consul`` is on the PATH, the smallest size also runs against that Consul with a
 raised limit. Nothing asserts a time.
 
-If HAProxy is installed, ``haproxy_updates.py`` and ``haproxy_traffic.py`` run first.
+If HAProxy is installed, the three ``haproxy_*.py`` benchmarks run first.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+import haproxy_shared
 import haproxy_traffic
 import haproxy_updates
 from harness import (
@@ -258,7 +259,7 @@ def main() -> None:
     parser.add_argument("--baseline", nargs="*", default=[], metavar="COMMIT")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies durations")
     parser.add_argument("--consul", default=consul_program(), help="'' skips it")
-    parts = ["haproxy", "traffic", "file"]
+    parts = ["haproxy", "shared", "traffic", "file"]
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     arguments = parser.parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -269,8 +270,15 @@ def main() -> None:
         print("Skipping HAProxy, which is not installed.", file=sys.stderr)
     elif "haproxy" in arguments.only:
         follow_haproxy(arguments.lookups, raised, arguments.scale)
+    if haproxy_updates.HAPROXY and "shared" in arguments.only:
+        with (
+            tempfile.TemporaryDirectory() as name,
+            seeded_agent(Path(name), 0, raised) as server,
+        ):
+            changes = max(round(20 * arguments.scale), 1)
+            haproxy_shared.print_rows(server, smallest, changes, _ports)
     if haproxy_updates.HAPROXY and "traffic" in arguments.only:
-        print(f"\n{haproxy_traffic.measure(2 * round(500 * arguments.scale))}\n")
+        print(f"\n{haproxy_traffic.measure(round(1000 * arguments.scale))}\n")
     if "file" not in arguments.only:
         return
     print("Change to file in ms, median / p99, at each rate of changes.\n")

@@ -162,9 +162,14 @@ def test_the_demo_itself_ends_well() -> None:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "-  server web-2" in done.stdout
+    assert "+shop.example.com web" in done.stdout
     assert "+  timeout server 90s" in done.stdout
     if "HAProxy is not installed" not in done.stdout:
-        assert re.findall(r"ms; reloads: (\d+)", done.stdout) == ["0", "0", "0", "1"]
+        assert re.findall(r"ms; reloads: (\d+)", done.stdout) == [*"00001"]
+        results = re.findall(
+            r"for shop.example.com (got status 503|was served)", done.stdout
+        )
+        assert results == ["got status 503", "was served"]
 
 
 def test_signals_reload_and_stop_the_template(scene: object, tmp_path: Path) -> None:

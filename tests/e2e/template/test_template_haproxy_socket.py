@@ -395,6 +395,11 @@ def test_wrong_addresses(tmp_path: Path) -> None:
             {"notify": "haproxy-socket:/s", "haproxy_socket": "/s"},
             "haproxy_socket is given twice",
         ),
+        ({"servers_before_check": True}, "servers_before_check needs haproxy_socket"),
+        (
+            {"servers_before_check": True, "haproxy_socket": "/s", "for_each": "[1]"},
+            "give either servers_before_check or for_each",
+        ),
     ):
         block = {"contents": "x", "destination": "out", **keys}
         (tmp_path / "c.json").write_text(json.dumps({"template": [block]}))

@@ -85,6 +85,7 @@ def cases():
 def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeypatch):
     monkeypatch.setenv("DEMO_SOCKET", "/run/admin.sock")
     monkeypatch.setenv("DEMO_PORT", "8080")
+    monkeypatch.setenv("DEMO_MAP", "/etc/haproxy/hosts.map")
     tags = ["public", "host=-a.example", "host=b }\n x", "host=c\n"]
     web = [{**instance, "tags": tags} for instance in instances]
     data = parse_data(json.dumps({"services": {"web": web, "a b?c=d": web}}), "data")
@@ -101,7 +102,9 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
         output = f"pid pid; events {{}} http {{ access_log off; {output} }}"
         command = [NGINX, "-t", "-e", "stderr", "-p", tmp_path, "-c", path]
     else:
-        output = unprivileged(output) + "frontend test\n bind 127.0.0.1:8099\n"
+        (tmp_path / "hosts.map").touch()
+        output = unprivileged(output).replace("/etc/haproxy", str(tmp_path))
+        output += "frontend test\n bind 127.0.0.1:8099\n"
         command = [HAPROXY, "-c", "-f", path]
     path.write_text(output, "utf-8")
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -13,9 +13,12 @@ from pyconsul_template.settings.plans import Command
 
 _SUBSTITUTION = re.compile(r"\$\([^()]*\)|`[^`]*`|\d*>&\d+")
 _PROGRAM = r"(?:(?:exec|sudo)(?: -n)? )?(?:\S*/)?"
+_NO_EFFECT = re.compile(
+    rf"{_PROGRAM}(?:true|haproxy[\d.-]*(?: \S+)* -c(?: .*)?)"
+).fullmatch
 _RELOAD = re.compile(
     rf"{_PROGRAM}(?:systemctl(?: -\S+)* \S+ haproxy\S*|service haproxy \S+"
-    r"|(?:haproxy[\d.-]*|p?kill|killall|true)(?: .*)?)"
+    r"|(?:haproxy[\d.-]*|p?kill -(?:SIG)?USR2) .*)"
 ).fullmatch
 _SEVERAL_UNITS = re.compile(rf"{_PROGRAM}systemctl(?: -\S+)*(?: [^\s<>-][^\s<>]*){{3}}")
 
@@ -28,8 +31,9 @@ def purpose(command: Command) -> Literal["reload", "more", "unknown"]:
         case argv:
             text = " ".join(argv)
     while _SUBSTITUTION.search(text):
-        text = _SUBSTITUTION.sub("", text)
+        text = _SUBSTITUTION.sub("x", text)
     steps = [" ".join(s.split()) for s in re.split(r"[;&|\n]", text) if s.strip()]
-    if all(map(_RELOAD, steps)):
-        return "reload"
-    return "more" if len(steps) > 1 or _SEVERAL_UNITS.match(steps[0]) else "unknown"
+    steps = [step for step in steps if not _NO_EFFECT(step)]
+    if len(steps) > 1 or any(map(_SEVERAL_UNITS.match, steps)):
+        return "more"
+    return "reload" if all(map(_RELOAD, steps)) else "unknown"

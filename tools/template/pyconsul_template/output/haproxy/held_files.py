@@ -8,7 +8,6 @@ of them needs a reload, the file joins that reload.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from msgspec.structs import replace
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.haproxy import loaded_files
+from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.reload_command import purpose
 from pyconsul_template.actions.quiescence import Timers
@@ -37,9 +37,6 @@ log = logging.getLogger("pyconsul_template")
 
 HOLD_S = 5.0
 """Seconds that a file waits for other templates' data, in addition to their wait."""
-has_sections = re.compile(
-    rb"^[ \t]*(global|defaults|frontend|backend|listen)\b", re.M
-).search
 
 
 class _Update(Struct):
@@ -184,6 +181,8 @@ class HeldFiles:
         plan, path = update.change.plan, update.change.target.path
         self._require_equivalence(plan)
         worker = await self._commands.haproxy(plan.haproxy).worker()
+        if self._commands.reload_error(plan):  # The old worker might lack a backend.
+            raise ReloadRequiredError("pending", "the last reload has not completed")
         noun = await loaded_files.update(worker, path, update.old, update.new)
         is_repeated, update.pid = bool(update.pid), worker.pid
         update.until = anyio.current_time() + WATCH_S

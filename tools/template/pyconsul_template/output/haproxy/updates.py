@@ -17,12 +17,13 @@ from pyconsul_support.runtime.daemon import cancel
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.haproxy.connection import pid_at
+from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.loaded_files import NOT_LOADED
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.output.files import read_current
 from pyconsul_template.output.haproxy.early_servers import EarlyServers
-from pyconsul_template.output.haproxy.held_files import HeldFiles, has_sections
+from pyconsul_template.output.haproxy.held_files import HeldFiles
 from pyconsul_template.output.haproxy.reloads import (
     PENDING,
     Scheduler,
@@ -135,13 +136,12 @@ class HaproxyUpdates:
             return False
         plan, path, (old, new) = change.plan, change.target.path, change.contents
         try:
+            if self._scheduler.is_child_pending(plan):
+                raise ReloadRequiredError("pending", PENDING)
             if await self._files.accept(state, change, old, new):
                 return True
-            if (
-                self._scheduler.groups.is_pending(plan.group)
-                or self._commands.is_pending(plan.command)
-                or self._scheduler.is_child_pending(plan)
-            ):
+            is_postponed = self._scheduler.groups.is_pending(plan.group)
+            if is_postponed or self._commands.is_pending(plan.command):
                 raise ReloadRequiredError("pending", PENDING)
             count = await self._commands.haproxy(plan.haproxy).apply(path, old, new)
         except ReloadRequiredError as error:

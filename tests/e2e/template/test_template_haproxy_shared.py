@@ -1,0 +1,412 @@
+"""The guide's shared balancer follows servers, host names and certificates."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from random import Random
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import haproxy_guide
+import pytest
+from foreign import showing
+from haproxy_clients import connected, get, presented, repeating
+from haproxy_process import GLOBAL, HAPROXY, VERSIONS, running_haproxy
+from real_vault import RealVault, needs_vault
+from running_agent import free_port
+from scale import scaled
+from site_certificates import SiteCa
+from template_process import run, starter, until
+
+pytestmark = [
+    pytest.mark.interop,
+    pytest.mark.skipif(not HAPROXY, reason="haproxy is not installed"),
+]
+APPLICATION = """
+defaults
+  mode http
+frontend f
+BINDS
+  http-request return status 200 content-type text/plain lf-string %[dst]
+"""
+# The files `hold` and `broken` delay and fail a check.
+CHECK = 'while [ -e hold ]; do sleep 0.02; done; [ ! -e broken ] && HAPROXY -c -f "$1"'
+RELOAD = "HAPROXY -D -f haproxy.cfg -p pid -sf $(cat pid) && echo >>reloads"
+AHEAD = "the running HAProxy is ahead of its file"
+CA = SiteCa()
+
+
+class Site:
+    def __init__(self, program, directory, agent, start):
+        self.program, self.directory = program, directory
+        self.agent, self.launch = agent, start
+        self.port, self.status_address = free_port(), f"127.0.0.1:{free_port()}"
+        self.instances = {}
+        """The service and the host names of each instance, by its address."""
+        bind = f"{directory}/front\n  bind {directory}/tls ssl crt {directory}/shop.pem"
+        self.files = haproxy_guide.shared_balancer(bind)
+        pem = haproxy_guide.section("Renew certificates from Vault")[1]
+        self.files["c.hcl"] += pem
+        self.files |= {"shop.pem.j2": '{{ key("pem") }}', "pid": "", "reloads": ""}
+        self.files |= {"check": CHECK, "reload": RELOAD}
+        self.edit("c.hcl", "haproxy -c -f", "sh check")
+        self.edit("haproxy.cfg.j2", "global\n", "global\n  maxconn 50\n  nbthread 1\n")
+        # HAProxy 3.4 balances randomly by default.
+        self.edit("haproxy.cfg.j2", "defaults\n", "defaults\n  balance roundrobin\n")
+        self.renew()
+        self.register(1, "shop", "shop.test")
+
+    def edit(self, name, old, new):
+        assert old in self.files[name]
+        self.files[name] = self.files[name].replace(old, new)
+
+    def start(self, **env):
+        for name, text in self.files.items():
+            text = haproxy_guide.localized(text, self.directory, "sh reload", "")
+            (self.directory / name).write_text(text.replace("HAPROXY", self.program))
+        self.env = env
+        self.restart()
+        self.until("HAProxy serves", lambda: self.is_right() and self.health() == "")
+        (self.directory / "reloads").write_text("")
+
+    def restart(self):
+        flags = "-config=c.hcl", "-log-level=debug"
+        self.tool = self.launch(
+            *flags, f"-status-addr={self.status_address}", **self.env
+        )
+
+    def until(self, what, condition):
+        with showing(self.directory / "process.log"):
+            until(what, condition)
+
+    def register(self, number, service, *hosts):
+        tags = ["public", *(f"host={host}" for host in hosts)]
+        instance = {"ID": "i", "Service": service, "Port": self.port, "Tags": tags}
+        node = {"Node": f"i{number}", "Address": f"127.0.0.{number}"}
+        self.agent.put("/v1/catalog/register", node | {"Service": instance})
+        self.instances[node["Address"]] = service, hosts
+
+    def deregister(self, number):
+        self.agent.put("/v1/catalog/deregister", {"Node": f"i{number}"})
+        del self.instances[f"127.0.0.{number}"]
+
+    def renew(self):
+        self.certificate, self.key = CA.issue("shop.test")
+        self.agent.put("/v1/kv/pem", (self.certificate + self.key).encode())
+
+    def served_by(self, host, front="front"):
+        with connected(self.directory / front) as connection:
+            responses = [get(connection, host=host) for _ in range(12)]
+        return {body if status == 200 else status for status, body in responses}
+
+    def expected(self, host):
+        owners = sorted(
+            name for name, hosts in self.instances.values() if host in hosts
+        )
+        instances = self.instances.items()
+        return {ip for ip, (name, _) in instances if [name] == owners[:1]} or {503}
+
+    def is_right(self):
+        hosts = ("shop.test", "a.test", "b.test")
+        return all(self.served_by(host) == self.expected(host) for host in hosts)
+
+    def presented(self):
+        return presented(self.directory / "tls", "shop.test")
+
+    def has_saved(self):
+        text = (self.directory / "haproxy.cfg").read_text()
+        return text.count("  server ") == len(self.instances) and all(
+            f" {address}:" in text for address in self.instances
+        )
+
+    def page(self, path):
+        try:
+            with urlopen(f"http://{self.status_address}{path}", timeout=30) as response:
+                return response.status, response.read().decode()
+        except HTTPError as error:
+            with error:
+                return error.code, error.read().decode()
+
+    def health(self):
+        status, text = self.page("/health")
+        return "" if status == 200 else text
+
+    def status(self):
+        return run(self.directory, "status", f"-status-addr={self.status_address}")
+
+    def reloads(self):
+        return len((self.directory / "reloads").read_text())
+
+    def reload_by_hand(self):
+        command = ["sh", "-c", RELOAD.replace("HAPROXY", self.program).split("&&")[0]]
+        subprocess.run(command, cwd=self.directory, check=True, capture_output=True)
+
+    def stop_haproxy(self):
+        with contextlib.suppress(OSError, ValueError):
+            os.kill(int((self.directory / "pid").read_text()), signal.SIGKILL)
+
+    @contextlib.contextmanager
+    def checks(self, state):
+        (self.directory / state).touch()
+        try:
+            yield
+        finally:
+            (self.directory / state).unlink()
+
+
+@pytest.fixture
+def site(request, tmp_path, agent):
+    with contextlib.ExitStack() as stack:
+        stack.callback(lambda: site.stop_haproxy())
+        tools = contextlib.contextmanager(starter)(tmp_path, agent.ports["http"])
+        program = getattr(request, "param", HAPROXY)
+        site = Site(program, tmp_path, agent, stack.enter_context(tools))
+        binds = "\n".join(f"  bind 127.0.0.{n}:{site.port}" for n in range(1, 7))
+        (tmp_path / "app.cfg").write_text(GLOBAL + APPLICATION.replace("BINDS", binds))
+        stack.enter_context(running_haproxy(HAPROXY, tmp_path / "app", "app.cfg"))
+        yield site
+
+
+every_version = pytest.mark.parametrize("site", VERSIONS, indirect=True)
+
+
+@every_version
+def test_nothing_waits_for_the_check_or_needs_a_reload(site):
+    site.start()
+    with connected(site.directory / "tls", "shop.test") as old, site.checks("hold"):
+        site.register(2, "shop", "a.test")
+        site.until("the instance and its host name are in use", site.is_right)
+        site.deregister(1)
+        site.renew()
+        site.until("the other instance is gone", site.is_right)
+        site.until("it is renewed", lambda: site.presented() == site.certificate)
+        assert get(old, host="a.test") == (200, "127.0.0.2")
+        assert not site.has_saved()
+        assert site.health() == ""
+    site.until("the file has the newest content", site.has_saved)
+    assert site.reloads() == 0
+    assert site.tool.text().count("its command does not run: sh reload") == 1
+    assert site.tool.end() == 0
+    site.restart()
+    site.until("the tool is healthy", lambda: site.health() == "")
+    assert site.reloads() == 0
+
+
+@every_version
+def test_a_failed_check_keeps_the_file_and_the_proxy_catches_up(site):
+    site.start()
+    with site.checks("broken"):
+        site.register(2, "shop", "shop.test")
+        site.until("health fails", lambda: AHEAD in site.health())
+        status = site.status()
+        assert (status.returncode, AHEAD in status.stdout) == (14, True)
+        site.deregister(1)
+        site.until("the servers still follow", site.is_right)
+        site.reload_by_hand()
+        site.tool.said("updated a new process")
+        site.until("the reloaded proxy has caught up", site.is_right)
+        site.tool.send(signal.SIGHUP)
+        site.tool.said("configuration reloaded")
+        site.stop_haproxy()
+        site.reload_by_hand()
+        site.until("the restarted proxy has caught up", site.is_right)
+        assert not site.has_saved()
+        assert AHEAD in site.health()
+    site.until("the check is repeated", lambda: site.has_saved() and not site.health())
+    assert site.reloads() == 0
+
+
+def test_without_the_setting_the_check_decides_first(site):
+    site.edit("c.hcl", "servers_before_check = true", "")
+    site.start()
+    with site.checks("broken"):
+        site.register(2, "shop")
+        site.until("health fails", lambda: "exit status 1" in site.health())
+        assert site.served_by("shop.test") == {"127.0.0.1"}
+        assert AHEAD not in site.health()
+
+
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
+def test_a_restart_of_the_tool_removes_what_only_the_proxy_had(site, stop):
+    site.start()
+    with site.checks("broken"):
+        site.register(2, "shop")
+        site.until("health fails", lambda: AHEAD in site.health())
+        site.tool.end(stop)
+        site.restart()
+        site.until("health fails again", lambda: AHEAD in site.health())
+        assert site.is_right()
+        assert site.reloads() == 0
+        site.tool.end(stop)
+    site.deregister(2)  # The file is up to date again, but HAProxy is not.
+    site.restart()
+    site.until("the instance is gone", lambda: site.is_right() and not site.health())
+
+
+def test_a_stop_waits_for_the_check(site):
+    site.start()
+    with site.checks("hold"):
+        site.register(2, "shop")
+        site.until("the instance is in use", site.is_right)
+        site.tool.send(signal.SIGTERM)
+        site.tool.said("stopped")
+    assert site.tool.process.wait(30) == 0
+    assert site.has_saved()
+
+
+def test_once_applies_every_file_before_it_exits(site):
+    site.start()
+    assert site.tool.end() == 0
+    site.register(2, "shop", "a.test")
+    site.renew()
+    assert site.launch("-config=c.hcl", "-once").process.wait(60) == 0
+    assert site.has_saved()
+    assert site.is_right()
+    assert (site.presented(), site.reloads()) == (site.certificate, 0)
+
+
+@pytest.mark.parametrize("wait", ["", 'wait = "500ms"'])
+def test_a_host_name_moves_to_a_new_backend_without_a_gap(site, wait):
+    site.edit("c.hcl", "servers_before_check", f"{wait}\n servers_before_check")
+    site.start()
+    with repeating(lambda: site.served_by("shop.test")) as results:
+        site.register(2, "first", "shop.test")
+        site.until("the new service has the host name", site.is_right)
+    # A reload closes idle connections, but no response is an error.
+    assert [r for r in results if isinstance(r, set) and 503 in r] == []
+    site.until("the reload has ended", lambda: site.health() == "" and site.reloads())
+    assert site.reloads() == 1
+
+
+def test_a_map_waits_for_a_backend_whose_reload_fails(site):
+    site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
+    site.start()
+    with site.checks("failing"):
+        site.register(2, "first", "shop.test")
+        site.until("the reload fails", lambda: "exit status 1" in site.health())
+        site.register(2, "first", "shop.test", "a.test")
+        site.tool.said("a reload was already pending", 2)
+        assert site.served_by("shop.test") == {"127.0.0.1"}
+    site.until("the new service has the host names", site.is_right)
+
+
+def test_a_broken_certificate_stops_no_other_update_and_shows_no_key(site):
+    site.start()
+    good, keys = site.certificate, [site.key, CA.issue("shop.test")[1]]
+    site.agent.put("/v1/kv/pem", (good + keys[1]).encode())
+    site.until("the reload fails", lambda: "exit status 1" in site.health())
+    site.register(2, "shop", "a.test")
+    site.until("the instance and its host name are in use", site.is_right)
+    assert site.presented() == good
+    shown = site.status().stdout + site.page("/status")[1] + site.page("/render/2")[1]
+    assert "the key might not match" in shown or "did not accept" in shown
+    site.renew()
+    site.until("it is repaired", lambda: site.has_saved() and not site.health())
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    site.until("the instances are right", site.is_right)
+    for key in (*keys, site.key):
+        assert key.split("\n")[2] not in shown + site.tool.text()
+
+
+def test_a_map_reaches_a_process_that_has_read_the_previous_file(site):
+    site.start()
+    path = site.directory / "hosts.map"
+    old = path.read_text()
+    site.register(1, "shop", "a.test")
+    site.until("the host name is in use", site.is_right)
+    path.write_text(old)
+    site.reload_by_hand()
+    site.until("the new process has it", site.is_right)
+    assert site.reloads() == 0
+
+
+def test_a_command_that_does_more_than_reload_still_runs(site):
+    more = "cp shop.pem copy.pem && sh reload"
+    head, _, tail = site.files["c.hcl"].rpartition(haproxy_guide.COMMAND)
+    site.files["c.hcl"] = head + more + tail
+    site.start()
+    site.renew()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    assert site.certificate in (site.directory / "copy.pem").read_text()
+    assert "the command does more than reload HAProxy" in site.status().stdout
+
+
+def test_the_files_of_a_notify_group_take_effect_together(site):
+    socket = 'haproxy_socket = "/run/haproxy/admin.sock"'
+    site.edit("c.hcl", 'notify      = "haproxy-socket:/run/haproxy/admin.sock"', socket)
+    site.edit("c.hcl", socket, f'{socket}\n notify = "lb"')
+    site.files["c.hcl"] += 'notify "lb" { window = "1s" }\n'
+    site.start()
+    site.until("the first reloads have ended", lambda: site.tool.text().count("ran "))
+    site.renew()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    assert site.reloads() == 0
+    site.renew()
+    site.register(1, "shop", "a.test")
+    site.until("the host name is in use", site.is_right)
+    site.until("the reload has ended", lambda: site.reloads() == 1)
+    assert "several files of the notify group lb" in site.tool.text()
+
+
+@every_version
+@pytest.mark.parametrize("seed", range(scaled(4, 60, quick=1)))
+def test_the_proxy_follows_a_history_with_faults(site, seed):
+    random = Random(seed)
+
+    def change(services):
+        number = random.randint(2, 6)
+        if f"127.0.0.{number}" in site.instances and len(services) > 1:
+            site.deregister(number)
+        elif f"127.0.0.{number}" not in site.instances:
+            hosts = random.sample(
+                ["shop.test", "a.test", "b.test"], random.randrange(3)
+            )
+            site.register(number, random.choice(services), *hosts)
+
+    def crash():
+        site.tool.end(signal.SIGKILL)
+        change(["shop", "blog"])
+        site.restart()
+
+    site.start()
+    for _ in range(5):
+        with site.checks(random.choice(["hold", "broken", "none"])):
+            for _ in range(random.randint(1, 3)):
+                change(["shop"])
+                site.until("the proxy is ahead", site.is_right)
+            hang_up = lambda: site.tool.send(signal.SIGHUP)  # noqa: E731
+            random.choice([crash, site.reload_by_hand, hang_up, site.renew])()
+            change(["shop", "blog"])
+        site.until(
+            "the proxy and its files are right",
+            lambda: (
+                site.has_saved()
+                and not site.health()
+                and site.is_right()
+                and site.presented() == site.certificate
+            ),
+        )
+    assert site.tool.end() == 0
+    site.stop_haproxy()
+    site.reload_by_hand()
+    assert site.is_right()
+    assert site.presented() == site.certificate
+
+
+@needs_vault
+def test_vault_renews_the_certificate_without_a_reload(site):
+    with contextlib.ExitStack() as stack:
+        stack.callback((vault := RealVault(site.directory)).stop)
+        vault.eventually("PUT", "sys/mounts/pki", type="pki")
+        vault.ask("PUT", "pki/root/generate/internal", common_name="ca", key_type="ec")
+        vault.ask("PUT", "pki/roles/web", allow_any_name=True, key_type="ec")
+        template = haproxy_guide.section("Renew certificates from Vault")[0]
+        site.files["shop.pem.j2"] = template.replace("72h", "4s")
+        site.start(VAULT_ADDR=vault.url, VAULT_TOKEN=vault.token)
+        first, path = site.presented(), site.directory / "shop.pem"
+        site.until(
+            "it is renewed",
+            lambda: first != (now := site.presented()) and now in path.read_text(),
+        )
+        assert site.reloads() == 0
