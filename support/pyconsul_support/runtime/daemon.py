@@ -12,6 +12,7 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
+    Generator,
     Mapping,
 )
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -97,10 +98,20 @@ class Daemon(Lifecycle):
         elif self._interruptible is not None:
             self._interruptible.cancel()
 
-    def begin_reload(self) -> None:
-        """Consume the reload request, and notify systemd."""
+    @contextlib.contextmanager
+    def reloading(self) -> Generator[None]:
+        """Consume the reload request, around the code that accepts or rejects it.
+
+        Readiness does not wait for the data of the new settings, because systemd
+        delivers no other reload before it, not even the one that corrects a typo.
+        """
         self.reload_requested.clear()
+        if not self.systemd.is_ready:  # The start is not complete yet.
+            yield
+            return
         self.systemd.reloading()
+        yield
+        self.systemd.ready()
 
     async def run(
         self, work: Coroutine[Any, Any, T], *, interruptible: bool = False

@@ -479,3 +479,18 @@ def test_the_signal_that_ends_the_child_is_named(start, delay):
     tool = start("-prefix=app", "sh", "-c", f"{delay} kill -KILL $$")
     tool.said("a signal ended the child: killed")
     assert tool.wait() == 255
+
+
+def test_a_reload_ends_for_systemd_before_the_new_data_arrives(
+    agent: Any, start: Start, tmp_path: Path, manager: Manager
+) -> None:
+    put(agent, app__A="1")
+    settings = {"prefix": {"path": "app"}, "notify": True}
+    config = write(tmp_path, **settings)
+    tool = start(config, "sh", "-c", LOOP, NOTIFY_SOCKET=manager.path)
+    manager.until("STATUS")
+    write(tmp_path, consul={"address": "127.0.0.1:1"}, **settings)
+    for _ in range(2):
+        tool.process.send_signal(signal.SIGHUP)
+        manager.until("RELOADING=1")
+        manager.until("READY=1")

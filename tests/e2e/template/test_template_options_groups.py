@@ -246,7 +246,8 @@ def test_systemd_hears_of_it(tmp_path: Path, start: Start, agent: RunningAgent) 
         hear("STATUS=2 of 2 rendered")
         assert ready(port) == 200
         one.said("child []")
-        for text in (None, '{"no_such_key": 1}'):
+        typo = {"template": {"contents": "{{ key('typo') }}", "destination": "typo"}}
+        for text in (None, json.dumps(typo), '{"no_such_key": 1}'):
             heard.clear()
             if text is not None:
                 (tmp_path / "c.json").write_text(text)

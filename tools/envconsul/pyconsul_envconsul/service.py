@@ -362,14 +362,13 @@ class Service:
             self._begin_watch()
         while True:
             await daemon.reload_requested.wait()
-            daemon.begin_reload()
-            if state.reload_settings():
+            with daemon.reloading():
+                is_accepted = state.reload_settings()
+            if is_accepted:
                 state.counts["reloads"] += 1
                 self._awaits_consul = self._awaits_data = True
                 self._handle_signals(has_child=True)
                 self._begin_watch()
-            else:
-                state.notifier.ready()
 
     def _reloaded(self) -> None:
         """Choose the variables for the reloaded settings, which takes no slot."""
@@ -403,4 +402,3 @@ class Service:
             config.logger.info("the environment changed")
             self.child.changed(force=True)
         self._settle()
-        state.notifier.ready()

@@ -397,22 +397,16 @@ class Service:
         """
         while True:
             await self._daemon.reload_requested.wait()
-            self._daemon.begin_reload()
-            runner = self._runner
-            try:
-                settings = self._load()
-            except (ConfigError, TemplateError) as error:
-                if self._settings.on_reload_error == "die":
-                    raise
-                log.error("%s; keeping the previous configuration", error)
-                if runner is not None and runner.engine.all_rendered():
-                    self._daemon.systemd.ready()
-                continue
-            if runner is not None:
-                if runner.is_passing and runner.engine.all_rendered():
-                    # The running command might be waiting in ``systemctl reload``.
-                    self._daemon.systemd.ready()
-                await runner.pause()
+            with self._daemon.reloading():
+                try:
+                    settings = self._load()
+                except (ConfigError, TemplateError) as error:
+                    if self._settings.on_reload_error == "die":
+                        raise
+                    log.error("%s; keeping the previous configuration", error)
+                    continue
+            if self._runner is not None:
+                await self._runner.pause()
             return settings
 
     def _after_pass(self, action: str) -> None:

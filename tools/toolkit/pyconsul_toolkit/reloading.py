@@ -61,9 +61,9 @@ async def serve(
             if status is not None or daemon.stopped.done():
                 daemon.systemd.stopping()
                 return STOPPED if status is None else status
-            daemon.begin_reload()
-            try:
-                settings = load()
-                journal.info("settings reloaded")
-            except ClientError as error:
-                journal.error(f"reload: {error}; keeping the previous settings")
+            with daemon.reloading():
+                try:
+                    settings = load()
+                    journal.info("settings reloaded")
+                except ClientError as error:
+                    journal.error(f"reload: {error}; keeping the previous settings")

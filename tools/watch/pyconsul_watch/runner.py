@@ -210,9 +210,8 @@ async def run_watches(
 
         async def reload_on_signal(load: Callable[[], Sequence[WatchPlan]]) -> None:
             while await daemon.reload_requested.wait() and not daemon.stopped.done():
-                daemon.begin_reload()
-                say(*_reload(command, load))
-                daemon.systemd.ready()
+                with daemon.reloading():
+                    say(*_reload(command, load))
 
         async with group:
             command.configure(plans)
