@@ -59,8 +59,11 @@ async def lock_data_dir(
             warned = True
             log.warning("Waiting for data_dir: path=%s used_by=%s", folder, holder)
         await asyncio.sleep(_RETRY_S)
-    os.ftruncate(file, 0)
-    pwrite(file, b"%d\n" % os.getpid(), 0)
+    # The PID is only for messages, so a full disk does not prevent the start.
+    pid = b"%d\n" % os.getpid()
+    with contextlib.suppress(OSError):
+        pwrite(file, pid, 0)
+        os.ftruncate(file, len(pid))
     return lambda: None if existed else os.unlink(path)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import signal
@@ -70,7 +71,8 @@ def node_id(config: AgentConfig) -> str:
     if path:
         try:
             make_directories(config.data_dir, 0o700)
-            # A rewrite by another user would make the file unreadable for Consul.
+            # A rewrite fails on a full disk, and one by another user would make the
+            # file unreadable for Consul.
             if not _has_content(path, chosen.encode()):
                 replace_file(path, chosen.encode())
         except OSError as error:
@@ -324,7 +326,10 @@ def _write_pid(path: str) -> None:
         with open(path, "w", encoding="ascii") as file:
             file.write(f"{os.getpid()}\n")
     except OSError as error:
-        raise StartError(f"Could not open pid file: {format_os_error(error)}") from None
+        text = f"Could not open pid file: {format_os_error(error)}"
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise StartError(text) from None
+        log.error("%s", text)
 
 
 def _remove(path: str) -> None:
