@@ -206,3 +206,14 @@ def test_renewal_keeps_the_names_that_the_operator_added(run):
         ["server.dc1.consul", "localhost", "lb.example"],
         ["127.0.0.1", "10.0.0.1"],
     )
+
+
+def test_a_renewal_reports_no_more_days_than_the_ca_has_left(run, monkeypatch):
+    monkeypatch.setattr("pyconsul.cli.commands.tls.secure_init_steps._CA_DAYS", 20)
+    run("secure-init", "10.0.0.1")
+    output = str(run("secure-init", "-renew"))
+    assert "valid for 19 days" in output
+    assert "Their CA expires on" in output
+    output = str(run("secure-init", "-renew", "-days=10"))
+    assert "valid for 10 days" in output
+    assert "Their CA" not in output

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import cached_property
 
 from pyconsul.cli import ports
@@ -146,7 +147,15 @@ class Steps:
             if not cluster.signs_clients:
                 self._issue(cluster, cluster.client_folder, "client")
         say, path = self.directory.say, self.directory.path
-        say(f"Renewed all certificates in {path}; they are valid for {self.days} days.")
+        end = self._authority.certificate.not_valid_after_utc
+        days = min(self.days, (end - datetime.now(UTC)).days)
+        say(f"Renewed all certificates in {path}; they are valid for {days} days.")
+        if days < self.days:
+            say(
+                f"Their CA expires on {end:%Y-%m-%d}, and -renew does not extend it. "
+                'Before then, follow "Replace the TLS CA and certificates" in the '
+                "guide to rotating secrets."
+            )
         if self.primary.signs_clients:
             say(
                 "Copy each server's directory to that server again. Servers reload "
