@@ -16,7 +16,7 @@ from pyconsul.lib.timeslice import SlicedWork, for_each
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.types.catalog_keys import node_key, service_key
 from pyconsul.types.durations import SECOND
-from pyconsul.types.records import HealthCheck
+from pyconsul.types.records import HealthCheck, is_maintenance
 from pyconsul.types.timeline.records import (
     ABSENT,
     DEGRADED,
@@ -24,6 +24,7 @@ from pyconsul.types.timeline.records import (
     FLAP_CHANGES_MIN,
     FLAPPING,
     LEVELS,
+    MAINTENANCE,
     PASSING,
     UNKNOWN,
     WARNING,
@@ -38,7 +39,7 @@ STARTUP = 60 * SECOND
 _END = 1 << 63
 _NO_CHANGE = Change()
 _SIDECAR = "connect-proxy"
-_PROBLEMS = frozenset((DOWN, FLAPPING, DEGRADED, WARNING))
+_PROBLEMS = frozenset((DOWN, FLAPPING, DEGRADED, WARNING, MAINTENANCE))
 
 Span = tuple[int, int, str]
 """The start, the end and the level of a period."""
@@ -86,7 +87,10 @@ class Health:
         catalog: Catalog,
         gaps: Sequence[Gap],
         can_read: Callable[[str, str], bool],
+        *,
+        shows_maintenance: bool = False,
     ) -> None:
+        self._shows_maintenance = shows_maintenance
         self._catalog = catalog
         ended = (gap for gap in gaps if gap.end and gap.category in ("", "health"))
         self._gaps = sorted(ended, key=lambda gap: gap.end)
@@ -118,7 +122,8 @@ class Health:
             statuses[key] = check.status
             if key not in by_check and self._can_read(check.node, check.service_name):
                 place = self._place(check.node, check.service_id, check.service_name)
-                self._spans[place] += self._between(0, _END, "", check.status)
+                spans = self._between(0, _END, "", check.status)
+                self._add_spans(place, check.check_id, spans)
 
         yield from for_each(self._failing, add_failing)
         for key, changes in by_check.items():
@@ -161,11 +166,11 @@ class Health:
     def _add_changed_check(self, changes: list[Change], current: str) -> None:
         last = changes[-1]
         place = self._place(last.node, last.name, last.service)
-        spans = self._spans[place]
-        spans += self._between(last.at, _END, last.state, current)
+        can_flap = not self._is_maintenance(last.check_id)
+        spans = self._between(last.at, _END, last.state, current)
         is_flapping = False
         for change, earlier in pairwise([*reversed(changes), _NO_CHANGE]):
-            if change.run >= FLAP_CHANGES_MIN and not is_flapping:
+            if can_flap and change.run >= FLAP_CHANGES_MIN and not is_flapping:
                 is_flapping = True
                 self._flapped_at[place] = max(self._flapped_at.get(place, 0), change.at)
             is_flapping = is_flapping and change.run > 1
@@ -183,6 +188,15 @@ class Health:
                 spans += self._between(
                     earlier.at, change.at, earlier.state, change.previous
                 )
+        self._add_spans(place, last.check_id, spans)
+
+    def _is_maintenance(self, check_id: str) -> bool:
+        return self._shows_maintenance and is_maintenance(check_id)
+
+    def _add_spans(self, place: Place, check_id: str, spans: list[Span]) -> None:
+        if self._is_maintenance(check_id):
+            spans = [(*span[:2], span[2].replace(DOWN, MAINTENANCE)) for span in spans]
+        self._spans[place] += spans
 
     def _between(self, start: int, end: int, first: str, last: str) -> list[Span]:
         """Return the failures in a period for which a check has no recorded change.
@@ -339,6 +353,8 @@ def _instance_steps(spans: Sequence[Span]) -> list[Step]:
         counts[level] += change
         is_registered = counts[PASSING] > 0
         worst = next(filter(counts.get, counts)) if is_registered else ABSENT
+        if is_registered and counts[MAINTENANCE] > 0:
+            worst = MAINTENANCE
         _add_step(steps, at, worst)
     return steps
 
@@ -363,7 +379,8 @@ def _service_steps(histories: Sequence[list[Step]]) -> SlicedWork[list[Step]]:
         counts[level] += 1
         current[number] = level
         worst = next(filter(counts.get, counts))
-        if worst == DOWN and counts[DOWN] + counts[ABSENT] < len(current):
+        unavailable = counts[DOWN] + counts[MAINTENANCE] + counts[ABSENT]
+        if worst == DOWN and unavailable < len(current):
             worst = FLAPPING if counts[FLAPPING] else DEGRADED
         _add_step(steps, at, worst)
 

@@ -186,6 +186,11 @@ class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=Tru
     session_name: _NewerText = ""
 
 
+def is_maintenance(check_id: str) -> bool:
+    """Return whether a check is the one that maintenance mode adds."""
+    return check_id.startswith(("_node_maintenance", "_service_maintenance:"))
+
+
 class HealthCheck(Record, frozen=True, kw_only=True):
     """A health check of a node or of a service instance."""
 

@@ -8,9 +8,10 @@ from typing import Any
 
 from markupsafe import Markup
 
+from pyconsul.types.records import HealthCheck, is_maintenance
 from pyconsul_support.formats.host_port import join_host_port
 
-STATES = ("critical", "warning", "passing", "unknown")
+STATES = ("critical", "warning", "maintenance", "passing", "unknown")
 """Health states, worst first."""
 
 ZONE = Markup("<span data-zone>UTC</span>")
@@ -25,8 +26,14 @@ def worst(states: Iterable[str]) -> str:
 
 
 def rank(state: str) -> int:
-    """Return a health state's index in ``STATES``; maintenance ranks as critical."""
+    """Return a health state's index in ``STATES``; any other ranks as critical."""
     return STATES.index(state) if state in STATES else 0
+
+
+def check_state(check: HealthCheck) -> str:
+    """Return a check's status, or ``maintenance`` for the check of that mode."""
+    is_set = check.status == "critical" and is_maintenance(check.check_id)
+    return "maintenance" if is_set else check.status
 
 
 def format_span(seconds: float) -> str:
@@ -99,6 +106,7 @@ def host_port(host: str, port: int) -> str:
 
 
 FILTERS: dict[str, Callable[..., Any]] = {
+    "check_state": check_state,
     "ago": ago,
     "clock": clock,
     "counted": counted,

@@ -317,3 +317,21 @@ def test_a_damaged_file_only_leaves_a_gap(world, tmp_path, caplog):
         asyncio.run(HistoryFile(restarted.server, tmp_path).load())
         assert "cannot read the saved change history" in caplog.text
         assert [gap.reason for gap in restarted.history.gaps] == ["start"]
+
+
+def test_maintenance_mode_is_not_a_failure(world):
+    def enable(node, instance):
+        name = f"_service_maintenance:{instance}" if instance else "_node_maintenance"
+        check = HealthCheck(check_id=name, service_id=instance, status="critical")
+        world.register(node, check=check)
+
+    world.at(1.1)
+    enable("a", "web-1")
+    world.at(2.1).set("a", "web-1", "critical")
+    world.at(3.1).set("b", "web-2", "critical")
+    world.at(3.2).set("b", "web-2", "passing")
+    world.at(4.1)
+    enable("b", "")
+    lanes = world.lanes("web", shows_maintenance=True)
+    assert lanes == {"": "pmmcmm", "web-1": "pmmmmm", "web-2": "pppcmm"}
+    assert world.lanes("web")[""] == "pddccc"  # An older agent cannot draw the level.

@@ -68,7 +68,12 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
     logs = {name: history.changes(name) for name in KINDS}
     gaps, health = history.missing(), None
     if slots is not None:
-        health = Health(catalog, gaps, partial(_can_read_instance, authz))
+        health = Health(
+            catalog,
+            gaps,
+            partial(_can_read_instance, authz),
+            shows_maintenance=args.shows_maintenance,
+        )
     can_read = _change_filter(server, authz)
     work = mapped(
         _timeline(logs, gaps, catalog, args, slots, health, authz, can_read),

@@ -27,8 +27,9 @@ KINDS = {
 }
 """The categories of the history, with the ``Change.kind`` values of each."""
 
-DOWN, FLAPPING, DEGRADED, WARNING, UNKNOWN, PASSING, ABSENT = LEVELS = "cfdwup-"
+LEVELS = "cfdwmup-"
 """The health of a service or instance in one slot of a timeline, worst first."""
+DOWN, FLAPPING, DEGRADED, WARNING, MAINTENANCE, UNKNOWN, PASSING, ABSENT = LEVELS
 
 
 class Change(Record, frozen=True, kw_only=True):
@@ -115,6 +116,8 @@ class TimelineRequest(QueryOptions, frozen=True, kw_only=True):
     """A duration before the server's present time, which replaces ``since``."""
     wants_now: bool = False
     """Whether to set ``Timeline.now``, whose changes do not raise the index."""
+    shows_maintenance: bool = False
+    """Whether the caller can draw ``MAINTENANCE``; older agents get ``DOWN``."""
 
 
 class Lane(Record, frozen=True, kw_only=True):

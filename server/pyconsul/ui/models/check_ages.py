@@ -9,7 +9,7 @@ from markupsafe import Markup
 
 from pyconsul.types.records import HealthCheck
 from pyconsul.types.timeline.records import Changes
-from pyconsul.ui.filters import ago, format_span
+from pyconsul.ui.filters import ago, check_state, format_span
 from pyconsul.ui.page import PageRequest
 
 S = 1_000_000_000
@@ -40,7 +40,8 @@ class CheckAges:
         nanoseconds, or 0 if it is unknown.
         """
         return min(
-            (self._since(check) for check in checks if check.status == state), default=0
+            (self._since(check) for check in checks if check_state(check) == state),
+            default=0,
         )
 
     def _since(self, check: HealthCheck) -> int:

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from pyconsul.types.records import HealthCheck
-from pyconsul.ui.models.health import SERF, Impact, Service
+from pyconsul.ui.filters import check_state
+from pyconsul.ui.models.health import SERF, Impact, Service, outside_maintenance
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,14 +40,16 @@ class Cause:
 def causes(
     failing: Iterable[HealthCheck], services: Mapping[str, Service]
 ) -> list[Cause]:
-    """Group failing checks by cause. Causes of outages come first, warnings last."""
+    """Group failing checks by cause. Causes of outages come first, maintenance last."""
     of_nodes: dict[str, list[HealthCheck]] = {}
     of_services: dict[tuple[str, str], list[HealthCheck]] = {}
     real = _services_by_sidecar(services)
-    checks = list(failing)
+    every = list(failing)
+    checks = outside_maintenance(every)
     dead = {
         other.node for other in checks if other.check_id == SERF and _is_critical(other)
     }
+    checks += (check for check in every if check_state(check) == "maintenance")
     for check in checks:
         if check.node in dead and check.check_id != SERF:
             continue  # the node's agent is down, so this result is stale
@@ -54,7 +57,7 @@ def causes(
             of_nodes.setdefault(check.node, []).append(check)
             continue
         name = real.get((check.node, check.service_id), check.service_name)
-        of_services.setdefault((name, check.status), []).append(check)
+        of_services.setdefault((name, check_state(check)), []).append(check)
     result = [
         _service_cause(name, some, services) for (name, _), some in of_services.items()
     ]
@@ -70,6 +73,7 @@ def causes(
             result += [_node_cause(check, affected, services) for check in some]
     result.sort(
         key=lambda cause: (
+            cause.state == "maintenance",
             cause.state == "warning",
             cause.impact,
             -len(cause.touches),
@@ -99,6 +103,8 @@ def _services_by_sidecar(services: Mapping[str, Service]) -> dict[tuple[str, str
 
 def _impact(check: HealthCheck, service: Service | None) -> Impact:
     """Return the effect of a failing check on a service that it belongs to."""
+    if check_state(check) == "maintenance":
+        return Impact.MAINTENANCE
     if not _is_critical(check):
         return Impact.WARNING
     # The two are read separately, so the service might not be critical yet.
@@ -114,7 +120,9 @@ def _service_cause(
     what = first.service_id if alone else name
     where = f"on {first.node}" if alone else f"{len(instances)} instances"
     says, impact = check_summary(first), _impact(first, services.get(name))
-    return Cause(first.status, what, where, name, "", says, (name,), checks, impact)
+    return Cause(
+        check_state(first), what, where, name, "", says, (name,), checks, impact
+    )
 
 
 def _node_cause(
@@ -122,4 +130,6 @@ def _node_cause(
 ) -> Cause:
     node, says = check.node, check_summary(check)
     impact = _impact(check, services[affected[0]]) if affected else Impact.NONE
-    return Cause(check.status, node, "node", "", node, says, affected, (check,), impact)
+    return Cause(
+        check_state(check), node, "node", "", node, says, affected, (check,), impact
+    )

@@ -28,6 +28,7 @@ class Problems:
     critical_nodes: int = 0
     halted_rollouts: int = 0
     warned: int = 0
+    in_maintenance: int = 0
     warned_nodes: int = 0
     warning_findings: int = 0
 
@@ -42,6 +43,7 @@ def _services(found: Problems, total: int) -> str:
         (found.down, "is down", "are down"),
         (found.degraded, "is degraded", "are degraded"),
         (found.warned, "has warnings", "have warnings"),
+        (found.in_maintenance, "is in maintenance", "are in maintenance"),
     ):
         if count:
             whole = "" if parts else f" of {counted(total, 'service')}"
@@ -70,6 +72,8 @@ def headline(found: Problems, services: int) -> Headline:
             return Headline(f"{counted(count, noun)} {word}", f"{subject} {word}.")
     if found.warned:
         return Headline(counted(found.warned, "warning"), _services(found, services))
+    if found.in_maintenance:
+        return Headline("Maintenance", _services(found, services))
     if found.warned_nodes:
         return Headline("Warnings", "All services are passing, but some nodes are not.")
     title = "Warnings" if found.warning_findings else "Healthy"

@@ -7,7 +7,7 @@ from enum import IntEnum
 
 from pyconsul.types.messages import Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, NodeService
-from pyconsul.ui.filters import host_port, rank
+from pyconsul.ui.filters import check_state, host_port, rank
 
 PROXY = "connect-proxy"
 SERF = "serfHealth"
@@ -17,32 +17,49 @@ class Impact(IntEnum):
     """How badly a service is affected, worst first."""
 
     DOWN = 0
-    """Every instance is critical, so discovery returns none."""
+    """Every instance is critical or in maintenance, and at least one is critical."""
     DEGRADED = 1
     """Some instances are critical."""
     WARNING = 2
-    NONE = 3
+    MAINTENANCE = 3
+    """Some or all instances are in maintenance mode, and the others pass."""
+    NONE = 4
 
 
 def state_of(checks: Iterable[HealthCheck]) -> str:
-    """Return the worst status among the checks, or ``unknown`` if there are none."""
+    """Return the worst status among the checks, or ``unknown`` if there are none.
+
+    Maintenance mode overrides failures, because it is the time to stop a service.
+    """
     worst = "unknown"
     for check in checks:
-        status = check.status
-        if status == "passing":
+        if check.status == "passing":
             if worst == "unknown":
-                worst = status
-        elif status == "warning":
-            worst = status
-        else:
-            return "critical"
+                worst = "passing"
+        elif (state := check_state(check)) == "maintenance":
+            return state
+        elif worst != "critical":
+            worst = "warning" if state == "warning" else "critical"
     return worst
 
 
 def failing_checks(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
-    """Return the checks that do not pass, worst first."""
+    """Return the checks that do not pass: maintenance mode, and then the worst."""
     failing = [check for check in checks if check.status != "passing"]
-    return sorted(failing, key=lambda check: rank(check.status))
+    return sorted(
+        failing, key=lambda c: (check_state(c) != "maintenance", rank(c.status))
+    )
+
+
+def outside_maintenance(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
+    """Return the checks whose node and instance are not in maintenance mode."""
+    every = list(checks)
+    places = {(c.node, c.service_id) for c in every if check_state(c) == "maintenance"}
+    # A sidecar's alias check fails together with its instance.
+    places |= {(node, f"{service}-sidecar-proxy") for node, service in places}
+    return [
+        c for c in every if places.isdisjoint(((c.node, ""), (c.node, c.service_id)))
+    ]
 
 
 def proxied_id(service: NodeService) -> str:
@@ -100,10 +117,19 @@ class Service:
 
     @property
     def impact(self) -> Impact:
-        """Whether the service is down, is degraded or has only warnings."""
+        """How the states of the instances affect the service."""
         if self.state == "critical":
-            return Impact.DOWN if self.states[-1] == "critical" else Impact.DEGRADED
+            is_down = {*self.states} <= {"critical", "maintenance"}
+            return Impact.DOWN if is_down else Impact.DEGRADED
+        if self.state == "maintenance":
+            return Impact.MAINTENANCE
         return Impact.WARNING if self.state == "warning" else Impact.NONE
+
+    @property
+    def worst_checks(self) -> list[HealthCheck]:
+        """The checks of the instances that have the service's state."""
+        worst = (each for each in self.instances if each.state == self.state)
+        return [check for instance in worst for check in instance.checks]
 
     @property
     def tags(self) -> list[str]:

@@ -24,11 +24,12 @@ rect, .ring { fill: var(--card); stroke: var(--rule) } .ring { fill: none }
 path { fill: none; stroke: var(--soft) } path[class] { stroke: none }
 path.denied { stroke: var(--critical); stroke-dasharray: 3 3 }
 .critical { fill: var(--critical) } .warning { fill: var(--warning) }
-.passing { fill: var(--passing) } .unknown { fill: var(--unknown) }
+.passing { fill: var(--passing) } .unknown, .maintenance { fill: var(--unknown) }
 </style>"""
 _ICONS = {
     "critical": "M0 0l3 3-3 3 2 2 3-3 3 3 2-2-3-3 3-3-2-2-3 3-3-3z",
     "warning": "M5 -2l6 10h-12z",
+    "maintenance": "M1 -1h3v8h-3zm5 0h3v8h-3z",
     "passing": "M5 0a3 3 0 1 0 .01 0z",
     "unknown": "M0 2h10v2h-10z",
 }

@@ -133,6 +133,7 @@ async def read_timeline(
                 service=service,
                 limit=limit,
                 wants_now=True,
+                shows_maintenance=True,
             )
     except PermissionDeniedError:
         raise

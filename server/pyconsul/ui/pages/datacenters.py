@@ -14,6 +14,7 @@ from pyconsul.types.coordinates import Coord, DatacenterMap, estimate_rtt
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Row
 from pyconsul.types.operator import ReplicationStatus
+from pyconsul.ui.models.health import outside_maintenance
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.page import (
     OPTIONAL_READ_TIMEOUT_S,
@@ -116,8 +117,9 @@ async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
         return Datacenter(name, None, "The request timed out", None)
     except ConsulError as error:
         return Datacenter(name, None, str(error), None)
-    failing = {row.record.service_name or row.record.node for row in rows}
-    bad = frozenset(row.record.node for row in rows if not row.record.service_id)
+    checks = outside_maintenance(row.record for row in rows)
+    failing = {check.service_name or check.node for check in checks}
+    bad = frozenset(check.node for check in checks if not check.service_id)
     nothing: ReplicationStatus | None = None
     copies = await visit.read_or(
         nothing,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ from pyconsul.types.errors import NotFoundError
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
 from pyconsul.types.records import CheckServiceNode
-from pyconsul.ui.filters import rank
+from pyconsul.ui.filters import check_state, rank
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.health import Instance, proxied_id
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
@@ -49,10 +50,24 @@ async def show(visit: PageRequest) -> Outcome:
                 key=lambda check: (rank(check.status), not check.service_id),
             ),
             "proxied": proxied_id(record.service),
+            "maint": _maint_commands(instance),
             "ages": known,
         }
 
     return TemplateResponse("instance.html", make)
+
+
+def _maint_commands(instance: Instance) -> list[str]:
+    """Return the commands that end the instance's maintenance mode, or start it."""
+
+    def command(action: str, service_id: str) -> str:
+        flag = f" -service={shlex.quote(service_id)}" if service_id else ""
+        return f"pyconsul maint -{action}{flag}"
+
+    checks = (c for c in instance.checks if check_state(c) == "maintenance")
+    return [command("disable", check.service_id) for check in checks] or [
+        command("enable", instance.row.service.id)
+    ]
 
 
 def _find(rows: Sequence[Row], node: str, service_id: str) -> CheckServiceNode | None:

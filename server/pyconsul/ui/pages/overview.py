@@ -17,7 +17,7 @@ from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.cluster_problems import finding_rows, lost_servers
 from pyconsul.ui.models.failure_causes import causes
 from pyconsul.ui.models.headline import Problems, headline
-from pyconsul.ui.models.health import Impact, services, state_of
+from pyconsul.ui.models.health import Impact, outside_maintenance, services, state_of
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.models.recent_changes import fold_changes
 from pyconsul.ui.models.timeline import read_timeline
@@ -59,7 +59,9 @@ async def show(visit: PageRequest) -> Outcome:
         for service in by_name.values():
             by_impact[service.impact].append(service.name)
         findings = diagnosis and finding_rows(diagnosis)
-        of_nodes = [check for check in failing if not check.service_id]
+        of_nodes = [
+            check for check in outside_maintenance(failing) if not check.service_id
+        ]
         problems = Problems(
             no_leader=not visit.has_leader,
             down=len(by_impact[Impact.DOWN]),
@@ -71,12 +73,18 @@ async def show(visit: PageRequest) -> Outcome:
             critical_nodes=len({c.node for c in of_nodes if c.status != "warning"}),
             warned=len(by_impact[Impact.WARNING]),
             warned_nodes=len({c.node for c in of_nodes if c.status == "warning"}),
+            in_maintenance=len(by_impact[Impact.MAINTENANCE]),
             warning_findings=len(findings.prominent) if findings else 0,
         )
         return {
             "headline": headline(problems, len(by_name)),
             "services": by_name,
             "down": by_impact[Impact.DOWN],
+            "withdrawn": [
+                name
+                for name in by_impact[Impact.MAINTENANCE]
+                if by_name[name].states[-1] == "maintenance"
+            ],
             "degraded": by_impact[Impact.DEGRADED],
             "removed": removed,
             "halted": halted,

@@ -97,12 +97,12 @@ def _failing_row(service: Service, known: CheckAges) -> Mapping[str, Any]:
     It includes the node and output of the service's worst health check, and the time at
     which the failure began.
     """
-    check = failing_checks(service.checks)[0]
+    check = failing_checks(service.worst_checks)[0]
     return {
         "service": service,
         "where": check.node if check.service_id else f"node {check.node}",
         "says": check_summary(check),
-        "since": known.lasts(service.checks, service.state),
+        "since": known.lasts(service.worst_checks, service.state),
     }
 
 
