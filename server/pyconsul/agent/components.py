@@ -212,6 +212,7 @@ class Components:
         backend = server and partial(self._make_backend, server, caller)
         self._xds = XdsServer(config, agent, caller, tls, peers, backend)
         agent.xds_info = xds_info(config)
+        agent.stale_xds_inputs = self._xds.stale_inputs
         self._certificate: AutoEncryptClient | None = None
         if wants_certificate(config.raw):
             self._certificate = AutoEncryptClient(

@@ -226,3 +226,43 @@ def test_a_proxy_whose_token_is_denied(mesh):
     output = mesh.expect("db", "service:write on orphan", proxy="orphan")
     assert output.endswith("Failed checks: xds\n")
     assert mesh.token not in output
+
+
+def test_a_proxy_follows_the_agents_token_and_reports_stale_data(tmp_path):
+    with contextlib.ExitStack() as stack:
+        mesh = Mesh(stack, tmp_path, "north")
+        agent, mesh.token, mesh.ports = mesh.agent, ROOT, {"db": free_port()}
+        identities = [{"ServiceName": name} for name in ("web", "db")]
+
+        def install(**fields):
+            token = agent.put("/v1/acl/token", fields)
+            agent.put("/v1/agent/token/default", {"Token": token["SecretID"]})
+            return f"/v1/acl/token/{token['AccessorID']}"
+
+        mesh.allow("db")
+        first = install(ServiceIdentities=identities)
+        mesh.run("db")  # The test's requests have no token yet.
+        upstream = {"DestinationName": "db", "LocalBindPort": mesh.ports["db"]}
+        mesh.run("web", Upstreams=[upstream])
+        agent.management_token = ROOT
+
+        def expect_response(is_allowed):
+            attempt = partial(fetch, mesh.ports["db"], "/")
+            eventually(attempt, lambda result: ("db" in str(result)) == is_allowed)
+
+        expect_response(True)
+        second = install(ServiceIdentities=identities)
+        agent.request("DELETE", first)
+        mesh.allow("db", Action="deny")
+        expect_response(False)
+        mesh.allow("db")
+        mesh.expect("db", "[ok] data", status=0)
+        # A token that cannot register the services is not followed.
+        install()
+        mesh.allow("db", Action="deny")
+        expect_response(False)
+        mesh.allow("db")
+        mesh.expect("db", "[ok] data", status=0)
+        agent.request("DELETE", second)
+        output = mesh.expect("db", "[failure] data", "ACL not found")
+        assert output.endswith("Failed checks: data\n")

@@ -479,6 +479,13 @@ class Variables:
         return self.name
 
     @cached_property
+    def local_proxy(self):
+        body = {"Name": self.name, "Kind": "connect-proxy", "Port": 81}
+        body["Proxy"] = {"DestinationServiceName": self.name}
+        self._put("agent/service/register", body)
+        return self.name
+
+    @cached_property
     def node_check(self):
         body = {"Name": self.name, "TTL": "1h", "Status": "passing"}
         self._put("agent/check/register", body)

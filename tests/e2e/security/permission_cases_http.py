@@ -133,6 +133,7 @@ _AGENT = [
     Case("GET agent/metrics/certificates"),
     Case("GET agent/metrics/stream"),
     Case("GET agent/monitor"),
+    Case("GET agent/proxy-status/$local_proxy"),
     Case("PUT agent/reload", disruptive=True),
     Case("GET agent/self"),
     Case("GET agent/service/$service"),

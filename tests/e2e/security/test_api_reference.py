@@ -87,6 +87,7 @@ VARIABLES = {
     "OLD_KEY": installed_key,
     "PEER_ADDRESS": lambda records: "127.0.0.1:1",
     "POLICY_ID": lambda records: records.policy,
+    "PROXY_ID": lambda records: records.local_proxy,
     "PUBLIC_KEY_JSON": lambda records: json.dumps(
         JWT_CONFIG["JWTValidationPubKeys"][0]
     ),

@@ -261,3 +261,27 @@ def test_a_remote_alias_backs_off_after_three_failures() -> None:
     jumping_time.run(run)
     delays = [round(later - earlier) for earlier, later in pairwise(times)]
     assert delays == [1, 1, 1, 2, 4, 8, 16, 32, 60, 60]
+
+
+def test_a_remote_alias_restarts_its_query_with_a_changed_token() -> None:
+    asked: list[str] = []
+    tokens, on_change = ["old"], []
+
+    class Blocking:
+        def call(self, method: str, args: Any) -> asyncio.Future[Reply]:
+            asked.append(args.token)
+            return asyncio.get_running_loop().create_future()
+
+    async def run() -> None:
+        alias = RemoteAlias(
+            "a", "n2", "web", Blocking(), lambda *_: None, lambda: tokens[-1], on_change
+        )
+        alias.start()
+        for token in ("old", "new", "new"):
+            tokens.append(token)
+            on_change[0]()
+            await asyncio.sleep(1)
+        alias.stop()
+
+    jumping_time.run(run)
+    assert (asked, on_change) == (["old", "new"], [])

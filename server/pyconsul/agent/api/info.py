@@ -22,6 +22,7 @@ from pyconsul.agent.api.registrations import Done, subscribe
 from pyconsul.agent.cluster.client import acl_cache_settings
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
+from pyconsul.agent.local.default_token import DefaultTokenFollower
 from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.mesh.authorization import Authorization
@@ -37,6 +38,8 @@ from pyconsul.calls.acl_cache import ACL_CACHE_BYTES, CachingAclResolver
 from pyconsul.config.model import AgentConfig
 from pyconsul.http.routes.agent.members import member_dict
 from pyconsul.http.routing import StreamSink
+from pyconsul.lib.operations import ERROR_CHARS
+from pyconsul.lib.operations.redaction import hide_credentials, hide_uuids
 from pyconsul.mesh.intentions import Decision
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Member
@@ -92,12 +95,23 @@ class FullAgent(Agent):
         """A function that lists the expiry of certificates, which is set likewise."""
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
+        self.stale_xds_inputs: Callable[[str], dict[str, str]] = lambda _: {}
+        """Returns the xDS server's part of ``stale_proxy_data``."""
         self.leaves = LeafCertCache(caller, self.authorizer_in)
         self._remote_resolvers = BoundedDict[str, CachingAclResolver](ACL_CACHE_BYTES)
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller, process.resolver)
         self.tokens.on_change.append(self._share_tokens)
         self._share_tokens()
+        self._default_token = DefaultTokenFollower(
+            self.local,
+            self._store,
+            lambda: (self._configured_services, self._configured_checks),
+            self.get_authorizer,
+            self._use_changed_tokens,
+        )
+        self._follow_default_token()
+        self.tokens.on_change += [self._follow_default_token, self._use_changed_tokens]
         self.telemetry = Telemetry(
             telemetry_settings(config.raw, config.prometheus_retention)
         )
@@ -112,6 +126,17 @@ class FullAgent(Agent):
         self._process.delegate.set_replication_token(
             self.tokens.secret(Identity.REPLICATION)
         )
+
+    def _follow_default_token(self) -> None:
+        if self._default_token.use(self.tokens.secret(Identity.REQUEST)):
+            self._tasks.start(self._default_token.run())
+
+    def _use_changed_tokens(self) -> None:
+        """Move the blocking queries of proxies and alias checks to changed tokens."""
+        for service in self.services().values():
+            self.proxy_settings.use_token(service.id, self.service_read_token(service))
+        self.local.announce_tokens()
+        self.sync.request_full_sync()
 
     # -- status
 
@@ -256,6 +281,16 @@ class FullAgent(Agent):
         """Return the ACL token for reading the config entries of a service."""
         own = self.local.service_token(service.id)
         return self.tokens.secret(Identity.SERVICE_CONFIG, own)
+
+    def stale_proxy_data(self, service_id: str) -> dict[str, str]:
+        """Return the error of each type of a local proxy's data that is not updated."""
+        stale = self.stale_xds_inputs(service_id)
+        if error := self.proxy_settings.error(service_id):
+            stale["central-config"] = str(error)
+        return {
+            name: hide_uuids(hide_credentials(text))[:ERROR_CHARS]
+            for name, text in sorted(stale.items())
+        }
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback for changes to local services or their central

@@ -154,7 +154,8 @@ class LocalAlias:
 class RemoteAlias:
     """An alias check that watches another node's checks with a blocking query.
 
-    It reads with ``token``, the ACL token that the check was registered with.
+    It reads with ``token``, the ACL token that the check was registered with. The
+    callbacks in ``on_change`` must run when that token might have changed.
     """
 
     def __init__(
@@ -165,6 +166,7 @@ class RemoteAlias:
         caller: Caller,
         notify: Notify,
         token: Callable[[], str] = str,
+        on_change: list[Callable[[], None]] | None = None,
     ) -> None:
         self._own_id = own_id
         self._node = node
@@ -172,15 +174,27 @@ class RemoteAlias:
         self._caller = caller
         self._notify = notify
         self._token = token
+        self._used_token = ""
+        self._on_change = [] if on_change is None else on_change
         self._tasks = Tasks()
 
     def start(self) -> None:
         """Start watching the remote node."""
+        self._used_token = self._token()
+        self._on_change.append(self._follow_token)
         self._tasks.start(self._watch())
 
     def stop(self) -> None:
         """Stop watching the remote node."""
+        if self._follow_token in self._on_change:
+            self._on_change.remove(self._follow_token)
         self._tasks.cancel()
+
+    def _follow_token(self) -> None:
+        # The list of callbacks is copied, so this can run after ``stop``.
+        if self._token() != self._used_token and self._follow_token in self._on_change:
+            self.stop()
+            self.start()
 
     async def _watch(self) -> None:
         failures, backoff = 0, default_backoff()

@@ -91,7 +91,9 @@ class RunnerFactory:
                 check_id, service, self.local, notify, self.get_authorizer
             )
         token = partial(self.local.check_token, check_id)
-        return RemoteAlias(check_id, node, service, self.caller, notify, token)
+        return RemoteAlias(
+            check_id, node, service, self.caller, notify, token, self.local.on_change
+        )
 
 
 def make_probe(

@@ -207,6 +207,19 @@ class Persistence:
                 self._write("checks", stored.check.check_id, stored)
             yield stored
 
+    async def replace_token(
+        self, record: type[StoredService | StoredCheck], key: str, old: str, new: str
+    ) -> None:
+        """Change the token of a persisted service or check, if it is ``old``."""
+        kind = "services" if record is StoredService else "checks"
+        path = self._path(kind, key)
+        await asyncio.sleep(0)
+        while path in self._writing:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
+            if self._root and (stored := _read_record(path, record)).token == old:
+                self._write(kind, key, structs.replace(stored, token=new))
+
     def save_state(self, state: StoredState) -> None:
         """Persist the latest result of a TTL check."""
         self._write("checks/state", state.check_id, state)

@@ -215,6 +215,17 @@ class LocalState:
             if check_id in check_ids and entry.token == old:
                 entry.token = new
 
+    def users_of(self, token: str) -> tuple[list[str], list[str]]:
+        """Return the IDs of the services and of the checks that have this token."""
+        return (
+            [key for key, entry in self._services.items() if entry.token == token],
+            [key for key, entry in self._checks.items() if entry.token == token],
+        )
+
+    def announce_tokens(self) -> None:
+        """Notify the subscribers that the token of a service or check might differ."""
+        self._notify()
+
     def remove_service(self, service_id: str) -> bool:
         """Mark a service for removal from the catalog; return whether it existed.
 

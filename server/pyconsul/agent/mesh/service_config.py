@@ -41,6 +41,8 @@ class _Watch(msgspec.Struct, eq=False):
     """Completes on the first response, the first failure or a timeout."""
     config: ServiceConfig | None = None
     is_denied: bool = False
+    error: ConsulError | None = None
+    """Why the latest query failed, if it did."""
     task: Task[None] | None = None
 
 
@@ -96,6 +98,17 @@ class ProxySettings:
         watch = self._watches.get(service_id)
         return watch is not None and watch.config is None and not watch.is_denied
 
+    def error(self, service_id: str) -> ConsulError | None:
+        """Return the error of the last query for a proxy's central configuration."""
+        watch = self._watches.get(service_id)
+        return watch.error if watch is not None else None
+
+    def use_token(self, service_id: str, token: str) -> None:
+        """Restart a proxy's watch, if it has one with another token."""
+        watch = self._watches.get(service_id)
+        if watch is not None and watch.request.token != token:
+            self._start(service_id, replace(watch.request, token=token))
+
     def stop(self) -> None:
         """Stop all watches."""
         for service_id in list(self._watches):
@@ -106,18 +119,21 @@ class ProxySettings:
         if request is None:
             return None
         request = replace(request, datacenter=self._datacenter, token=token)
-        loop = asyncio.get_running_loop()
         old = self._watches.get(service.id)
         if old is not None and old.request == request:
-            old.last_used = loop.time()
+            old.last_used = asyncio.get_running_loop().time()
             return old
-        self._end(service.id)
+        return self._start(service.id, request)
+
+    def _start(self, service_id: str, request: ServiceConfigRequest) -> _Watch:
+        loop, old = asyncio.get_running_loop(), self._watches.get(service_id)
+        self._end(service_id)
         watch = _Watch(request, loop.time(), loop.create_future())
         if old is not None:  # use the old configuration until the response arrives
             watch.config = old.config
-        self._watches[service.id] = watch
+        self._watches[service_id] = watch
         loop.call_later(_FIRST_WAIT_S, succeed, watch.first, None)
-        watch.task = loop.create_task(self._run(service.id, watch))
+        watch.task = loop.create_task(self._run(service_id, watch))
         return watch
 
     def _end(self, service_id: str) -> None:
@@ -131,6 +147,7 @@ class ProxySettings:
         loop = asyncio.get_running_loop()
 
         def failed(error: ConsulError) -> None:
+            watch.error = error
             succeed(watch.first, None)
             if isinstance(error, PermissionDeniedError) and not watch.is_denied:
                 watch.is_denied = True
@@ -151,9 +168,10 @@ class ProxySettings:
             backoff=default_backoff(self._random),
             while_=lambda: loop.time() - watch.last_used < _UNUSED_S,
         ):
+            watch.error = None
+            succeed(watch.first, None)
             if reply.value != watch.config:
                 watch.config = reply.value
-                succeed(watch.first, None)
                 self._notify()
         self._watches.pop(service_id, None)
 

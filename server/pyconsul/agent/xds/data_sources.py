@@ -18,6 +18,7 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
@@ -33,12 +34,19 @@ from pyconsul.agent.xds.watches import (
     watch_system_roots,
 )
 from pyconsul.lib.tasks import Timer
-from pyconsul.mesh.envoy.inputs import Exposed, InputKey, InputUnavailableError, Proxy
+from pyconsul.mesh.envoy.inputs import (
+    Exposed,
+    InputDeniedError,
+    InputKey,
+    InputUnavailableError,
+    Proxy,
+)
 from pyconsul.mesh.proxy_keys import normalized, text
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import AclNotFoundError, ConsulError
 from pyconsul.types.mesh import IssuedCert, ServiceConfig
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import Locality, NodeService
+from pyconsul_support.redaction import SecretStr, hide_secrets
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.proxies import CatalogProxies
@@ -52,6 +60,8 @@ _WARNING_INTERVAL_S = 30.0
 During a server outage, all watches fail at the same time.
 """
 
+_ESSENTIAL = ("trust", "intentions")
+"""The inputs without which no change reaches a proxy's public listener."""
 _ANY = ("", "0.0.0.0", "::")
 """The wildcard bind addresses, which cannot be used to connect to a proxy."""
 
@@ -106,6 +116,16 @@ class ProxyAgent(Protocol):
         ...
 
 
+@hide_secrets
+class _Published(Struct, frozen=True):
+    """What a local proxy's settings were last built from, and when they expire."""
+
+    service: NodeService | None = None
+    central: ServiceConfig | None = None
+    token: SecretStr = ""
+    until: float = 0.0
+
+
 class DataSources:
     """Watches the data for Envoy configurations, such as CA roots and intentions.
 
@@ -136,10 +156,9 @@ class DataSources:
         self._leaves: dict[InputKey, IssuedCert] = {}
         self._warned_at = -inf
         self._changed_keys: dict[InputKey, None] = {}
-        self._proxies: dict[
-            str, tuple[NodeService | None, ServiceConfig | None, float]
-        ] = {}
-        """The last record, central configuration and refresh time, by proxy ID."""
+        self._failures: dict[InputKey, ConsulError] = {}
+        """The error of each input that Envoy has or needs, and that is not updated."""
+        self._proxies: dict[str, _Published] = {}
         self._refresh_timer = Timer()
         self._exposing: dict[str, str] = {}
         """The service whose checks each proxy exposes, by proxy ID."""
@@ -162,6 +181,7 @@ class DataSources:
                 self._tasks.pop(input_key).cancel()
                 self._leaves.pop(input_key, None)
                 self.known.pop(input_key, None)
+                self._failures.pop(input_key, None)
                 if input_key.what == "proxy":
                     self._drop_proxy(input_key.name)
 
@@ -226,9 +246,18 @@ class DataSources:
         as unavailable.
         """
         now = asyncio.get_running_loop().time()
-        if key not in self.known:
+        is_first = key not in self.known
+        if is_first:
             self.publish(key, InputUnavailableError(str(error)))
-        elif now - self._warned_at >= _WARNING_INTERVAL_S:
+        (value,) = self.known.get(key, (None,))
+        # An upstream that was never readable is missing, which is not being stale.
+        if (
+            not isinstance(value, InputUnavailableError)
+            or isinstance(error, AclNotFoundError)
+            or key.what in _ESSENTIAL
+        ):
+            self._failures[key] = error
+        if not is_first and now - self._warned_at >= _WARNING_INTERVAL_S:
             self._warned_at = now
             _log.warning(
                 "cannot update proxies, they keep their last configuration: "
@@ -236,11 +265,23 @@ class DataSources:
                 *(key.what, key.name, key.datacenter or self._datacenter, error),
             )
 
+    def stale_inputs(self, keys: Iterable[InputKey]) -> dict[str, str]:
+        """Return an error for each type of input in ``keys`` that is not updated."""
+        stale: dict[str, str] = {}
+        for key in keys:
+            (value,) = self.known.get(key, (None,))
+            if key in self._failures:
+                stale[key.what] = str(self._failures[key])
+            elif key.what == "leaf" and isinstance(value, InputDeniedError):
+                stale[key.what] = str(value)
+        return stale
+
     def publish(self, key: InputKey, value: Any) -> None:
         """Store a new value of data that Envoy configurations are built from.
 
         If the value for ``key`` has changed, the thread that serves xDS is notified.
         """
+        self._failures.pop(key, None)
         old = self.known.get(key)
         if key not in self._users or (old is not None and old[0] == value):
             return
@@ -264,7 +305,7 @@ class DataSources:
 
         Changes also trigger a refresh immediately.
         """
-        self._proxies[service_id] = (None, None, 0.0)
+        self._proxies[service_id] = _Published()
         while True:
             self._refresh_proxy(service_id)
             await asyncio.sleep(_REFRESH_S)
@@ -291,12 +332,15 @@ class DataSources:
         """
         agent, now = self._agent, asyncio.get_running_loop().time()
         service = agent.service(service_id)
-        before, central, until = self._proxies[service_id]
-        if service is None or (
-            service is before
+        if service is None:
+            return
+        last, token = self._proxies[service_id], agent.service_read_token(service)
+        if (
+            service is last.service
+            and token == last.token
             and service_id not in self._exposing  # its checks might have changed
-            and agent.proxy_settings.central_config(service_id) is central
-            and now < until
+            and agent.proxy_settings.central_config(service_id) is last.central
+            and now < last.until
         ):
             return
         configured = agent.configured(service)
@@ -309,10 +353,10 @@ class DataSources:
         central = agent.proxy_settings.central_config(service_id)
         # Refresh periodically, because an unused central config watch stops.
         until = now + self._random.uniform(_REFRESH_S / 2, _REFRESH_S)
-        self._proxies[service_id] = (service, central, until)
+        self._proxies[service_id] = _Published(service, central, token, until)
         data = Proxy(
             replace(configured, locality=configured.locality or self._locality),
-            agent.service_read_token(service),
+            token,
             self._checked(configured),
             has_central_config=central is not None,
         )

@@ -197,6 +197,12 @@ class XdsServer:
         )
         return thread
 
+    def stale_inputs(self, service_id: str) -> dict[str, str]:
+        """Return the error of each type of a local proxy's data that is not updated."""
+        if self._sources is None or self._thread is None:
+            return {}
+        return self._sources.stale_inputs(self._thread.inputs_of(service_id))
+
     async def stop(self) -> None:
         """Close all connections and stop the xDS thread."""
         await self._listener.stop()
@@ -264,6 +270,9 @@ class _Thread:
             self._loop.call_soon_threadsafe(self._end.set)
         if self._thread is not None:
             self._thread.join(_END_S)
+
+    def inputs_of(self, service_id: str) -> set[InputKey]:
+        return self._proxies.inputs_of(service_id) if self._proxies else set()
 
     def changed(self, keys: list[InputKey]) -> None:
         """Tell the xDS thread that the data identified by ``keys`` has changed.

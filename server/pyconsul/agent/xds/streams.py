@@ -129,6 +129,11 @@ class Proxies:
             return InputKey(_AGENTLESS, node.id, detail=(node.name,), token=token)
         return InputKey("proxy", node.id)
 
+    def inputs_of(self, service_id: str) -> set[InputKey]:
+        """Return the keys of a local proxy's data; any thread can call this."""
+        state = self._states.get(InputKey("proxy", service_id))
+        return state.keys if state else set()  # The set is replaced, never changed.
+
     def add(self, stream: Stream, key: InputKey) -> None:
         """Subscribe a stream to a proxy's configuration."""
         proxy = self._states.get(key)

@@ -86,7 +86,7 @@ def diagnose_proxy(state: ProxyState, now: datetime) -> Iterator[Finding]:
         yield Finding("ok", "xds", "Envoy is connected to its xDS server.")
     else:
         yield Finding(
-            "warning" if state.clusters else "failure",
+            "failure",
             "xds",
             "Envoy is not connected to its xDS server, so it gets no configuration, "
             "endpoints or certificates.",
@@ -107,6 +107,27 @@ def diagnose_proxy(state: ProxyState, now: datetime) -> Iterator[Finding]:
     yield from dict.fromkeys(problems) or [
         Finding("ok", "certificate", "The proxy's own certificates are valid.")
     ]
+
+
+def diagnose_freshness(stale: Mapping[str, str] | str) -> Finding:
+    """Check that the agent updates the proxy's data.
+
+    ``stale`` has the error for each type of stale data, or is the request's error.
+    """
+    if isinstance(stale, str):
+        message = f"Cannot tell whether the proxy's data is current: {stale}"
+        return Finding("unknown", "data", message)
+    if not stale:
+        return Finding("ok", "data", "The agent keeps the proxy's data up to date.")
+    cause = next(filter(None, stale.values()), "")
+    return Finding(
+        "failure",
+        "data",
+        f"The agent cannot update the proxy's data ({', '.join(stale)}), so Envoy "
+        f"uses a stale configuration{cause and ': '}{cause[:_QUOTED_MAX]}.",
+        "Check the token of the service's registration, and that the agent reaches "
+        "the servers. Run 'pyconsul doctor'.",
+    )
 
 
 def _validity(

@@ -150,6 +150,7 @@ class _DynamicRoutes(Struct, frozen=True):
 
 
 class _Node(Struct, frozen=True):
+    id: str = ""
     cluster: str = ""
 
 
@@ -310,6 +311,7 @@ class ProxyState(NamedTuple):
     leaves: frozenset[Certificate]
     roots: frozenset[Certificate]
     stats: dict[str, int]
+    proxy_id: str = ""
 
 
 def listener_id(listener: str) -> str:
@@ -347,6 +349,7 @@ def parse(responses: Mapping[str, bytes]) -> ProxyState:
     }
     return ProxyState(
         service=nodes[0].cluster,
+        proxy_id=nodes[0].id,
         upstreams=[item for each in listeners for item in _upstreams(each, tables)],
         clusters={
             item.cluster.name: _cluster(item.cluster, hosts, identity)

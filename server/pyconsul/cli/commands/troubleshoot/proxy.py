@@ -69,9 +69,9 @@ def _upstreams(flags: Flags) -> int:
 @command(
     "Usage: pyconsul troubleshoot proxy [options]\n\n"
     "  Explains why an Envoy proxy cannot reach an upstream, and what to do. It\n"
-    "  checks certificates, rejected configuration, instances and intentions, and\n"
-    "  sends no traffic to the upstream. The exit status is 2 if a check fails, and\n"
-    "  1 if the command cannot run.\n\n"
+    "  checks certificates, stale or rejected configuration, instances and\n"
+    "  intentions, and sends no traffic to the upstream. The exit status is 2 if a\n"
+    "  check fails, and 1 if the command cannot run.\n\n"
     "      $ pyconsul troubleshoot proxy -upstream-envoy-id=db",
     _ADMIN,
     Flag(
@@ -120,6 +120,9 @@ def _diagnose(flags: Flags) -> Iterator[Finding]:
     state = read_proxy(flags.text("envoy-admin-endpoint"))
     catalog = Catalog(client, state.service)
     yield from diagnosis.diagnose_proxy(state, datetime.now(UTC))
+    freshness = diagnosis.diagnose_freshness(catalog.stale_data(state.proxy_id))
+    if state.clusters or freshness.status == "failure":
+        yield freshness
     if not state.clusters:
         return  # The findings above say why Envoy has no configuration.
     upstreams = [

@@ -95,6 +95,15 @@ class _CatalogService(msgspec.Struct, rename="pascal"):
     service_proxy: _Proxy | None = None
 
 
+class _StaleData(msgspec.Struct, rename="pascal"):
+    data: str
+    error: str = ""
+
+
+class _ProxyStatus(msgspec.Struct, rename="pascal"):
+    stale: list[_StaleData]
+
+
 class Catalog:
     """Queries about the upstreams of the service ``source``.
 
@@ -115,6 +124,18 @@ class Catalog:
             )
             for target in targets
         }
+
+    def stale_data(self, proxy_id: str) -> dict[str, str] | str:
+        """Return the error of each type of data that the agent cannot update."""
+        path = f"/v1/agent/proxy-status/{proxy_id}"
+        try:
+            response = self._client.get(path, failing="HTTP API", absent_ok=True)
+            if response.status == 404:
+                return "this agent does not have the proxy, or does not report on it."
+            status = _decode(response.body, _ProxyStatus)
+        except CommandError as error:
+            return str(error)
+        return {item.data: item.error for item in status.stale}
 
     def owners(self, ip: str) -> dict[Target, Facts] | str:
         """Return the facts about the mesh services that have the address ``ip``."""

@@ -67,6 +67,10 @@ class AgentApi(Protocol):
         """Whether ACLs are enabled on this agent."""
         ...
 
+    def stale_proxy_data(self, service_id: str) -> dict[str, str]:
+        """Return the error of each type of a local proxy's data that is not updated."""
+        ...
+
     def services(self) -> Mapping[str, NodeService]:
         """Return the local services by id."""
         ...

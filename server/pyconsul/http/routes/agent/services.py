@@ -213,6 +213,22 @@ class _Services:
         header = f"X-Consul-Contenthash: {known}\r\n".encode()
         return json_response(request, fields, header)
 
+    def proxy_status(self, request: Request, authz: Authorizer) -> Response:
+        """Return the data of a local proxy that the agent cannot update."""
+        check_edition(request)
+        service = self._agent.service(request.argument)
+        if service is None or not service.kind:
+            raise NotFoundError(f"unknown proxy ID: {request.argument}")
+        require(authz.service_read(service.service))
+        # An error can name upstreams, which only the proxy's own token can list.
+        owner = service.proxy_config.destination_service_name or service.service
+        has_errors = authz.service_write(owner)
+        stale = [
+            {"Data": name, "Error": error if has_errors else ""}
+            for name, error in self._agent.stale_proxy_data(service.id).items()
+        ]
+        return json_response(request, {"Stale": stale})
+
     def register(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Add or replace a service."""
         check_edition(request)
@@ -381,6 +397,16 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         value.
     ?wait: The longest time to wait, such as `30s`.
     Example: /v1/agent/service/$SERVICE_ID
+    """
+    routes.add(
+        "agent/proxy-status/", GET=authorized(handlers.proxy_status), acl=SERVICE_READ
+    )
+    """
+    GET /v1/agent/proxy-status/{service_id}
+    Lists in `Stale` each type of a local proxy's data that the agent cannot update,
+    such as its intentions. `Error` is empty without `service:write` on the proxied
+    service.
+    Example: /v1/agent/proxy-status/$PROXY_ID
     """
     routes.add(
         "agent/service/register", PUT=authorized(handlers.register), acl=SERVICE_WRITE

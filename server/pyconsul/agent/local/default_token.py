@@ -1,0 +1,102 @@
+"""Move the registrations that were made with the default token to its successor.
+
+A registration keeps the token of its request, which is the default token if the request
+had none. It moves only if the new token can register it, because operators also replace
+a strong default token with a weak one, and then rely on the old token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
+from pyconsul.agent.local.state import LocalState
+from pyconsul.calls.acl_cache import UnresolvedAuthorizer
+from pyconsul.lib.operations import Operation
+from pyconsul.types.errors import ConsulError
+
+_RETRY_MAX_S = 30.0
+
+
+class DefaultTokenFollower:
+    """Follows the default token, except for the IDs in ``from_files``."""
+
+    def __init__(
+        self,
+        local: LocalState,
+        store: Persistence,
+        from_files: Callable[[], tuple[Container[str], Container[str]]],
+        resolve: Callable[[str], Authorizer | asyncio.Future[Authorizer]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._local, self._store, self._from_files = local, store, from_files
+        self._resolve, self._on_change = resolve, on_change
+        self._token = ""
+        self._earlier: set[str] = set()
+        """The earlier default tokens whose registrations wait for the move."""
+        self._is_running = False
+
+    def use(self, token: str) -> bool:
+        """Note the default token; return whether the caller must start ``run``."""
+        if self._token not in ("", token) and any(self._users(self._token)):
+            self._earlier.add(self._token)
+        self._token = token
+        self._earlier.discard(token)
+        must_start = bool(self._earlier) and not self._is_running
+        self._is_running |= must_start
+        return must_start
+
+    async def run(self) -> None:
+        """Move the registrations as soon as the servers have resolved the token."""
+        lookups = Operation("default-token", reveals="")
+        try:
+            while self._earlier and self._token:
+                new, authz = await lookups.retry(
+                    self._resolved, lambda failures: min(failures, _RETRY_MAX_S)
+                )
+                if new and new == self._token and self._earlier:
+                    await self._move(self._earlier.pop(), new, authz)
+        finally:
+            self._is_running = False
+
+    async def _resolved(self) -> tuple[str, Authorizer]:
+        token = self._token
+        result = self._resolve(token)
+        if isinstance(result, asyncio.Future):
+            result = await asyncio.shield(result)
+        if isinstance(result, UnresolvedAuthorizer):
+            raise ConsulError("no server has resolved the default token")
+        return token, result
+
+    def _users(self, token: str) -> tuple[set[str], set[str]]:
+        services, checks = self._local.users_of(token)
+        file_services, file_checks = self._from_files()
+        return (
+            {key for key in services if key not in file_services},
+            {key for key in checks if key not in file_checks},
+        )
+
+    async def _move(self, old: str, new: str, authz: Authorizer) -> None:
+        services, checks = self._users(old)
+        services = {key for key in services if self._can_register(authz, key)}
+        checks = {key for key in checks if self._can_register_check(authz, key)}
+        self._local.replace_token(services, checks, old, new)
+        self._on_change()
+        for kind, keys in ((StoredService, services), (StoredCheck, checks)):
+            for key in keys:
+                await self._store.replace_token(kind, key, old, new)
+
+    def _can_register(self, authz: Authorizer, service_id: str) -> bool:
+        service = self._local.service(service_id)
+        if service is None:
+            return False
+        proxied = service.proxy_config.destination_service_name or service.service
+        return authz.service_write(service.service) and authz.service_write(proxied)
+
+    def _can_register_check(self, authz: Authorizer, check_id: str) -> bool:
+        check = self._local.check(check_id)
+        if check is not None and check.service_id:
+            return self._can_register(authz, check.service_id)
+        return authz.node_write(self._local.options.node)

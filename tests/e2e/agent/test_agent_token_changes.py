@@ -1,0 +1,44 @@
+"""Registrations and their queries follow a change of the agent's tokens."""
+
+import json
+
+import pytest
+from foreign import eventually
+from running_agent import RunningAgent
+
+ROOT = "11111111-2222-3333-4444-555555555555"
+WEB = {"ServiceIdentities": [{"ServiceName": "web"}]}
+
+
+@pytest.fixture
+def agent(tmp_path):
+    tokens = {"initial_management": ROOT, "agent": ROOT}
+    acl = {"enabled": True, "default_policy": "deny", "tokens": tokens}
+    config = json.dumps({"acl": acl, "performance": {"raft_multiplier": 1}})
+    data = f"-data-dir={tmp_path}/data"
+    agent = RunningAgent(tmp_path, "-server", "-bootstrap", data, f"-hcl={config}")
+    agent.management_token = ROOT
+    agent.eventually("/v1/acl/token/self", bool)
+    yield agent
+    agent.stop()
+
+
+def install(agent, kind, fields):
+    secret = agent.put("/v1/acl/token", fields)["SecretID"]
+    agent.put(f"/v1/agent/token/{kind}", {"Token": secret})
+    return secret
+
+
+def test_a_registration_without_a_token_is_stored_with_the_new_one(agent, tmp_path):
+    def stored():
+        files = [*tmp_path.glob("data/services/[0-9a-f]*")]
+        files += filter(lambda path: path.is_file(), tmp_path.glob("data/checks/[!.]*"))
+        return [json.loads(path.read_text())["Token"] for path in files]
+
+    first = install(agent, "default", WEB)
+    agent.management_token = ""
+    agent.put("/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1h"}})
+    agent.management_token = ROOT
+    assert stored() == [first] * 2
+    second = install(agent, "default", WEB)
+    eventually(stored, lambda tokens: tokens == [second] * 2)
