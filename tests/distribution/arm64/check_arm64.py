@@ -5,6 +5,7 @@ import shutil
 import subprocess
 
 import pytest
+from standalone import zips
 from standalone.architectures import ARM64, of_binary
 from standalone.common import VERSION, regular_files
 
@@ -188,3 +189,17 @@ def test_the_rpm_is_installed_and_removed(host):
     rpm = "rpm --dbpath /var/lib/rpm --noplugins --nodeps"
     install, remove = f"{rpm} --install --ignorearch", f"{rpm} --erase pyconsul.aarch64"
     check_package(host, f"pyconsul-{VERSION}-1.aarch64.rpm", install, remove)
+
+
+def test_the_single_file_program_runs_an_agent(host):
+    add_arm_glibc(host)
+    (path,) = DIST.glob(f"consul/{zips.CONSUL.version(1)}/*_arm64.zip")
+    subprocess.run(["unzip", "-q", path, "-d", host.path(ARM)], check=True)
+    host.add_programs("curl")
+    host.run(f"""
+        {ARM}/consul agent -dev > agent.log 2>&1 &
+        pyconsul wait -timeout=300s
+        curl -fsL localhost:8500/ui/ | grep -F '</html>'
+        curl -fs localhost:8500/v1/agent/connect/ca/leaf/web | grep CertPEM
+        {ARM}/consul lock job true 2>&1 | fails grep .
+    """)
