@@ -108,6 +108,28 @@ def run(top, *parts):
     return done.stdout
 
 
+def test_replace_the_program_and_return_to_the_backup(tmp_path):
+    machine(tmp_path, 1, bootstrap=True, retry_join=[])
+    check, start, peers = steps("Replace the program")
+    [hand_back] = steps("Hand the data back to Consul")
+    start_consul, _ = steps("Roll back to Consul")
+    stop, ready = "kill $!; wait $! || true", "soon upgraded 1"
+    output = run(
+        tmp_path,
+        *("on 1", start_consul, ready, FILL, check, stop, start, "intact", peers),
+        *("soon shows discovery-chain/web 240.0.0.", stop),
+        "timeout 60 consul agent -config-dir=consul.d 2>&1 || true",
+        f"{hand_back.strip()} 2>&1 || true",
+        "mv consul/raft consul/raft.pyconsul",
+        "cp -a consul/raft.pyconsul/consul-backup consul/raft",
+        *(start_consul, ready, "intact"),
+    )
+    assert "The server will import consul/raft/raft.db" in output
+    assert "invalid database" in output
+    # Consul 1.7 has no virtual IPs, so pyconsul has assigned them by its own rules.
+    assert "Consul would change the virtual IPs of web" in output
+
+
 def test_server_by_server_and_back(tmp_path):
     machine(tmp_path, 1, bootstrap=True)
     machine(tmp_path, 2)
