@@ -82,6 +82,8 @@ def save(http, page, path):
         ({"HTTP": {"PathPrefix": "/a b", "Methods": ["GET"]}}, {}, 303),
         ({"HTTP": {"PathPrefix": "/admin"}}, {"JWT": JWT}, 303),
         (None, {"JWT": JWT}, 303),
+        (None, {"Meta": {"owner": "shop"}}, 303),
+        ({"HTTP": {"PathPrefix": "/admin"}}, {"Meta": {"owner": "shop"}}, 303),
         ({"HTTP": {"PathPrefix": "/admin"}, "JWT": JWT}, {}, 409),
         ({"HTTP": {"PathRegex": "/a\n"}}, {}, 409),
         ({"HTTP": {"Header": [{"Name": "a", "Exact": "b "}]}}, {}, 409),

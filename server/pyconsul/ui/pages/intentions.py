@@ -128,7 +128,8 @@ async def _unfit(visit: PageRequest, rule: Intention | None) -> str:
     """Return why the form cannot save an intention, or ``""``."""
     if rule is None:
         return ""
-    if rule.meta:
+    # Only a legacy intention has its own metadata. Saving keeps the config entry's.
+    if rule.id and rule.meta:
         return refusal(["metadata"], "pyconsul intention create -replace")
     if not rule.permissions:
         return ""
