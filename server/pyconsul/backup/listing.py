@@ -8,6 +8,7 @@ silently, and ``-latest`` would select an old archive.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
@@ -22,6 +23,10 @@ PAGE_BYTES_MAX = Limit(32 * 1024 * 1024, "backup_listing_bytes")
 """Size of one page of a bucket's listing; the listing fails."""
 _TIMEOUT = httpx.Timeout(120.0, connect=5.0)
 _ATTEMPTS = 3
+_CONTROL = re.compile(
+    rb"[\x01-\x08\x0b\x0c\x0e-\x1f]|&#(?:x0*1?[\da-fA-F]|0*(?:[12]?\d|3[01]));"
+)
+_KEY = re.compile(rb"<(?:Key|Prefix)>[^<]*")
 
 
 class Endpoint(NamedTuple):
@@ -99,6 +104,8 @@ async def _fetch(
 
 def parse_page(body: bytes) -> Page:
     """Decode a page of a listing; raise ValueError unless it is complete and valid."""
+    # An unrelated key can contain control characters, which XML 1.0 forbids.
+    body = _KEY.sub(lambda key: _CONTROL.sub(b"&#xFFFD;", key[0]), body)
     try:
         # The parser loads no external entities, and expat limits their expansion.
         root = ElementTree.fromstring(body.lstrip())

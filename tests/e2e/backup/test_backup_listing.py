@@ -53,3 +53,11 @@ def test_a_bad_listing_is_an_error(kind, gcs):
 def test_a_complete_listing_needs_no_optional_field(kind, gcs):
     assert names(kind, gcs, listing("")) == []
     assert names(kind, gcs, listing(OBJECT)) == ["consul-1.snap"]
+
+
+@pytest.mark.parametrize("control", ["&#x1;", "&#x1B;", "&#27;", "\x1b"])
+def test_an_unrelated_key_can_contain_a_control_character(gcs, control):
+    other = OBJECT.replace("consul-1.snap", f"notes{control}")
+    directory = f"<CommonPrefixes><Prefix>{control}/</Prefix></CommonPrefixes>"
+    found = names("s3", gcs, listing(OBJECT + other + directory))
+    assert found == ["consul-1.snap", "notes\ufffd"]
