@@ -73,6 +73,14 @@ class Member(psutil.Process):
         return any(map(is_shell, self.arguments[:1]))
 
     @property
+    def session_id(self) -> int:
+        """The ID of the process's session, or 0 if it is unknown."""
+        if sys.platform != "win32":
+            with suppress(OSError):
+                return os.getsid(self.pid)
+        return 0
+
+    @property
     def parent_pid(self) -> int:
         """The parent's PID, or 0 if the process has exited."""
         with suppress(psutil.Error):

@@ -106,6 +106,19 @@ def test_an_application_in_the_session_of_runuser_is_stopped(scene, capfd):
     assert scene.events == ["started", "drained"] * 2
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="runuser needs root")
+def test_a_process_in_its_own_session_outlives_runuser(scene):
+    script = "setsid sh -c 'echo $$; exec sleep 120' & sleep 120; echo continued"
+    with open(scene.folder / "events", "a") as events:
+        process = scene.run("envconsul", "-prefix=app", *NOBODY, script, stdout=events)
+    until("the helper", lambda: scene.events, 60)
+    helper = psutil.Process(int(scene.events[0]))
+    process.terminate()
+    process.wait(60)
+    assert is_alive(helper)
+    helper.kill()
+
+
 @pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed")
 def test_ctrl_c_reaches_the_application_behind_a_launcher_once(scene):
     add_launcher_files(scene)

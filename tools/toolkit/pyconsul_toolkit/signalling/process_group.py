@@ -101,9 +101,12 @@ class ProcessGroup:
     def _children(self, parent: Member) -> list[Member]:
         members = self.members()
         launcher = launcher_of(parent.arguments) if self._follows_launchers else None
-        if parent in self._detached or (launcher and launcher.detaches):
+        detaches = launcher is not None and launcher.detaches
+        if detaches or parent in self._detached:
             found = map(process_tree.find, process_tree.children_of([parent]))
             outside = [m for m in found if m and m.is_alive and m not in members]
+            if not detaches:  # A script uses setsid to let a process outlive it.
+                outside = [m for m in outside if m.session_id == parent.session_id]
             self._detached.update(outside)
             members += outside
         return [each for each in members if each.parent_pid == parent.pid]
