@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import tempfile
 from contextlib import suppress
 
 import pytest
@@ -11,6 +12,7 @@ from template_process import run, starter, until
 
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
+from pyconsul_support.platform.mounts import is_temporary
 
 MARKERS = ".local/state/pyconsul/pending-commands/*"
 
@@ -95,6 +97,32 @@ def test_a_failed_command_needs_no_lasting_home(
         (tmp_path / "repaired").touch()
     assert (tmp_path / "runs").read_text() == "d/out\n" * 2
     assert os.listdir(tmp_path / "d") == ["out"]
+
+
+def test_a_command_sees_only_outputs_if_the_home_lasts(start, configure, tmp_path):
+    (tmp_path / "d").mkdir()
+    fill_attributes(tmp_path / "d")
+    # A test's home can be temporary, so the tool is told that it is on a disk.
+    (tmp_path / "sitecustomize.py").write_text(
+        "from pyconsul_support.platform import mounts\n"
+        "mounts.is_temporary = lambda _: False\n"
+    )
+    variables = {"PYTHONPATH": str(tmp_path)} if is_temporary(tmp_path) else {}
+    configure("ls -A d >> runs; test $(wc -l < runs) -ge 3")
+    assert start("-once", "-config=c.json", **variables).process.wait(60) == 14
+    start("-config=c.json", **variables)
+    until("the retry", lambda: (tmp_path / "runs").read_text().count("\n") >= 3)
+    assert (tmp_path / "runs").read_text() == "out\n" * 3
+
+
+def test_an_interrupted_command_needs_no_lasting_home(start, configure, tmp_path):
+    (tmp_path / "d").mkdir()
+    fill_attributes(tmp_path / "d")
+    configure("printf x >> runs; kill -9 $PPID")
+    for _ in range(2):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as home:
+            start("-once", "-config=c.json", HOME=home).process.wait(60)
+    assert (tmp_path / "runs").read_text() == "xx"
 
 
 def fill_attributes(directory):

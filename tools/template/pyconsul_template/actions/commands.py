@@ -240,10 +240,14 @@ class Commands:
                 # Otherwise, a command that restarts the tool would run forever.
                 for change in due.changes:
                     pending_marker.remove(change.plan)
+            for change in due.files.values():
+                pending_marker.hide(change.plan)
             await self._execute(command, due)
         except CommandError as error:
-            for change in due.changes if command not in self.errors else ():
-                pending_marker.create(change.plan, logging.WARNING)
+            level = logging.DEBUG if command in self.errors else logging.WARNING
+            for change in due.files.values():
+                # A rollback runs the command again, and then removes the marker.
+                pending_marker.create(change.plan, level, has_failed=not due.rolls_back)
             self.errors[command] = str(error)
             self.failures += 1
             due.failures += 1

@@ -6,7 +6,8 @@ therefore stored in two places, either of which can be missing or temporary:
 
 - The state directory has an empty file.
 - The output's directory has an extended attribute. If its file system rejects that, it
-  has a hidden, empty subdirectory, which programs that load every file skip.
+  has a hidden, empty subdirectory. Some programs also try to load that, so it is absent
+  during the command if the state directory is likely to last.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from pyconsul_support.platform import attributes
+from pyconsul_support.platform import attributes, mounts
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
 from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
 
@@ -48,6 +49,12 @@ class _Marker:
             return False
         return True
 
+    def has_lasting_state_file(self) -> bool:
+        """Return whether the state directory has the marker, and is likely to last."""
+        if (path := self.state_file) is None or not os.path.lexists(path):
+            return False
+        return not mounts.is_temporary(path.parent)
+
 
 def _digest(name: str) -> str:
     return hashlib.sha256(os.fsencode(name)).hexdigest()
@@ -61,7 +68,9 @@ def _marker(plan: TemplatePlan) -> _Marker | None:
     return _Marker(plan.target.path.parent, plan.target.path.name)
 
 
-def create(plan: TemplatePlan, level: int = logging.DEBUG) -> None:
+def create(
+    plan: TemplatePlan, level: int = logging.DEBUG, *, has_failed: bool = False
+) -> None:
     """Record that the command of ``plan`` must run; log a failure at ``level``."""
     if (marker := _marker(plan)) is None:
         return
@@ -71,12 +80,21 @@ def create(plan: TemplatePlan, level: int = logging.DEBUG) -> None:
     # On Linux, a home directory might be a container's, which does not last.
     if is_stored and (is_assigned(os.environ) or not attributes.ARE_SUPPORTED):
         return
+    if not has_failed and marker.has_lasting_state_file():
+        return
     try:
         marker.subdirectory.mkdir(exist_ok=True)
     except OSError as error:
         if not is_stored:
             text = "a restart would forget the pending command: %s; set STATE_DIRECTORY"
             log.log(level, text, error)
+
+
+def hide(plan: TemplatePlan) -> None:
+    """Remove the subdirectory before a retry, if the state directory is enough."""
+    if (marker := _marker(plan)) and marker.has_lasting_state_file():
+        with suppress(OSError):
+            marker.subdirectory.rmdir()
 
 
 def resume(plan: TemplatePlan) -> bool:
