@@ -25,17 +25,45 @@ JOIN_S = 10.0
 """Seconds for which a process waits while the last one deregisters the service."""
 
 
-def is_replaceable_worker() -> bool:
-    """Return whether a parent, such as gunicorn or uWSGI, can replace this process."""
-    uwsgi: Any = sys.modules.get("uwsgi")
-    if hasattr(uwsgi, "masterpid"):
-        return uwsgi.masterpid() not in (0, os.getpid())
+def _gunicorn_worker() -> Any:
+    """Return gunicorn's object for this process, or ``None`` outside a worker."""
     if workers := sys.modules.get("gunicorn.workers.base"):
         # Only the signal handlers tell a gunicorn worker from its master.
         handlers = map(signal.getsignal, signal.valid_signals())
         owners = (getattr(handler, "__self__", None) for handler in handlers)
-        if any(isinstance(owner, workers.Worker) for owner in owners):
-            return True
+        return next((each for each in owners if isinstance(each, workers.Worker)), None)
+    return None
+
+
+def _link(path: str) -> str:
+    with suppress(OSError):
+        return os.readlink(path)
+    return ""
+
+
+def master_listeners() -> dict[str, str]:
+    """Return the sockets of gunicorn's master by path, if they are visible."""
+    found: dict[str, str] = {}
+    worker = _gunicorn_worker()
+    for socket in getattr(worker, "sockets", ()):
+        with suppress(OSError, AttributeError):  # The worker has closed the socket.
+            path = f"/proc/{worker.ppid}/fd/{socket.fileno()}"
+            if os.readlink(path) == _link(f"/proc/self/fd/{socket.fileno()}"):
+                found[path] = _link(path)
+    return found
+
+
+def is_replaceable_worker(listeners: dict[str, str] | None = None) -> bool:
+    """Return whether a parent, such as gunicorn or uWSGI, can replace this process.
+
+    ``listeners`` is an earlier result of ``master_listeners``.
+    """
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if hasattr(uwsgi, "masterpid"):
+        return uwsgi.masterpid() not in (0, os.getpid())
+    if _gunicorn_worker() is not None:
+        # A master that is shutting down closes its sockets before it stops its workers.
+        return not listeners or any(_link(p) == s for p, s in listeners.items())
     multiprocessing: Any = sys.modules.get("multiprocessing")
     return multiprocessing is not None and multiprocessing.parent_process() is not None
 

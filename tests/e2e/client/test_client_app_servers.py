@@ -123,4 +123,7 @@ def test_the_application_works(secured, name, tmp_path, capfd):
             assert f"_service_maintenance:{name}" in secured.get("/v1/agent/checks")
             secured.put(f"/v1/agent/service/maintenance/{name}?enable=false")
             eventually(lambda: secured.get(passing))
+        if name == "gunicorn-gevent" and sys.platform == "linux":
+            # A shutdown still deregisters the service, so a restart ends this mode.
+            secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
     assert "Traceback" not in "".join(capfd.readouterr())
