@@ -91,3 +91,65 @@ def test_the_timeout_holds_when_the_agent_never_responds(run):
         address = f"-http-addr=127.0.0.1:{server.getsockname()[1]}"
         status, _, error = run("wait", address, "-timeout=100ms")
     assert (status, error) == (1, "Not ready after 0.1s: the agent does not respond\n")
+
+
+def node_b(agent, services=("web", "db"), addresses=True, **statuses):
+    """Describe the node b. The name of a check is that of its service."""
+    node = {"TaggedAddresses": {"lan": "127.0.0.2"} if addresses else None}
+    instances = {f"{name}-1": {"Service": name} for name in services}
+    agent.answer("GET /v1/catalog/node/b", {"Node": node, "Services": instances})
+    statuses = dict.fromkeys(("serfHealth", *services), "passing") | statuses
+    checks = [
+        {"CheckID": name, "Status": status, "ServiceName": name * (name in services)}
+        for name, status in statuses.items()
+        if status
+    ]
+    agent.answer("GET /v1/health/node/b", checks)
+
+
+@pytest.mark.usefixtures("timeout_after_one_round")
+@pytest.mark.parametrize(
+    ("state", "flags", "text"),
+    [
+        ({"db": "critical"}, [], "the check db on the node b is critical"),
+        ({"web": "warning"}, ["-service=WEB"], "web on the node b is warning"),
+        ({"_node_maintenance": "critical"}, ["-service=web"], "_node_maintenance"),
+        ({"services": ["db"]}, ["-service=web"], "b has no instance of web"),
+        ({"services": [], "addresses": False}, [], "has not synced its services"),
+        (None, [], "the node b is not in the catalog"),
+    ],
+)
+def test_another_nodes_instance_does_not_count(ready, run, state, flags, text):
+    ready.answer("GET /v1/catalog/node/b", b"null")
+    if state:
+        node_b(ready, **state)
+    status, _, error = run("wait", "-node=b", *flags)
+    assert status == 1
+    assert text in error
+
+
+@pytest.mark.parametrize(
+    ("state", "flags"),
+    [
+        ({}, []),
+        ({"db": "critical"}, ["-service=web"]),
+        ({"serfHealth": None, "addresses": False}, []),  # An external node
+    ],
+)
+def test_a_node_passes(ready, run, monkeypatch, state, flags):
+    node_b(ready, **state)
+    monkeypatch.setattr(wait, "time", SimpleNamespace(sleep=lambda _: None))
+    assert run("wait", "-node=b", *flags) == (0, "", "")
+
+
+def test_a_node_that_passes_in_the_middle_of_a_sync_is_awaited(ready, run, monkeypatch):
+    node_b(ready, services=["db"])
+    later = [{"web": "critical"}, {}, {}]
+    clock = SimpleNamespace(sleep=lambda _: node_b(ready, **later.pop(0)))
+    monkeypatch.setattr(wait, "time", clock)
+    assert run("wait", "-node=b") == (0, "", "")
+    assert not later
+
+
+def test_an_empty_node_name_is_rejected(run):
+    assert run("wait", "-node=") == (1, "", "-node must not be empty\n")

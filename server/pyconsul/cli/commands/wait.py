@@ -6,13 +6,15 @@ import threading
 import time
 from typing import cast
 
-from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, require_arguments
 from pyconsul.cli.errors import CommandError
-from pyconsul_client.commandline import DURATION, SERVICE, UINT, Flag, Flags
+from pyconsul_client.commandline import DURATION, NODE, SERVICE, UINT, Flag, Flags
 
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 0.5
+_CONFIRMATION_S = 0.5
+"""An agent syncs its services and checks one by one, so a node can pass by accident."""
 
 
 class _Readiness:
@@ -43,12 +45,54 @@ class _Readiness:
             self._check_registration()
         if wanted := self._flags.number("nodes"):
             self._check_nodes(wanted)
-        for service in self._flags.many("service"):
-            path, failing = f"/v1/health/service/{service}", f"cannot read {service}"
-            if not self._client.get(path, {"passing": ""}, failing=failing).records():
+        services = self._flags.many("service")
+        if node := self._flags.text("node"):
+            self._check_node(node, set(services))
+            self.obstacle = CommandError(
+                f"the node {node} has only just started to pass"
+            )
+            time.sleep(_CONFIRMATION_S)
+            self._check_node(node, set(services))
+        else:
+            for service in services:
+                self._check_service(service)
+
+    def _check_service(self, service: str) -> None:
+        path, failing = f"/v1/health/service/{service}", f"cannot read {service}"
+        if not self._client.get(path, {"passing": ""}, failing=failing).records():
+            raise CommandError(
+                f"the service {service} has no passing instance that the token can read"
+            )
+
+    def _check_node(self, node: str, wanted: set[str]) -> None:
+        """Require the node and the ``wanted`` services, or all of them, to pass."""
+        failing = f"cannot read the node {node}"
+        found = self._client.get(f"/v1/catalog/node/{node}", failing=failing).record()
+        if not found:
+            raise CommandError(
+                f"the node {node} is not in the catalog, or the token cannot read it"
+            )
+        checks = self._client.get(f"/v1/health/node/{node}", failing=failing).records()
+        # The leader adds a member that has joined without its addresses and services.
+        has_agent = any(check.get("CheckID") == "serfHealth" for check in checks)
+        if has_agent and not cast("Record", found["Node"]).get("TaggedAddresses"):
+            raise CommandError(
+                f"the agent of {node} has not synced its services to the catalog",
+                "If this lasts, check that its agent token has node:write.",
+            )
+        services = cast("dict[str, Record]", found.get("Services") or {}).values()
+        names = {str(service.get("Service")).lower() for service in services}
+        if missing := sorted(name for name in wanted if name.lower() not in names):
+            raise CommandError(
+                f"the node {node} has no instance of {missing[0]} that the token "
+                "can read"
+            )
+        relevant = {"", *(name.lower() for name in wanted)}
+        for check in checks:
+            service, status = str(check.get("ServiceName") or ""), check.get("Status")
+            if status != "passing" and (not wanted or service.lower() in relevant):
                 raise CommandError(
-                    f"the service {service} has no passing instance that the token "
-                    "can read"
+                    f"the check {check.get('CheckID')} on the node {node} is {status}"
                 )
 
     def _check_leader(self) -> None:
@@ -96,7 +140,16 @@ class _Readiness:
     "  cannot read the agent and its node. The command prints nothing on success. On\n"
     "  timeout, it prints what is not ready and exits with status 1.\n\n"
     "      $ pyconsul agent -dev > agent.log &\n"
-    "      $ pyconsul wait",
+    "      $ pyconsul wait\n\n"
+    "  In a rolling restart, wait for each node before you stop the next one:\n\n"
+    "      $ pyconsul wait -node=web-1 -service=web -timeout=5m",
+    Flag(
+        "node",
+        "Also wait until this node's checks, and those of all its services that the "
+        "token can read, are passing. With -service, wait for only those services on "
+        "this node. Name the services that register themselves after they start.",
+        NODE,
+    ),
     Flag("nodes", "Also wait until this many nodes are alive in the catalog.", UINT),
     Flag(
         "service",
@@ -112,6 +165,8 @@ def _wait(flags: Flags) -> int:
     timeout = flags.seconds("timeout")
     if timeout < 0:
         raise CommandError("-timeout must not be negative")
+    if "node" in flags.given and not flags.text("node"):
+        raise CommandError("-node must not be empty")
     if "" in flags.many("service"):
         raise CommandError("-service must not be empty")
     readiness, stop = _Readiness(flags), threading.Event()
