@@ -89,8 +89,11 @@ class Model:
         kept = [one for one in self.servers[dc] if one not in removed]
         for name in (self.config(dc, one) for one in added):
             assert "bootstrap_expect" not in self.read(name)
-            if not kept:
-                self.own_joins[name] = set(removed)
+            recovery = (self.root / name).with_name("recovery.hcl")
+            if kept:
+                assert not recovery.exists()
+            else:
+                assert hcl.loads(recovery.read_text()) == {"retry_join": removed}
         for one in removed:
             name = self.config(dc, one)
             shutil.rmtree((self.root / name).parent)

@@ -249,6 +249,17 @@ def grpc_config(cluster: Cluster, address: str) -> Files:
     return {"grpc.hcl": _joined(lines)} if cluster.grpc_tls else {}
 
 
+def recovery_config(removed: Sequence[str]) -> bytes:
+    """Return the file with which a new server joins the servers that it replaces."""
+    return _joined(
+        [
+            "# This server copies the data from the servers that it replaces.",
+            "# Do not start it with this file if you want to restore a snapshot.",
+            f"retry_join = {json.dumps(removed)}",
+        ]
+    )
+
+
 def client_config(cluster: Cluster) -> bytes:
     """Return the HCL configuration file that all client agents share."""
     head = (

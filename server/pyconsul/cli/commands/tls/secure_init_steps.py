@@ -18,6 +18,7 @@ from .secure_init_directory import Directory
 from .secure_init_files import CA, KEEP, Cluster
 
 _CONFIG = "pyconsul.hcl"
+_RECOVERY = "recovery.hcl"
 _CA_KEY = "tls/ca-key.pem"
 _CA_DAYS = 3650
 _REPLICATION_RULES = (
@@ -92,8 +93,7 @@ class Steps:
                 f"Cannot remove all servers of {cluster.datacenter}. To replace them, "
                 "also specify the new addresses."
             )
-        # If all servers are replaced, the new ones must get the data from the old ones.
-        cluster.servers[:] = [*(kept or old), *added]
+        cluster.servers[:] = [*kept, *added]
         cluster.founders[:] = [one for one in cluster.founders if one not in added]
         if added:
             say(
@@ -103,7 +103,8 @@ class Steps:
             self._create_servers(cluster, added)
             for address in old:
                 self._stop_bootstrapping(cluster, address)
-        cluster.servers[:] = [*kept, *added]
+            if not kept:
+                self._recover_from(old, cluster)
         if cluster.servers:
             for folder in (cluster.client_folder, *map(cluster.server_folder, kept)):
                 self._update_joins(folder, "retry_join", cluster, added, removed)
@@ -236,6 +237,20 @@ class Steps:
             say("  and on each machine:")
             say("  chown -R pyconsul: /etc/pyconsul && systemctl restart pyconsul")
             say("  systemctl enable pyconsul")
+
+    def _recover_from(self, removed: Sequence[str], cluster: Cluster) -> None:
+        """Let servers that replace all others get the data from the removed ones.
+
+        The guide for a restore overwrites this file. Otherwise a rehearsal would join
+        the running cluster, and restore its snapshot there.
+        """
+        for folder in map(cluster.server_folder, cluster.servers):
+            self.directory.create(folder, {_RECOVERY: files.recovery_config(removed)})
+        self.directory.say(
+            f"No old server remains, so {_RECOVERY} makes the new servers join "
+            f"{', '.join(removed)} and copy the data. Delete that file once the old "
+            "servers have left, or before you start servers to restore a snapshot."
+        )
 
     def _replication_token(self) -> str:
         # Only the running cluster can create it, and this command works offline.
