@@ -5,7 +5,7 @@ import re
 from typed_docs import blocks
 
 PAGE = "docs/how-to/tools/template.md"
-COMMAND = "systemctl reload-or-restart haproxy"
+COMMAND = "systemctl try-reload-or-restart haproxy"
 
 
 def section(heading):

@@ -43,7 +43,7 @@ def test_the_first_cluster_runs_every_tool(tmp_path):
 
 @soak_only()
 def test_a_host_moves_to_the_renamed_datacenter(tmp_path):
-    generate, copy = script(blocks("docs/how-to/operate/rename-datacenter.md"))
+    generate, copy, _ = script(blocks("docs/how-to/operate/rename-datacenter.md"))
     text = f"""
         start() {{
             pyconsul agent -config-dir=host -data-dir=data -bind=127.0.0.1 >> host.log &

@@ -113,7 +113,7 @@ def test_the_manual_lists_denied_requests(cluster, directory):
     agent.wait_for("/v1/status/leader", lambda _: results(directory, "jq"))
     ((_, command),) = blocks("docs/how-to/secure/audit-log.md", "Search the log")
     done = subprocess.run(
-        ["sh", "-c", command.replace("/var/log/consul/", "")],
+        ["sh", "-c", command.replace("/var/log/pyconsul/", "")],
         cwd=directory,
         capture_output=True,
         text=True,

@@ -159,7 +159,7 @@ def test_the_guide_leads_to_a_running_haproxy(agent, start, tmp_path):
             "bind :80": f"bind 127.0.0.1:{free_port()}",
             ":8800": f":{status}",
             "haproxy -c": f"{HAPROXY} -c",
-            "systemctl reload-or-restart haproxy": "touch reloaded",
+            "systemctl try-reload-or-restart haproxy": "touch reloaded",
         }.items():
             text = text.replace(old, new)
         return unprivileged(text)

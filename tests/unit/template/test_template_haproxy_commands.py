@@ -15,6 +15,7 @@ from pyconsul_template.settings.commands import parse_command
     ("command", "expected"),
     [
         ("systemctl reload-or-restart haproxy", "reload"),
+        ("systemctl try-reload-or-restart haproxy", "reload"),
         ("sudo -n /bin/systemctl --no-block reload haproxy.service || true", "reload"),
         ("haproxy -c -q -f a 2>&1 && service haproxy reload", "reload"),
         ("haproxy -D -f a $(test -s p && echo -sf $(cat p))", "reload"),
