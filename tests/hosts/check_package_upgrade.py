@@ -43,8 +43,8 @@ def test_a_rolling_upgrade_changes_no_directory_and_no_sandbox(dc, package):
     before = dc.node_ids(), dc.on_each(SANDBOX + DATA_DIR)
     assert "ProtectSystem=strict" in before[1]["s1"]
 
-    dc.run("rm pyconsul_*.deb")
-    dc.admin.upload(package)
+    dc.use_package(package)
+    dc.run("dpkg -i pyconsul_*.deb")
     dc.run(*maintenance("Upgrade the package"))
 
     dc.on_each(f"journalctl -u pyconsul | grep 'pyconsul: version={__version__}'")
@@ -73,6 +73,33 @@ def test_the_next_upgrade_does_not_restore_a_removed_sandbox(dc, package):
     host.upload(package)
     host.run(systemd("The strict sandbox")[1] + "dpkg -i pyconsul_*.deb")
     assert "ProtectSystem=no" in host.run(SANDBOX)
+
+
+def test_a_rollback_and_another_upgrade_keep_the_units_and_the_data(dc, package):
+    """Continues with the moved data of s1, and without a sandbox on c2."""
+    client = dc.hosts["c2"]
+    settings = 'prefix { path = "app" } exec { command = "sleep 900" }'
+    client.write("/etc/envconsul/nobody.hcl", settings)
+    token = dc.run("cat shops/keep/management.token")
+    client.write("/etc/envconsul/nobody.env", f"CONSUL_HTTP_TOKEN={token}")
+    client.run("systemctl enable --now envconsul@nobody")
+    before = dc.node_ids(), dc.on_each(SANDBOX + DATA_DIR)
+    two_hosts = "servers=10.0.0.1 clients=10.0.0.12\n"
+    keep, delete = maintenance("Roll back to 0.4")
+    steps = {
+        images.previous_package(): keep + maintenance("Roll back the package")[0],
+        package: maintenance("Upgrade the package")[0] + delete,
+    }
+    for deb, script in steps.items():
+        dc.use_package(deb)
+        dc.run(two_hosts + script)
+        client.run(f"""
+            dpkg-query -W pyconsul | grep {deb.name.split("_")[1]}
+            systemctl restart envconsul@nobody
+            systemctl show -P Wants multi-user.target | grep envconsul@nobody
+        """)
+        assert (dc.node_ids(), dc.on_each(SANDBOX + DATA_DIR)) == before
+    client.run("[ ! -e /etc/systemd/system/pyconsul.service ]")
 
 
 def test_an_archive_keeps_its_sandbox_with_the_commands_of_either_release(boot):

@@ -4,36 +4,84 @@ from pathlib import Path
 
 import pytest
 
-from . import images
+from . import images, traffic
 from .host import Host
 from .isolation import SCRATCH
+from .serving_cluster import ServingCluster
 
-_hosts = []
+
+class _Network:
+    """The booted hosts. All groups of tests use the same names and addresses."""
+
+    def __init__(self):
+        self.hosts = []
+        self.cluster = None
+
+    def boot(self, name, address):
+        host = Host(name, address)
+        self.hosts.append(host)
+        host.boot()
+        return host
+
+    def clear(self):
+        self.cluster = None
+        with contextlib.ExitStack() as stack:
+            while self.hosts:
+                stack.callback(self.hosts.pop().close)
+
+
+_network = _Network()
+
+
+def _pack(variant):
+    assert SCRATCH in os.environ, "run these tests with `make test-hosts`"
+    output = Path(os.environ[SCRATCH], f"package-{variant}")
+    output.mkdir()
+    return images.package(output, variant=variant)
 
 
 @pytest.fixture(scope="package")
 def package():
-    assert SCRATCH in os.environ, "run these tests with `make test-hosts`"
-    return images.package(Path(os.environ[SCRATCH]))
+    return _pack("basic")
+
+
+@pytest.fixture(scope="package")
+def full_package():
+    """The variant that can configure Envoy."""
+    yield _pack("full")
+    _network.clear()
 
 
 @pytest.fixture(scope="module")
 def boot(package):
-    with contextlib.ExitStack() as stack:
+    """Boots hosts that only the tests of one file use."""
+    _network.clear()
+    yield _network.boot
+    _network.clear()
 
-        def boot(name, address):
-            host = stack.enter_context(contextlib.closing(Host(name, address)))
-            _hosts.append(host)
-            host.boot()
-            return host
 
-        yield boot
-        _hosts.clear()
+@pytest.fixture
+def dc(full_package):
+    """The shared cluster, which is rebuilt after a test has failed or used it up."""
+    if not (_network.cluster and _network.cluster.is_reusable):
+        _network.clear()
+        _network.cluster = ServingCluster(_network.boot, full_package)
+    return _network.cluster
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
     if report.failed:
-        report.sections += [(f"Journal of {h.name}", h.warnings()) for h in _hosts]
+        hosts = _network.hosts
+        report.sections += [(f"Journal of {h.name}", h.warnings()) for h in hosts]
+        if _network.cluster:
+            _network.cluster.is_reusable = False
     return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    if traffic.results:
+        terminalreporter.section("procedures under traffic")
+        for result in traffic.results:
+            terminalreporter.line(str(result))

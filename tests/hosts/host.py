@@ -29,7 +29,7 @@ eventually() {
     local deadline=$((SECONDS + 180))
     until eval "$1" > /run/attempt 2>&1; do
         if ((SECONDS > deadline)); then echo "Never: $1"; cat /run/attempt; exit 1; fi
-        sleep 2
+        sleep 0.5
     done
     cat /run/attempt
 }
@@ -43,7 +43,7 @@ class Host:
         self.name, self.address = name, address
         self._directory = Path(os.environ[SCRATCH], name)
         self._cgroup = Path(os.environ[CGROUP], name)
-        self._has_power = False
+        self._has_power = self._is_closed = False
         self._init = self._thread = None
         for part in ("disk", "work", "root"):
             (self._directory / part).mkdir(parents=True)
@@ -69,7 +69,9 @@ class Host:
 
     def close(self):
         self.cut_power()
-        shutil.rmtree(self._directory)
+        if not self._is_closed:
+            shutil.rmtree(self._directory)
+        self._is_closed = True
 
     def command(self, *words):
         """Return the command line that runs a program on this host as root."""
@@ -96,6 +98,10 @@ class Host:
     def write(self, path, data):
         data = data.encode() if isinstance(data, str) else data
         self.run(f"install -D -m 644 /dev/stdin {path}", data)
+
+    def path(self, path):
+        """Return where a file that the host has written is, even while it is down."""
+        return self._directory / "disk" / path.lstrip("/")
 
     def upload(self, file):
         self.write(file.name, file.read_bytes())

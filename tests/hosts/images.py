@@ -8,6 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / "build/hosts"
+LAST_RELEASE = "36b156e8"
 PREVIOUS = "1ea88dd4"
 """The last release whose unit had a fixed data directory and a built-in sandbox."""
 _PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
@@ -30,7 +31,7 @@ _PACK = """
 import sys
 from pathlib import Path
 from standalone.packages import deb
-deb(Path("dist/basic/pyconsul").resolve(), Path(sys.argv[1]), 1, compress=False)
+deb(Path(sys.argv[2]).resolve(), Path(sys.argv[1]), 1, compress=False)
 """
 
 
@@ -42,17 +43,25 @@ def debian_root(*, is_short=False):
 
 
 def previous_package():
-    return next(_cached(PREVIOUS, _build_previous).glob("*.deb"))
+    return _released_package(PREVIOUS, "basic")
 
 
-def package(output, checkout=ROOT):
+def last_package():
+    return _released_package(LAST_RELEASE, "full")
+
+
+def tree(variant):
+    return Path("dist", variant, "pyconsul")
+
+
+def package(output, checkout=ROOT, variant="basic"):
     """Pack the tree that a checkout has built as an uncompressed .deb."""
-    _run(sys.executable, "-c", _PACK, output, cwd=checkout)
+    _run(sys.executable, "-c", _PACK, output, tree(variant), cwd=checkout)
     return next(output.glob("*.deb"))
 
 
-def build_tree(checkout=ROOT):
-    options = ("--variant=basic", "--formats=tree")
+def build_tree(checkout=ROOT, variant="basic"):
+    options = (f"--variant={variant}", "--formats=tree")
     _run(sys.executable, "-m", "standalone", *options, cwd=checkout)
 
 
@@ -82,12 +91,15 @@ def _bootstrap(root, packages):
     (root / "etc/resolv.conf").write_text("")
 
 
-def _build_previous(output):
-    with tempfile.TemporaryDirectory() as checkout:
-        _run("git", "archive", "-o", f"{checkout}/source.tar", PREVIOUS)
-        _run("tar", "-xf", "source.tar", cwd=checkout)
-        build_tree(checkout)
-        package(output, checkout)
+def _released_package(commit, variant):
+    def build(output):
+        with tempfile.TemporaryDirectory() as checkout:
+            _run("git", "archive", "-o", f"{checkout}/source.tar", commit)
+            _run("tar", "-xf", "source.tar", cwd=checkout)
+            build_tree(checkout, variant)
+            package(output, checkout, variant)
+
+    return next(_cached(f"{commit}-{variant}", build).glob("*.deb"))
 
 
 def _run(*words, cwd=ROOT):

@@ -1,6 +1,7 @@
 """The commands and firewall rules that the host tests take from the manual."""
 
 import re
+import textwrap
 
 from typed_docs import ROOT, blocks
 
@@ -12,13 +13,37 @@ def commands(found):
     return text
 
 
+def section(page, title):
+    """Return the text below a heading of a how-to page, or else its introduction."""
+    text = (ROOT / "docs/how-to" / page).read_text("utf-8").partition("\n")[2]
+    parts = re.split(r"(?m)^##+ (.*)\n", text)
+    return dict(zip(["", *parts[1::2]], parts[::2], strict=True))[title].strip("\n")
+
+
+def code(page, title):
+    """Return a section's code blocks in any language, also those in list items."""
+    found = re.findall(r"(?ms)^ *```\w[\w ]*\n(.*?)^ *```$", section(page, title))
+    return [textwrap.dedent(block) for block in found]
+
+
+def quoted(page, title, start):
+    """Return the command or setting in a section's prose that starts like this."""
+    return re.search(rf"(?m)(?:`|^ {{4,}})({start}[^`\n]*)", section(page, title))[1]
+
+
+def adapted(block, replacements):
+    """Replace the example's names, each of which must occur."""
+    assert [old for old in replacements if old not in block] == []
+    pattern = "|".join(map(re.escape, replacements))
+    return re.sub(pattern, lambda found: replacements[found[0]], block)
+
+
 def set_up(section):
     return commands(blocks("docs/how-to/operate/hosts.md", section))
 
 
 def maintenance(section):
-    found = blocks("docs/how-to/operate/host-maintenance.md", section)
-    return [text for _, text in found]
+    return code("operate/host-maintenance.md", section)
 
 
 def systemd(section):

@@ -62,8 +62,11 @@ def sections_run_by(source: str) -> list[tuple[str, str]]:
     """Return the pages and sections whose examples a test module runs.
 
     A module passes them to ``blocks``, or passes sections of its ``PAGE`` to ``steps``.
+    The host tests pass them to ``procedure`` or ``code``, relative to ``how-to``.
     """
     found = re.findall(r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
+    guides = re.findall(r'\b(?:procedure|code)\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
+    found += [(f"docs/how-to/{page}", section) for page, section in guides]
     if page := re.search(r'^PAGE = "(.+)"$', source, re.M):
         found += [(page[1], name) for name in re.findall(r'steps\("([^"]+)"', source)]
     return found
