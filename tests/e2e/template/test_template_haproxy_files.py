@@ -195,3 +195,16 @@ def test_a_certificate_never_lands_under_another_name(balancer, is_concurrent):
     after = balancer.traffic()
     assert after["a.test"] == before["a.test"]
     assert after["b.test"] in (before["b.test"], theirs[0])
+
+
+def test_another_client_that_reads_certificates_causes_no_reload(balancer):
+    config = balancer.directory / "cfg"
+    config.write_text(config.read_text().replace("nbthread 1", "nbthread 2"))
+    with (
+        balancer.start("threads") as balancer.live,
+        repeating(lambda: balancer.live.command("show ssl cert b.pem;" * 20)),
+    ):
+        for _ in range(20):
+            certificate, key = CA.issue("a.test")
+            balancer.update("a.pem", certificate + key)
+        assert balancer.traffic("threads")["a.test"] == certificate

@@ -14,6 +14,7 @@ from pyconsul_template.actions.haproxy.state import ServerState, parse_state
 from pyconsul_template.settings.addresses import is_loopback
 
 TIMEOUT_S = 5.0
+LOCKED_RETRIES, LOCKED_PAUSE_S = 50, 0.002
 LINE_BYTES_MAX = 8000
 """The maximum bytes per command line, which fits into HAProxy's 16 kB buffer."""
 RESPONSE_BYTES_MAX = 32 * 1024 * 1024
@@ -62,6 +63,16 @@ class Worker:
             raise ReloadRequiredError("state", f"HAProxy replied: {error}") from error
 
     async def _send_line(self, line: str) -> str:
+        # While another client reads a certificate, HAProxy rejects every certificate
+        # command. Each of those has its own line, so the line can be repeated.
+        for _ in range(LOCKED_RETRIES):
+            text = await self._send_once(line)
+            if not (" ssl " in line[:20] and "are currently locked" in text):
+                return text
+            await asyncio.sleep(LOCKED_PAUSE_S)
+        return await self._send_once(line)
+
+    async def _send_once(self, line: str) -> str:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._exchange(f"show info{line}\n".encode())
