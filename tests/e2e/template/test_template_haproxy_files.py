@@ -208,3 +208,40 @@ def test_another_client_that_reads_certificates_causes_no_reload(balancer):
             certificate, key = CA.issue("a.test")
             balancer.update("a.pem", certificate + key)
         assert balancer.traffic("threads")["a.test"] == certificate
+
+
+@pytest.mark.parametrize(
+    ("match", "old", "new", "value"),
+    [
+        *((m, "", "bot", "bot") for m in ("str", "beg", "sub", "end", "reg", "dom")),
+        ("ip", "", "10.0.0.0/8", "10.1.1.1"),
+        ("ip", "10.0.0.0/8", "10.1.0.0/16", "10.1.1.1"),
+        ("beg", "b", "bo", "bot"),
+        ("sub", "x", "bot", "bot"),
+    ],
+)
+def test_a_request_during_an_update_changes_no_later_match(
+    program, tmp_path, match, old, new, value
+):
+    path, during = tmp_path / "deny.acl", []
+    path.write_text(old)
+    rules = f"deny if {{ req.fhdr(key) -m {match} -f {path} }}", "return status 200"
+    head = CONFIG.partition('  bind "$SOCKET.tls"')[0]
+    (tmp_path / "cfg").write_text(head + "".join(f" http-request {r}\n" for r in rules))
+
+    def status():
+        with connected(tmp_path / "live.front") as front:
+            return get(front, key=value)[0]
+
+    class Interleaved(Worker):
+        async def send(self, commands):
+            commands = [*commands]
+            if commands[0].startswith("commit"):
+                during.append(status())
+            return await super().send(commands)
+
+    with running_haproxy(program, tmp_path / "live", "cfg") as live:
+        before = status()
+        contents = old.encode(), new.encode()
+        asyncio.run(loaded_files.update(Interleaved(live.address), path, *contents))
+        assert (during, status()) == ([before], 403)

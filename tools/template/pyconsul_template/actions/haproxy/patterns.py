@@ -65,10 +65,8 @@ async def has_entries(worker: Worker, kind: str, name: str, content: bytes) -> b
 async def replace_entries(worker: Worker, kind: str, name: str, content: bytes) -> None:
     """Replace all entries of the ``map`` or ``acl`` that HAProxy calls ``name``."""
     entries = await asyncio.to_thread(parse_entries, kind, content)
-    reply = await worker.send([f"prepare {kind} {escape(name)}"])
-    if not (version := re.search(r"New version created: (\d+)", reply)):
-        raise _rejected("a new version could not be created", reply)
-    prepared = f"{kind} @{version[1]} {escape(name)}"
+    version = await _prepare(worker, kind, name)
+    prepared = f"{kind} @{version} {escape(name)}"
     try:
         replies = await _add(worker, kind, prepared, entries)
         if await _show(worker, prepared) != entries:
@@ -78,9 +76,22 @@ async def replace_entries(worker: Worker, kind: str, name: str, content: bytes) 
             await worker.send([f"clear {prepared}"])
         raise
     reply = await worker.send([f"commit {prepared}", f"show {kind}"])
-    current = rf"\({re.escape(name)}\) .* curr_ver={version[1]} "
+    current = rf"\({re.escape(name)}\) .* curr_ver={version} "
     if not re.search(current, reply):
         raise _rejected("the new version is not in use", reply.partition("# id")[0])
+    # HAProxy caches the results of requests before the commit until an entry is added
+    # or deleted. A commit that replaces an empty file does neither.
+    unused = f"{kind} @{await _prepare(worker, kind, name)} {escape(name)}"
+    await _add(worker, kind, unused, entries[:1])
+    await worker.send([f"clear {unused}"])
+
+
+async def _prepare(worker: Worker, kind: str, name: str) -> str:
+    """Create an empty version, and return its number."""
+    reply = await worker.send([f"prepare {kind} {escape(name)}"])
+    if not (version := re.search(r"New version created: (\d+)", reply)):
+        raise _rejected("a new version could not be created", reply)
+    return version[1]
 
 
 async def _add(worker: Worker, kind: str, prepared: str, entries: list[str]) -> str:
