@@ -20,7 +20,11 @@ from pyconsul_template.settings.commands import parse_command
         ("haproxy -c -q -f a 2>&1 && service haproxy reload", "reload"),
         ("haproxy -D -f a $(test -s p && echo -sf $(cat p))", "reload"),
         ("kill -USR2 `cat /run/haproxy.pid`", "reload"),
-        ("./reload", "unknown"),
+        ("./missing", "more"),
+        ("python3 deploy.py", "more"),
+        ("make deploy", "more"),
+        ("docker kill -s HUP lb mail", "more"),
+        ("supervisorctl restart all", "more"),
         ("systemctl reload lb >/dev/null", "unknown"),
         ("docker kill -s HUP lb", "unknown"),
         ("kill -HUP $(cat /run/nginx.pid)", "unknown"),
@@ -32,6 +36,26 @@ from pyconsul_template.settings.commands import parse_command
     ],
 )
 def test_the_purpose_of_a_command(command, expected):
+    assert purpose(parse_command(command)) == expected
+
+
+@pytest.mark.parametrize("command", ["./script", "sh script", "sudo ./script >>log"])
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("set -e\n# Reload; no more.\nhaproxy -c -f a\nsv reload lb", "unknown"),
+        ("echo >>log\nexec haproxy -D -f a \\\n -sf $(cat p) >>log 2>&1", "unknown"),
+        ("cp a.pem /etc/postfix\nsystemctl reload haproxy", "more"),
+        ("echo 1 >flag\nsystemctl reload haproxy", "more"),
+        ("systemctl reload haproxy postfix", "more"),
+        ("./script", "more"),
+        ("echo >>log", "more"),
+    ],
+)
+def test_the_purpose_of_a_script(command, text, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "script").write_text(f"#!/usr/bin/env bash\n{text}\n")
+    (tmp_path / "script").chmod(0o755)
     assert purpose(parse_command(command)) == expected
 
 

@@ -5,7 +5,11 @@ A runtime update replaces the command, so anything else that it does would be lo
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
+import shutil
+from pathlib import Path
 from typing import Literal
 
 from pyconsul_support.platform import shell
@@ -21,19 +25,59 @@ _RELOAD = re.compile(
     r"|(?:haproxy[\d.-]*|p?kill -(?:SIG)?USR2) .*)"
 ).fullmatch
 _SEVERAL_UNITS = re.compile(rf"{_PROGRAM}systemctl(?: -\S+)*(?: [^\s<>-][^\s<>]*){{3}}")
+_ONE_SERVICE = re.compile(
+    rf"{_PROGRAM}(?:(?:systemctl(?: -\S+)*|(?:rc-)?service|sv) \S+|/etc/init\.d/haproxy"
+    r"|p?kill|killall|s6-svc|supervisorctl (?:restart|signal \S+)"
+    r"|(?:docker|podman)(?: compose)? (?:kill|restart))"
+    r"(?: -s \S+| --signal \S+| -\S+)* (?!all\b)[^\s<>-][^\s<>]*(?: \d*>.*)?"
+).fullmatch
+_SCRIPT_SYNTAX = re.compile(
+    r"(?:set|exit|sleep|test|\[|logger)(?: .*)?|echo(?: [^>]*)?(?: ?>>.*)?"
+).fullmatch
+"""Steps with which a script only decides, waits or logs."""
+_SCRIPT_BYTES_MAX = 4096
 
 
 def purpose(command: Command) -> Literal["reload", "more", "unknown"]:
-    """Classify a command. The purpose of a script or another program is unknown."""
+    """Classify a command; anything that is not recognized might do ``more``.
+
+    An ``unknown`` command reloads a single service, but in a script or by another name.
+    """
     match command.argv:
         case [program, "-c", text, *_] if shell.is_shell(program):
             pass
         case argv:
             text = " ".join(argv)
+    steps = _steps(text)
+    if len(steps) > 1 or any(map(_SEVERAL_UNITS.match, steps)):
+        return "more"
+    if all(map(_RELOAD, steps)):
+        return "reload"
+    if not _ONE_SERVICE(steps[0]):
+        steps = [step for step in _steps(_script(steps[0])) if not _SCRIPT_SYNTAX(step)]
+    if len(steps) != 1 or _SEVERAL_UNITS.match(steps[0]):
+        return "more"
+    return "unknown" if _RELOAD(steps[0]) or _ONE_SERVICE(steps[0]) else "more"
+
+
+def _steps(text: str) -> list[str]:
     while _SUBSTITUTION.search(text):
         text = _SUBSTITUTION.sub("x", text)
     steps = [" ".join(s.split()) for s in re.split(r"[;&|\n]", text) if s.strip()]
-    steps = [step for step in steps if not _NO_EFFECT(step)]
-    if len(steps) > 1 or any(map(_SEVERAL_UNITS.match, steps)):
-        return "more"
-    return "reload" if all(map(_RELOAD, steps)) else "unknown"
+    return [step for step in steps if not _NO_EFFECT(step)]
+
+
+def _script(step: str) -> str:
+    """Return the short shell script that a step runs, without comments, or ``""``."""
+    words = re.sub(r"^(?:exec|sudo)(?: -n)? ", "", step).split()
+    is_argument = len(words) > 1 and shell.is_shell(words[0])
+    path = words[1] if is_argument else shutil.which(words[0])
+    text = ""
+    with contextlib.suppress(OSError, ValueError):
+        if path and os.path.isfile(path) and os.path.getsize(path) <= _SCRIPT_BYTES_MAX:
+            text = Path(path).read_text(encoding="utf-8")
+    first = text.partition("\n")[0]
+    has_shell = first.startswith("#!") and any(map(shell.is_shell, first[2:].split()))
+    if not (is_argument or has_shell):
+        return ""
+    return re.sub(r"(?m)^\s*#.*", "", text).replace("\\\n", " ")

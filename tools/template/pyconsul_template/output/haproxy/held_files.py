@@ -208,7 +208,7 @@ class HeldFiles:
             text = f"several files of the notify group {plan.group} changed together"
             raise ReloadRequiredError("group", text)
         if plan.command is not None and purpose(plan.command) == "more":
-            text = "the command does more than reload HAProxy"
+            text = "the command might do more than reload HAProxy"
             raise ReloadRequiredError("command", text)
         has_others = len(self._settings.children) > 1 and plan.child_action != NONE
         if plan.command is None and has_others:
