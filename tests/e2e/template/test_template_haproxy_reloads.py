@@ -161,6 +161,16 @@ def test_a_map_needs_a_new_process_only_after_a_plain_reload(site, is_plain):
         assert bool(site.error()) == is_plain
 
 
+def test_a_script_for_another_file_does_not_delay_servers(site, monkeypatch):
+    monkeypatch.setattr(client, "RELOAD_S", 60)
+    monkeypatch.setattr(client, "UNLIKELY_RELOAD_S", 0.1)
+    with site.running(site.text("a")):
+        site.command(changed=False, is_plain=False, is_certain=False)
+        polling.until(lambda: site.client._reload is None, "the end of the wait", 30)
+        site.update(site.text("b"))
+        assert (site.serving(), site.error()) == ("b", "")
+
+
 def test_a_state_file_keeps_only_the_settings_of_an_operator(site):
     with site.running(site.text("a", STATE_FILE)):
         with site.download():

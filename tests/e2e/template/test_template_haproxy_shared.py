@@ -321,15 +321,32 @@ def test_a_map_reaches_a_process_that_has_read_the_previous_file(site):
     assert site.reloads() == 0
 
 
-def test_a_command_that_does_more_than_reload_still_runs(site):
-    more = "cp shop.pem copy.pem && sh reload"
+@pytest.mark.parametrize("more", ["cp shop.pem copy.pem && sh reload", "sh deploy"])
+def test_a_command_that_does_more_than_reload_still_runs(site, more):
+    site.files["deploy"] = f"cp shop.pem copy.pem\n{RELOAD}"
     head, _, tail = site.files["c.hcl"].rpartition(haproxy_guide.COMMAND)
     site.files["c.hcl"] = head + more + tail
     site.start()
     site.renew()
     site.until("it is renewed", lambda: site.presented() == site.certificate)
     assert site.certificate in (site.directory / "copy.pem").read_text()
-    assert "the command does more than reload HAProxy" in site.status().stdout
+    assert "the command might do more than reload HAProxy" in site.status().stdout
+
+
+def test_without_a_command_a_server_with_any_keyword_is_updated(site):
+    site.edit("c.hcl", "servers_before_check = true", "")
+    site.edit(
+        "haproxy.cfg.j2", "defaults\n", "defaults\n  default-server force-tlsv11\n"
+    )
+    site.start()
+    assert site.tool.end() == 0
+    config = site.directory / "c.hcl"
+    config.write_text(config.read_text().replace('"sh reload"', '""'))
+    site.restart()
+    site.register(2, "shop", "shop.test")
+    site.deregister(1)
+    site.until("the new instance has replaced the old one", site.is_right)
+    assert site.reloads() == 0
 
 
 def test_the_files_of_a_notify_group_take_effect_together(site):

@@ -281,8 +281,10 @@ class Commands:
                 from pyconsul_template.actions.haproxy.reload_command import purpose
 
                 own = [p for p, c in due.files.items() if c.plan.haproxy == address]
-                is_plain = purpose(command) == "reload"
-                reload = self.haproxy(address).reload(own, is_plain=is_plain)
+                kind = purpose(command)
+                reload = self.haproxy(address).reload(
+                    own, is_plain=kind == "reload", is_certain=kind != "more"
+                )
                 await reloads.enter_async_context(reload)
             if self.on_reload is not None:
                 await self.on_reload(str(command), 0, [*map(str, due.files)])

@@ -36,6 +36,8 @@ log = logging.getLogger("pyconsul_template")
 
 RELOAD_S = 10.0
 """Seconds to wait for a new worker process after a reload."""
+UNLIKELY_RELOAD_S = 1.0
+"""Seconds to wait for it after a command that might not have reloaded HAProxy."""
 POLL_S = 0.02
 """Seconds between the first polls for the new worker process."""
 WATCH_S = 2.0
@@ -83,7 +85,12 @@ class Haproxy:
 
     @contextlib.asynccontextmanager
     async def reload(
-        self, changed: Iterable[Path] = (), *, is_plain: bool = True, delay_s: float = 0
+        self,
+        changed: Iterable[Path] = (),
+        *,
+        is_plain: bool = True,
+        is_certain: bool = True,
+        delay_s: float = 0,
     ) -> AsyncGenerator[None]:
         """An async context manager that wraps the command that reloads HAProxy.
 
@@ -91,6 +98,7 @@ class Haproxy:
         in the background, and the next update waits for it. ``changed`` has the files
         that need this reload. It might only begin ``delay_s`` after the block. Unless
         the command ``is_plain``, it might load a map or a certificate in another way.
+        Unless it ``is_certain`` to reload, it might only handle another program's file.
         """
         await self._wait_for_reload()
         async with self._lock:
@@ -111,14 +119,18 @@ class Haproxy:
             yield
         finally:
             self._is_reloading = False
-        deadline = time.monotonic() + RELOAD_S
-        self._reload = _Reload(before, paths, files, deadline, deadline + delay_s)
+        now = time.monotonic()
+        wait_s = RELOAD_S if is_certain or own or earlier else UNLIKELY_RELOAD_S
+        fails_at = now + RELOAD_S + delay_s
+        self._reload = _Reload(before, paths, files, now + wait_s, fails_at)
         if last is not None:
             self._reload.before, self._reload.error = before or last.before, last.error
         self._wake.set()
         self.resume()
 
-    async def apply(self, path: Path, old: bytes, new: bytes) -> int:
+    async def apply(
+        self, path: Path, old: bytes, new: bytes, *, can_reload: bool = True
+    ) -> int:
         """Apply a change of the file ``path``, and return the number of commands sent.
 
         Raises ``ReloadRequiredError`` if the runtime API cannot make the change, or if
@@ -129,7 +141,7 @@ class Haproxy:
         if not backends:
             return 0
         for backend in backends:
-            validate(backend)
+            validate(backend, can_reload=can_reload)
         await self._wait_for_reload()
         try:
             async with self._lock:

@@ -24,16 +24,20 @@ ServerKey = tuple[str, str]
 """The names of a backend and of one of its servers."""
 
 
-def validate(backend: Backend) -> None:
-    """Raise ``ReloadRequiredError`` if no HAProxy can make the change at runtime."""
+def validate(backend: Backend, *, can_reload: bool = True) -> None:
+    """Raise ``ReloadRequiredError`` if no HAProxy can make the change at runtime.
+
+    Unless the template ``can_reload``, an untested keyword is better than no update.
+    """
     if not backend.keeps_order():
         text = f"{backend.name} uses its servers or backups in order, which changed"
         raise ReloadRequiredError("order", text)
     for name, server in {**backend.old, **backend.new}.items():
         old, new = backend.old.get(name), backend.new.get(name)
-        if old != new and (
-            problem := _unsupported(server) or (new and _obstacle(backend, old, new))
-        ):
+        if old == new:
+            continue
+        problem = _unsupported(server) if can_reload else ""
+        if problem := problem or (new and _obstacle(backend, old, new)):
             raise ReloadRequiredError("server", f"{backend.name}/{name} {problem}")
 
 

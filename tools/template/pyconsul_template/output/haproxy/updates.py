@@ -33,7 +33,7 @@ from pyconsul_template.output.haproxy.reloads import (
 )
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.writer import OutputFile, Writer
-from pyconsul_template.settings.plans import Settings, TemplatePlan
+from pyconsul_template.settings.plans import NONE, Settings, TemplatePlan
 
 log = logging.getLogger("pyconsul_template")
 
@@ -143,7 +143,11 @@ class HaproxyUpdates:
             is_postponed = self._scheduler.groups.is_pending(plan.group)
             if is_postponed or self._commands.is_pending(plan.command):
                 raise ReloadRequiredError("pending", PENDING)
-            count = await self._commands.haproxy(plan.haproxy).apply(path, old, new)
+            can_reload = plan.command is not None or (
+                self._scheduler.relies_on_child(plan) and plan.child_action != NONE
+            )
+            haproxy = self._commands.haproxy(plan.haproxy)
+            count = await haproxy.apply(path, old, new, can_reload=can_reload)
         except ReloadRequiredError as error:
             if error.reason == "configuration" and not has_sections(new):
                 error = ReloadRequiredError("configuration", NOT_LOADED)
