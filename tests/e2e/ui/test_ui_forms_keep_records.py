@@ -1,15 +1,18 @@
 """Saving a form without editing it keeps the record, or is rejected with a reason."""
 
 import json
+from functools import partial
 from html.parser import HTMLParser
 
 import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from foreign import eventually
 
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.testing import run_agent
+from pyconsul.ui.editors.common import SAVE_CONFLICT
 
 ROOT = "a0000000-0000-4000-8000-000000000001"
 KEY = "-----BEGIN PRIVATE KEY-----\nMIGH\n-----END PRIVATE KEY-----"
@@ -155,6 +158,10 @@ def test_the_example_of_each_kind_can_be_saved_again(http):
         body = {"Kind": kind} | ({"Name": name} if entry.HAS_NAME else {})
         if http.put("/v1/config", json=body | entry.EXAMPLE).is_success:
             path = f"config/{kind}/{name}"
-            assert save(http, path, path).status_code == 303, kind
+            # The leader writes a route's status, which can conflict with the form.
+            response = eventually(
+                partial(save, http, path, path), lambda r: SAVE_CONFLICT not in r.text
+            )
+            assert response.status_code == 303, kind
             saved += 1
     assert saved >= 8
