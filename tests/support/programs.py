@@ -25,7 +25,7 @@ from typing import Any
 
 import log_tap
 
-from pyconsul.testing.forks import Forked, Forks
+from pyconsul.testing.forks import NEEDS_EXEC, Forked, Forks
 
 _DISTRIBUTION = "pyconsul-suite"
 _OURS = ("conformance_cluster",)
@@ -86,6 +86,7 @@ def _can_be_forked(given: dict[str, Any], env: dict[str, str]) -> bool:
     """Tell whether nothing is wanted that only a start of Python can give."""
     return (
         os.environ.get("PYCONSUL_TEST_FORKS") != "0"
+        and not NEEDS_EXEC
         and all(given[name] == usual for name, usual in _USUAL.items())
         and os.path.isdir(given["cwd"] or ".")
         and not any(os.isatty(file) for file in _files(given))

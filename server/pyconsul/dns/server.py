@@ -8,6 +8,7 @@ removed when the catalog data in its response changes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import socket
@@ -206,7 +207,9 @@ class DnsServer:
         udp = socket.socket(family, socket.SOCK_DGRAM)
         try:
             udp.setblocking(False)
-            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+            # Linux reduces a size above its maximum, but other systems reject it.
+            with contextlib.suppress(OSError):
+                udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
             bind_listener(udp, (host, port))
             bound = udp.getsockname()[1]
             self._tcp = await asyncio.start_server(

@@ -17,7 +17,13 @@ import sys
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 
+NEEDS_EXEC = find_spec("_scproxy") is not None
+"""Whether Python calls Apple's frameworks, which can crash in a forked process.
+
+The documentation of ``os.fork`` warns of this for the proxy lookup in ``_scproxy``.
+"""
 NUMBER_SIZE = 8
 END_S = 10.0
 """Seconds to wait for a process to exit before killing it."""

@@ -7,7 +7,8 @@ stderr. The server writes the child's PID to the status pipe, and later its exit
 (negative for a signal).
 
 Forking is safe because the server has one thread and no event loop. It exits when the
-socket closes, and its children exit with it.
+socket closes, and its children exit with it. On macOS, no fork is safe without
+``exec``, so each child starts a new interpreter.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from types import FrameType
 
 from pyconsul.agent.main import loop_factory
 from pyconsul.testing import child
+from pyconsul.testing.forks import NEEDS_EXEC
 
 NUMBER = struct.Struct("=q")
 """The format of the PID and the exit status on a child's status pipe."""
@@ -88,6 +90,8 @@ class ForkServer:
                         # Children can exit while the interpreter closes this
                         # descriptor.
                         signal.set_wakeup_fd(-1)
+                        for pid in self._status_fds:
+                            os.kill(pid, signal.SIGKILL)
                         return
 
     def _handle_request(self) -> bool:
@@ -171,11 +175,21 @@ def _die_with(server: int) -> None:
 
     This works only on Linux. Elsewhere the child exits when its command socket closes.
     """
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if prctl := getattr(ctypes.CDLL(None), "prctl", None):
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != server:
         os._exit(1)
 
 
+def _run_in_new_interpreter(orders: socket.socket) -> None:
+    orders.set_inheritable(True)
+    code = (
+        "import socket; from pyconsul.testing.child import run; "
+        f"run(socket.socket(fileno={orders.fileno()}))"
+    )
+    os.execv(sys.executable, [sys.executable, "-P", "-c", code])
+
+
 if __name__ == "__main__":
-    ForkServer(socket.socket(fileno=int(sys.argv[1]))).serve()
+    _run = _run_in_new_interpreter if NEEDS_EXEC else child.run
+    ForkServer(socket.socket(fileno=int(sys.argv[1])), _run).serve()

@@ -9,6 +9,8 @@ import sys
 from collections.abc import Collection
 from contextlib import suppress
 
+from . import attributes
+
 BLOCKS_REPLACEMENT = sys.platform == "win32"
 """Whether an open file cannot be replaced, and neither can a hard link to it."""
 _ACCESS_DENIED, _SHARING_VIOLATION = 5, 32
@@ -21,11 +23,7 @@ def is_held_open(error: OSError) -> bool:
 
 def copy_attributes(old: os.PathLike[str], descriptor: int) -> None:
     """Copy extended attributes, such as the security label, where permitted."""
-    if sys.platform == "linux":
-        with suppress(OSError):
-            for name in os.listxattr(old):
-                with suppress(OSError):
-                    os.setxattr(descriptor, name, os.getxattr(old, name))
+    attributes.copy(old, descriptor)
 
 
 def copy_permissions(
@@ -73,7 +71,11 @@ def open_for_writing(paths: Collection[str]) -> set[str]:
     elif paths:
         import psutil
 
-        for process in psutil.process_iter():
+        try:
+            processes = list(psutil.process_iter())
+        except (OSError, IndexError):  # /proc is unreadable or empty.
+            return found
+        for process in processes:
             with suppress(psutil.Error, OSError):
                 files = process.open_files()
                 found.update(f.path for f in files if getattr(f, "mode", "r") != "r")

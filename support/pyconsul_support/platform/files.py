@@ -31,6 +31,9 @@ _position_lock = allocate_lock()
 if sys.platform == "win32":
     WRITE_THROUGH = NON_BLOCKING = 0
 else:
+    import fcntl
+
+    _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
     WRITE_THROUGH = os.O_DSYNC
     """The flag that syncs every write. Windows has none, and runs no durable server."""
     NON_BLOCKING = os.O_NONBLOCK
@@ -82,6 +85,26 @@ def retry_while_held_open(operation: Callable[[], object]) -> None:
             return
 
 
+def sync_file(descriptor: int) -> None:
+    """Make a file's data survive a power loss."""
+    os.fsync(descriptor)
+    flush_drive(descriptor)
+
+
+def flush_drive(descriptor: int) -> None:
+    """Flush the drive's cache, where ``os.fsync`` and ``WRITE_THROUGH`` do not.
+
+    That is the case on macOS. Source: its fsync(2).
+    """
+    if sys.platform != "win32" and _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            # Only some file systems implement the request.
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
+                raise
+
+
 def open_directory(path: Path) -> int:
     """Open a directory to sync it repeatedly. This fails on Windows."""
     return os.open(path, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0))
@@ -95,7 +118,7 @@ def sync_directory(path: Path) -> None:
     if sys.platform != "win32":
         descriptor = open_directory(path or ".")
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
 
@@ -110,8 +133,6 @@ def lock(descriptor: int) -> None:
 
         lock(descriptor)
     else:
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
@@ -136,8 +157,6 @@ def lock_for_process(
 ) -> bool:
     """Set a lock that no child inherits; return false if it conflicts with another."""
     if sys.platform != "win32":
-        import fcntl
-
         mode = fcntl.LOCK_SH if kind == "shared" else fcntl.LOCK_EX
         try:
             fcntl.lockf(
@@ -180,7 +199,7 @@ def memory_file(data: bytes) -> tuple[int, str] | None:
 
     Return ``None`` if the system has no such files.
     """
-    if sys.platform == "linux":
+    if sys.platform != "win32" and os.path.isdir("/proc/self/fd"):
         try:
             descriptor = memfd_create("secret")
         except OSError as error:

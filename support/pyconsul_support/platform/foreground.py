@@ -8,6 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 
+from .processes import take_stop_signal
 from .signals import blocked
 
 POLL_S = 0.05
@@ -26,8 +27,8 @@ async def lend_terminal(pid: int) -> None:
         try:
             is_stopped = False
             while True:
-                if info := os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG):  # noqa: ASYNC222
-                    is_stopped = info.si_status != signal.SIGSTOP
+                if number := take_stop_signal(pid):
+                    is_stopped = number != signal.SIGSTOP
                 if is_stopped and os.tcgetpgrp(terminal) in (os.getpgrp(), pid):
                     with blocked([signal.SIGTTOU]):
                         os.tcsetpgrp(terminal, pid)

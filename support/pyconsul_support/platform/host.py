@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 HAS_SYSLOG = sys.platform != "win32"
 """Whether the system has a local syslog daemon."""
+_OPEN_MAX = 10240
+"""The soft limit that macOS accepts if it rejects more. Source: its setrlimit(2)."""
 _MACHINE_IDS = (
     "/sys/class/dmi/id/product_uuid",
     "/etc/machine-id",
@@ -41,8 +43,10 @@ def raise_open_files_limit(wanted: int | None = None) -> None:
         if wanted is None or (hard != unlimited and hard < wanted):
             wanted = hard
         if soft != unlimited and (wanted == unlimited or soft < wanted):
-            with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum.
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            for limit in (wanted, max(soft, _OPEN_MAX)):
+                with contextlib.suppress(OSError, ValueError):
+                    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                    return
 
 
 def open_files(process: Process) -> int:
@@ -68,10 +72,9 @@ def peak_resident_bytes() -> int:
 
 def usable_cores() -> int:
     """Return the number of cores on which this process can run."""
-    if sys.platform == "linux":
-        return len(os.sched_getaffinity(0))
-    else:
-        return os.cpu_count() or 1
+    if affinity := getattr(os, "sched_getaffinity", None):
+        return len(affinity(0))
+    return os.cpu_count() or 1
 
 
 def raise_thread_priority() -> str:
@@ -79,7 +82,7 @@ def raise_thread_priority() -> str:
 
     Return an error message, or ``""`` on success.
     """
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(os, "sched_setscheduler"):
         try:
             policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
             os.sched_setscheduler(0, policy, os.sched_param(1))
@@ -92,11 +95,12 @@ def raise_thread_priority() -> str:
 
 
 def boot_time_clock() -> float:
-    """Return monotonic seconds, which on Linux and Windows include system suspend."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    else:
+    """Return monotonic seconds, which include system suspend."""
+    if sys.platform == "win32":
         return time.monotonic()
+    else:
+        # On macOS, CLOCK_MONOTONIC includes sleep, but time.monotonic() does not.
+        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def inodes(directory: str) -> tuple[int, int]:

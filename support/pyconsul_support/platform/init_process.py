@@ -27,7 +27,7 @@ def fork_under_init() -> None:
     status, or 128 plus the number of the signal that killed the child. Only Linux has
     subreapers and PID namespaces, so this function does nothing elsewhere.
     """
-    if sys.platform != "linux":
+    if sys.platform != "linux" or not hasattr(signal, "sigwaitinfo"):
         return
     if os.getpid() != 1:
         _become_subreaper()

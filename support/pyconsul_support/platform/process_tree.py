@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import time
 from contextlib import suppress
 from stat import S_ISFIFO
 from typing import NamedTuple
@@ -92,7 +93,7 @@ class Member(psutil.Process):
         with suppress(psutil.Error):
             # The system counts start times in ticks of 10 ms.
             since_boot = self.create_time() - psutil.boot_time() + 0.01
-            return sys.platform == "linux" and since_boot >= boot_clock
+            return hasattr(time, "CLOCK_BOOTTIME") and since_boot >= boot_clock
         return False
 
     def script(self, descriptor: int = 255) -> str:
@@ -131,11 +132,13 @@ class Member(psutil.Process):
 def find(pid: int) -> Member | None:
     """Return the process ``pid``, if it can be examined."""
     with suppress(psutil.Error, OSError):
-        # In a new PID namespace, /proc can still describe the outer one.
-        is_own = sys.platform != "linux" or os.readlink("/proc/self") == str(
-            os.getpid()
-        )
-        if is_own and sys.platform != "win32":
+        if os.path.lexists("/proc/self"):
+            # In a new PID namespace, /proc can still describe the outer one.
+            is_visible = os.readlink("/proc/self") == str(os.getpid())
+        else:
+            # psutil needs /proc only on some systems.
+            is_visible = sys.platform != "win32" and bool(psutil.Process().status())
+        if is_visible:
             return Member(pid)
     return None
 
@@ -182,7 +185,8 @@ def masters(names: str, pid: int = 0) -> dict[Member, str]:
     process and its descendants count.
     """
     found: dict[Member, str] = {}
-    for each in filter(None, map(find, psutil.pids())):
+    pids = psutil.pids() if find(os.getpid()) else []
+    for each in filter(None, map(find, pids)):
         with suppress(psutil.Error):
             parent = re.fullmatch(names, name := each.name()) and find(each.ppid())
             is_worker = parent and parent.name() == name

@@ -22,6 +22,10 @@ CAN_EXEC = sys.platform != "win32"
 """Whether another program can replace this process."""
 LEAVES_ORPHANS = sys.platform != "win32"
 """Whether children keep running when this process is killed."""
+_waitid: Callable[[int, int, int], Any] | None = getattr(os, "waitid", None)
+"""Python for macOS has this function only since 3.13."""
+_reaped: dict[int, int] = {}
+"""The statuses of the children that were reaped before ``release``, without waitid."""
 
 
 def environment_bytes() -> dict[bytes, bytes]:
@@ -66,6 +70,7 @@ def popen(
         if group and keeps_terminal:
             group, options["process_group"] = False, 0
         child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
+        _reaped.pop(child.pid, None)
         return child
 
 
@@ -82,7 +87,7 @@ def start_watchdog(pid: int, grace_s: float) -> Process:
 def peek_status(child: Popen[bytes]) -> int | None:
     """Return a child's exit status, or -N after signal N, or ``None`` if it runs.
 
-    The child is not reaped, so its group can still be signalled.
+    Its group can still be signalled, until ``release``.
     """
     if sys.platform == "win32":
         from .windows_jobs import status_of
@@ -92,13 +97,48 @@ def peek_status(child: Popen[bytes]) -> int | None:
         if child.returncode is not None:
             return child.returncode
         try:
-            flags = os.WEXITED | os.WNOWAIT | os.WNOHANG
-            info = os.waitid(os.P_PID, child.pid, flags)
+            if _waitid is None:
+                _wait_and_record(child.pid, os.WNOHANG)
+                child.returncode = _reaped.get(child.pid)
+                return child.returncode
+            info = _waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         except ChildProcessError:
             return child.poll()  # Another waiter has reaped it.
-        if info is None:
+        if info is None or info.si_code == os.CLD_STOPPED:
             return None
         return info.si_status * (1 if info.si_code == os.CLD_EXITED else -1)
+
+
+def take_stop_signal(pid: int) -> int:
+    """Return the signal that has stopped a child since the last call, or else 0.
+
+    Raises ChildProcessError if the child has been reaped.
+    """
+    if sys.platform == "win32":
+        return 0
+    elif _waitid is None:
+        return _wait_and_record(pid, os.WNOHANG | os.WUNTRACED)
+    else:
+        info = _waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)
+        return info.si_status if info else 0
+
+
+if sys.platform != "win32":
+
+    def _wait_and_record(pid: int, flags: int) -> int:
+        """Record a child's exit status, or return the signal that has stopped it."""
+        if pid not in _reaped and (found := os.waitpid(pid, flags))[0]:
+            if os.WIFSTOPPED(found[1]):
+                return os.WSTOPSIG(found[1])
+            _reaped[pid] = os.waitstatus_to_exitcode(found[1])
+        return 0
+
+    def _is_unused(pid: int) -> bool:
+        try:
+            os.kill(pid, 0)
+        except OSError as error:
+            return isinstance(error, ProcessLookupError)
+        return False
 
 
 def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
@@ -110,6 +150,9 @@ def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
             job.send(number)
     elif child.returncode is None:
         send_signal(child.pid, number, group=group)
+    elif group and child.pid in _reaped and _is_unused(child.pid):
+        # POSIX reuses no PID while a process group with that ID has members.
+        send_signal(child.pid, number, group=True)
 
 
 def send_signal(pid: int, number: int, *, group: bool) -> None:
@@ -145,6 +188,8 @@ def release(pid: int) -> None:
 
         if (job := job_of(pid)) is not None:
             job.release()
+    else:
+        _reaped.pop(pid, None)
 
 
 def spawn(
@@ -258,3 +303,20 @@ def fill_fifo_later(path: str, text: str, timeout_s: int) -> None:
             os.unlink(path)
             os.rmdir(os.path.dirname(path))
             os._exit(0)
+
+
+def remove_after_exit(path: str) -> None:
+    """Have a file removed when this process exits, is killed or calls ``become``.
+
+    This requires ``CAN_EXEC``. Raises OSError.
+    """
+    from subprocess import DEVNULL, call
+
+    # The writer stays open, so the shell's input ends only with this program.
+    reader, _writer = os.pipe()
+    script = 'exec 3<&0; (read -r line <&3; command -p rm -f -- "$0") &'
+    argv = ["/bin/sh", "-c", script, path]
+    try:
+        call(argv, stdin=reader, stdout=DEVNULL, stderr=DEVNULL, start_new_session=True)
+    finally:
+        os.close(reader)

@@ -62,7 +62,8 @@ def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
 
 def is_backing_off(connection: socket.socket | None) -> bool:
     """Return whether Linux reports that TCP is delaying a retransmission."""
-    if sys.platform == "linux" and connection is not None:
+    # The layout of the result is Linux's.
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO") and connection:
         with suppress(OSError, ValueError):  # uvloop raises the latter after a close.
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
             # QEMU's user mode returns only four bytes (observed with 7.2).
@@ -104,8 +105,8 @@ async def start_unix_server(
 
 def limit_unacknowledged(sock: socket.socket, milliseconds: int) -> None:
     """Close a TCP connection whose sent data is not acknowledged in time, on Linux."""
-    if sys.platform == "linux":
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+    if option := getattr(socket, "TCP_USER_TIMEOUT", None):
+        sock.setsockopt(socket.IPPROTO_TCP, option, milliseconds)
 
 
 async def connect_named_pipe(protocol: BufferedProtocol, path: str) -> None:

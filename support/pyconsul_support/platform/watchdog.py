@@ -28,10 +28,11 @@ def clock() -> float:
     Where the system supports it, the clock keeps running while the machine is
     suspended.
     """
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    else:
+    if sys.platform == "win32":
         return time.monotonic()
+    else:
+        # On macOS, CLOCK_MONOTONIC includes sleep, but time.monotonic() does not.
+        return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def command(pid: int, grace: float) -> tuple[list[str], int]:

@@ -14,7 +14,7 @@ import os
 from collections.abc import Generator
 from typing import BinaryIO
 
-from ..platform.files import open_descriptor, replace
+from ..platform.files import open_descriptor, replace, sync_file
 from ..platform.files import sync_directory as sync_directory
 from ..platform.permissions import set_mode
 
@@ -48,7 +48,7 @@ def replacing(
             yield file
             file.flush()
             set_mode(descriptor, mode)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         replace(temp_path, final)
     except BaseException:
         with contextlib.suppress(OSError):

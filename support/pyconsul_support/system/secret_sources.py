@@ -112,7 +112,23 @@ def _read_file(path: str) -> str:
 
 @cache  # A reload must get the same path, and must not leak a descriptor.
 def _memory_file(text: str) -> str:
-    in_memory = memory_file(os.fsencode(text) + b"\n")
-    if in_memory is None:
-        raise ValueError("from_env works for a path only on Linux; use from_file")
-    return in_memory[1]
+    data = os.fsencode(text) + b"\n"
+    in_memory = memory_file(data)
+    return in_memory[1] if in_memory else _temporary_file(data)
+
+
+def _temporary_file(data: bytes) -> str:
+    import tempfile
+
+    from ..platform import processes
+
+    if not processes.CAN_EXEC:
+        raise ValueError("from_env does not work for a path on Windows; use from_file")
+    try:
+        descriptor, path = tempfile.mkstemp(prefix="pyconsul-secret-")
+        with open(descriptor, "wb") as file:
+            processes.remove_after_exit(path)
+            file.write(data)
+    except OSError as error:
+        raise ValueError(f"cannot write a temporary file: {error}") from None
+    return path

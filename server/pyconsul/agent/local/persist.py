@@ -31,7 +31,7 @@ from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_ch
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
-from pyconsul_support.platform.files import remove, replace
+from pyconsul_support.platform.files import remove, replace, sync_file
 from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.atomic_files import (
@@ -495,7 +495,7 @@ def _stage(path: str, data: bytes) -> StagedFile:
         with open(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(descriptor)
+            sync_file(descriptor)
     except OSError:
         os.unlink(temp_path)
         raise

@@ -19,7 +19,8 @@ from pyconsul.agent.cluster import bootstrap_guard, history_file, log_rules
 from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, WAL_DIRECTORY
-from pyconsul_support.platform.files import open_descriptor, replace
+from pyconsul_support.platform.files import open_descriptor, replace, sync_file
+from pyconsul_support.platform.permissions import set_owner
 from pyconsul_support.system.atomic_files import replace_file, sync_directory
 
 LOG = "log"
@@ -201,7 +202,7 @@ def _seal(path: Path, owner: os.stat_result) -> None:
         found = os.fstat(descriptor)
         is_new = stat.S_ISDIR(found.st_mode) or found.st_nlink == 1
         if is_new and found.st_uid == 0 and owner.st_uid != 0:
-            os.fchown(descriptor, owner.st_uid, owner.st_gid)
-        os.fsync(descriptor)
+            set_owner(descriptor, owner.st_uid, owner.st_gid)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

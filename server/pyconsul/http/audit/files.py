@@ -13,6 +13,7 @@ from pyconsul_support.platform.files import (
     is_writable_now,
     open_descriptor,
     sync_directory,
+    sync_file,
 )
 from pyconsul_support.runtime.log_handlers import RotatingFile
 from pyconsul_support.system.standard_streams import PIPE_BUF
@@ -61,7 +62,7 @@ class AuditFile(RotatingFile):
         return end
 
     def _sync(self) -> None:
-        os.fsync(self._fd)
+        sync_file(self._fd)
         if self._synced_path != self._path:
             sync_directory(self._directory)
             self._synced_path = self._path

@@ -37,8 +37,10 @@ from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
 from pyconsul_support.platform.files import (
     WRITE_THROUGH,
+    flush_drive,
     open_descriptor,
     open_directory,
+    sync_file,
 )
 
 _log = logging.getLogger(__name__)
@@ -211,6 +213,7 @@ class LogSegments:
         start = segment.end
         try:
             write_all(segment.fd, data, start)
+            flush_drive(segment.fd)
         except OSError:
             # The retry can be a larger batch that goes to a new segment.
             self._has_partial_write = True
@@ -295,7 +298,7 @@ class LogSegments:
             self._zero_tail(segment)
         self._segments.append(segment)
         if not later:
-            os.fsync(fd)  # A killed process can leave records in the page cache.
+            sync_file(fd)  # A killed process can leave records in the page cache.
         if len(self._segments) == 1:
             recovered.first_index = scan.first
         for index, term, kind in scan.entries:
@@ -419,9 +422,9 @@ class LogSegments:
         path = self._log_dir / _SEGMENT_NAME.format(first)
         try:
             write_all(spare.fd, HEADER.pack(HEADER_MAGIC, first), 0)
-            os.fsync(spare.fd)
+            sync_file(spare.fd)
             spare.path.rename(path)
-            os.fsync(self._log_dir_fd)
+            sync_file(self._log_dir_fd)
         except OSError:
             os.close(spare.fd)
             spare.path.unlink(missing_ok=True)
@@ -437,7 +440,7 @@ class LogSegments:
                 piece = min(len(_ZEROS), size - at)
                 write_all(fd, _ZEROS[:piece], at)
                 at += piece
-            os.fsync(fd)
+            sync_file(fd)
         except OSError:
             os.close(fd)
             path.unlink(missing_ok=True)
@@ -481,7 +484,7 @@ class LogSegments:
                 segment = self._segments.pop()
             os.close(segment.fd)
             segment.path.unlink()
-            os.fsync(self._log_dir_fd)
+            sync_file(self._log_dir_fd)
         segment = self._segments[-1]
         keep = index - segment.first
         if keep < 0:
@@ -497,7 +500,7 @@ class LogSegments:
         segment.size = max(self._segment_bytes, segment.end)
         os.ftruncate(segment.fd, segment.end)
         os.ftruncate(segment.fd, segment.size)
-        os.fsync(segment.fd)
+        sync_file(segment.fd)
 
     def delete_before(self, first_kept: int) -> None:
         """Delete the segments whose entries all precede ``first_kept``."""
@@ -506,7 +509,7 @@ class LogSegments:
                 segment = self._segments.pop(0)
             os.close(segment.fd)
             segment.path.unlink()
-        os.fsync(self._log_dir_fd)
+        sync_file(self._log_dir_fd)
 
     def _drop_all(self) -> None:
         with self._lock:
@@ -515,7 +518,7 @@ class LogSegments:
         for segment in reversed(dropped):
             os.close(segment.fd)
             self._delete(segment.path)
-        os.fsync(self._log_dir_fd)
+        sync_file(self._log_dir_fd)
 
     def _delete(self, path: Path) -> None:
         if not self._read_only:

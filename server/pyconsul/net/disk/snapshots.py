@@ -27,7 +27,7 @@ import msgspec
 
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
-from pyconsul_support.platform.files import open_directory
+from pyconsul_support.platform.files import open_directory, sync_file
 from pyconsul_support.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
@@ -214,7 +214,7 @@ class _FileWriter:
 
     def sync(self) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.close()
         write_meta(self._path, self._id, self._meta, self._size, self._hash.hexdigest())
         sync_directory(self._path)
@@ -225,7 +225,7 @@ class _FileWriter:
         directory = open_directory(self._owner.directory)
         try:
             self._path.rename(final)
-            os.fsync(directory)
+            sync_file(directory)
         finally:
             os.close(directory)
         self._owner.committed(self._meta, final)
@@ -312,7 +312,7 @@ def write_meta(
     with (directory / "meta.json").open("wb") as file:
         file.write(add_checksum(body) + b"\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def _pieces(file: BinaryIO) -> Iterator[bytes]:
