@@ -20,7 +20,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from run import HERE, DemoError, Scene, free_ports, say
+from run import HERE, INSTALL_HAPROXY, DemoError, Scene, free_ports, say
 
 BIN = Path(sys.executable).parent
 INSTANCES = 5
@@ -190,7 +190,7 @@ def main() -> int:
     try:
         with Scene() as scene:
             if scene.haproxy is None:
-                raise DemoError("HAProxy is not installed; put haproxy on PATH")
+                raise DemoError(f"HAProxy is not installed; {INSTALL_HAPROXY}")
             scene.start_agent()
             say(f"the rollouts are at {scene.agent_url}/ui/dc1/rollouts")
             agent = {"CONSUL_HTTP_ADDR": scene.agent_url}

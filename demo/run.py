@@ -32,6 +32,9 @@ TIMEOUTS = {"connect": "5s", "client": "30s", "server": "30s"}
 START_S = 30.0
 CHANGE_S = 30.0
 STOP_S = 5.0
+INSTALL_HAPROXY = "run `brew install haproxy` or `sudo apt install haproxy`"
+TEMP_BYTES_MAX = 52
+"""A socket's path has at most 103 bytes on macOS, and HAProxy appends a suffix."""
 
 
 class DemoError(Exception):
@@ -71,7 +74,9 @@ class Scene:
     """
 
     def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="pyconsul-demo-"))
+        is_short = len(tempfile.gettempdirb()) <= TEMP_BYTES_MAX
+        parent = None if is_short else "/tmp"
+        self.folder = Path(tempfile.mkdtemp(prefix="pyconsul-demo-", dir=parent))
         self.config = self.folder / "haproxy.cfg"
         self.hosts = self.folder / "hosts.map"
         self.haproxy = shutil.which("haproxy") or shutil.which(
@@ -333,16 +338,18 @@ def show_host(scene: Scene) -> None:
 
 def play(scene: Scene) -> None:
     """Run the steps of the demo."""
+    if not scene.haproxy:
+        say(
+            "HAProxy is not installed, so the demo shows only how its configuration "
+            f"files change.\n    To also see requests and reloads, {INSTALL_HAPROXY}."
+        )
     say("starting a pyconsul agent")
     scene.start_agent()
     say(f"the agent is the leader and is listening on {scene.agent_url}")
     say(f"starting and registering {', '.join(BACKENDS)}, each with an HTTP check")
     scene.start_backends()
     scene.set_timeouts()
-    say(
-        "starting pyconsul-template"
-        + ("" if scene.haproxy else " (HAProxy is not installed)")
-    )
+    say("starting pyconsul-template")
     scene.start_template()
     print(scene.config.read_text())
     show_traffic(scene)
