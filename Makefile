@@ -1,4 +1,4 @@
-# Every target creates .venv if it is missing. You need python3, make and a shell.
+# Every target creates .venv if it is missing. You need Python 3.11+, make and a shell.
 #   make demo       HAProxy follows a service's instances and host names
 #   make demo-rollout  a good edit reaches five instances, a bad edit only one
 #   make demo-wan   DNS fails over to a second datacenter
@@ -11,6 +11,7 @@
 #   make test-all   also the long, end-to-end and deployment tests, with all repetitions
 #   make test-busy  make test in random order (SEED), beside two busy loops
 #   make test-windows  the Windows client agent and tools, under Wine
+#   make test-posix the demo, README and fixtures without Linux's features, as on macOS
 #   make lowest     tests with the lowest supported dependency versions
 #   make newest     the TLS tests on a newer Python (NEWEST_PYTHON)
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
@@ -21,7 +22,7 @@
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
-#   make lint       ruff, and pyright for Linux and Windows
+#   make lint       ruff, and pyright for Linux, macOS and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
@@ -29,7 +30,10 @@
 #                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS), then real
 #                   agents under churn, to find leaks (CHURN_SECONDS)
 
-PYTHON ?= python3
+# This prints the interpreter $(1) if pyconsul supports its version.
+supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $(1))
+first_supported = $(if $(1),$(or $(call supported,$(firstword $(1))),$(call first_supported,$(wordlist 2,99,$(1)))))
+PYTHON ?= $(or $(call first_supported,python3 $(addprefix python3.,12 11 13 14 15 16 17 18 19)),python3)
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
@@ -54,14 +58,23 @@ BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-mesh soak clean
 
-$(VENV)/.runtime: pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade pip
+INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
-	touch $@
+TOO_OLD = pyconsul needs Python 3.11 or later, which "$(PYTHON)" is not. Install it, \
+	for example with "brew install python@3.12" or "sudo apt install python3.12-venv"
+# A failed or interrupted attempt removes its environment, so that the next starts afresh.
+REMOVE_VENV = test ! -f $(VENV)/pyvenv.cfg || rm -rf $(VENV)
+CREATE_VENV = $(if $(call supported,$(PYTHON)),,$(error $(TOO_OLD))) \
+	$(REMOVE_VENV); trap '$(REMOVE_VENV)' EXIT; trap 'exit 1' HUP INT TERM; \
+	$(PYTHON) -m venv $(VENV) && $(INSTALL) && trap - EXIT
+
+$(VENV)/.runtime: pyproject.toml
+	@echo Installing pyconsul in $(VENV)
+	@$(if $(call supported,$(BIN)/python),$(INSTALL),$(CREATE_VENV))
+	@touch $@
 
 $(VENV)/.dev: $(VENV)/.runtime
 	$(BIN)/python -m pip install --quiet --editable . --group dev
@@ -100,6 +113,11 @@ e2e: $(VENV)/.dev
 
 deployment: $(VENV)/.dev
 	$(BIN)/python -m pytest -q $(ARGS) tests/deployment
+
+# It needs Linux with user namespaces, dig, haproxy and ip. RUN='make test' runs that there.
+RUN = $(BIN)/python -m pytest -q $(ARGS) tests/posix/check_*.py $$(grep ^tests tests/posix/tests.txt)
+test-posix: $(VENV)/.dev
+	$(BIN)/python tests/posix/reduced.py $(RUN)
 
 # It needs Debian's wine, wine64 and binutils, and micromamba. ARGS=--short runs CI's part.
 test-windows: $(VENV)/.dev
@@ -173,16 +191,19 @@ newest: $(VENV)/.dev
 	$(BIN)/uv pip install --quiet --python $(NEWEST)/bin/python --editable . --group dev
 	$(NEWEST)/bin/python $(PYTEST) $(TLS_TESTS)
 
-# The files whose types can differ on Windows. Test agents and the Raft log need POSIX.
-SYSTEM_MODULES := ctypes|errno|mmap|os|psutil|select|selectors|signal|socket|subprocess
-WINDOWS_TYPED = $(shell grep -rlE --include='*.py' server client support tools \
-	-e '^ *(import|from) ($(SYSTEM_MODULES))\b' -e 'sys\.platform|_unix_|time\.(clock_|tzset)' \
-	| grep -vE '^server/pyconsul/(testing|net/disk)/')
+# The files whose types can differ between systems.
+SYSTEM_MODULES := ctypes|errno|fcntl|mmap|os|psutil|resource|select|selectors|signal|socket|subprocess
+SYSTEM_TYPED = $(shell grep -rlE --include='*.py' server client support tools \
+	-e '^ *(import|from) ($(SYSTEM_MODULES))\b' -e 'sys\.platform|_unix_|time\.(clock_|CLOCK_|tzset)')
+# Test agents and the Raft log need POSIX.
+WINDOWS_TYPED = $(filter-out server/pyconsul/testing/% server/pyconsul/net/disk/%,$(SYSTEM_TYPED))
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/pyright
+	@echo pyright --pythonplatform Darwin
+	@$(BIN)/pyright --pythonplatform Darwin --pythonversion 3.11 $(SYSTEM_TYPED)
 	@echo pyright --pythonplatform Windows
 	@$(BIN)/pyright --pythonplatform Windows $(WINDOWS_TYPED)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
+import shutil
 import signal
 import sys
+import tempfile
 from unittest.mock import Mock
 
 import programs
@@ -22,6 +25,12 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 programs.install()
+
+# Many tests put a Unix socket into tmp_path, and its path has at most 103 bytes.
+if len(tempfile.gettempdir()) > 20 and "PYTEST_DEBUG_TEMPROOT" not in os.environ:
+    _short = os.environ["PYTEST_DEBUG_TEMPROOT"] = tempfile.mkdtemp(dir="/tmp")
+    _pid = os.getpid()
+    atexit.register(lambda: os.getpid() == _pid and shutil.rmtree(_short, True))
 
 # Collection creates millions of objects that stay alive. See pytest_collection_finish.
 gc.set_threshold(500_000, 100, 100)

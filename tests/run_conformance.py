@@ -11,10 +11,12 @@ what may differ from the recordings, in the format of ``conformance_exemptions.p
 from __future__ import annotations
 
 import argparse
+import contextlib
 import itertools
 import json
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -151,6 +153,16 @@ def copy_cases(folder: Path, names: list[str], target: Path, *, is_timed: bool) 
         (target / f"{name}.json").write_text(text)
 
 
+def without_other_addresses(folder: Path, names: list[str]) -> list[str]:
+    """Skip the cases that bind more than 127.0.0.1, if the system has nothing else."""
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        probe.bind((f"{SUBNET}1", 0))
+        return names
+    kept = [n for n in names if SUBNET not in (folder / f"{n}.json").read_text()]
+    print(f"SKIPPED {len(names) - len(kept)} cases: this system lacks {SUBNET}0/24")
+    return kept
+
+
 def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     """Run the kit on some cases; tell whether all is as it should be."""
     start, cli, listings = f"{PYCONSUL} {START}", str(PYCONSUL), ["differences"]
@@ -234,7 +246,7 @@ def main() -> int:
         parser.error(f"--newer: {options.newer} is not a directory")
     if not (names := wanted(CASES)):
         parser.error("no case matches")
-    passed = run(CASES, names, options)
+    passed = run(CASES, without_other_addresses(CASES, names), options)
     changed = differing(options.newer, CASES) if options.newer else []
     with tempfile.TemporaryDirectory() as folder:
         for path in changed:

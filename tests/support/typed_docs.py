@@ -42,9 +42,12 @@ def script(found: list[tuple[str, str]]) -> Iterator[str]:
 
 
 def typed(
-    folder: Path, text: str, timeout_s: float = 100
+    folder: Path, text: str, timeout_s: float = 100, *, is_isolated: bool = False
 ) -> subprocess.CompletedProcess[str]:
-    """Run a script in a new network namespace, stopping at the first failure."""
+    """Run a script in a new network namespace, stopping at the first failure.
+
+    ``is_isolated`` says that this process already has its own namespace.
+    """
     head = """
         set -e
         trap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT
@@ -62,7 +65,7 @@ def typed(
     # The developer's CONSUL_* variables might point to a real cluster.
     plain = {name: value for name, value in os.environ.items() if "CONSUL" not in name}
     with subprocess.Popen(
-        ["unshare", "--net", "bash", "-c", head + text],
+        [*([] if is_isolated else ["unshare", "--net"]), "bash", "-c", head + text],
         cwd=folder,
         env={**plain, "PATH": path},
         stdout=subprocess.PIPE,

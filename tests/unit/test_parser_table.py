@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from parser_table import NOT_PARSERS, check_mutation, parse_all, parsers
 from scale import scaled
+from system_features import needs_proc
 
 ROOT = Path(__file__).parents[2]
 PARSER_FILE = re.compile(r"/formats/|(pars|lex|codec|decod|framing|frames)[^/]*$")
@@ -45,7 +46,7 @@ def test_mutated_input_raises_only_the_parsers_own_errors(name):
         check_mutation(name, seed)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
+@needs_proc
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "is_timed", [False, pytest.param(True, marks=pytest.mark.long)]

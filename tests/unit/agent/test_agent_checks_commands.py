@@ -9,6 +9,7 @@ from random import Random
 
 import idle_time
 import pytest
+from system_features import is_gone
 
 from pyconsul.agent.checks.os_service import OsServiceProbe, unit_status
 from pyconsul.agent.checks.runner import (
@@ -32,18 +33,9 @@ def ignore(status: str, output: str) -> None:
     """Take a result nobody looks at."""
 
 
-def gone(pid: int) -> bool:
-    """Say whether a process is no more; a zombie of init counts as gone."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return True
-    return state == "Z"
-
-
 async def eventually_gone(pid: int) -> bool:
     for _ in range(6000):
-        if gone(pid):
+        if is_gone(pid):
             return True
         await asyncio.sleep(0.01)
     return False

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import sys
 import time
 from asyncio import Future
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+from system_features import needs_proc
 
 from pyconsul.agent.metrics.calls import MeteredCaller
 from pyconsul.agent.metrics.collectors import RequestTimes
@@ -270,7 +270,7 @@ def test_prometheus_has_gauges_by_both_of_consuls_names() -> None:
     assert "consul.autopilot.healthy" not in shown(measured.summary(), "Gauges")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="from /proc")
+@needs_proc
 def test_prometheus_has_the_process_by_the_usual_names() -> None:
     text = telemetry(Clock(), retention_intervals=2).prometheus() or ""
     lines = [line.split() for line in text.splitlines() if line.startswith("process_")]

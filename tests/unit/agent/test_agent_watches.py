@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from system_features import is_gone
 
 from pyconsul.agent.watches.configured import ConfiguredWatches
 from pyconsul.agent.watches.plans import read_watches
@@ -212,8 +213,7 @@ def _line(path: Path) -> str:
 
 
 def _runs(pid: str) -> bool:
-    stat = Path(f"/proc/{pid}/stat")
-    return stat.exists() and stat.read_text().split()[2] != "Z"
+    return not is_gone(int(pid))
 
 
 class Seen:

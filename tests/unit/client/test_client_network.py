@@ -13,9 +13,11 @@ from pathlib import Path
 
 import anyio
 import idle_time
+import psutil
 import pytest
 from client_stub import StubAgent
 from scale import sampled
+from system_features import is_gone
 
 from pyconsul_client import ApiError, Client, Read, Rules, TransportError, Views
 from pyconsul_client.oneshot import request
@@ -484,9 +486,7 @@ def test_a_run_cancelled_during_the_start_leaves_no_child():
         assert children() == before
 
     def children():
-        path = f"/proc/{os.getpid()}/task/{os.getpid()}/children"
-        with open(path) as file:
-            return file.read()
+        return {child.pid for child in psutil.Process().children()}
 
     before = children()
     anyio.run(main)
@@ -514,7 +514,7 @@ def test_runner_ends_groups_and_survives_failures(tmp_path):
         assert out.timed_out
         assert not out.ok
         pid = int((tmp_path / "pid").read_text())
-        await until(lambda: not alive(pid))
+        await until(lambda: is_gone(pid))
 
         async def cancelled():
             with anyio.move_on_after(0.1):
@@ -522,13 +522,6 @@ def test_runner_ends_groups_and_survives_failures(tmp_path):
 
         await cancelled()
         assert not runner.busy
-
-    def alive(pid):
-        try:
-            with open(f"/proc/{pid}/stat") as file:
-                return file.read().split()[2] != "Z"
-        except OSError:
-            return False
 
     old = os.getcwd()
     os.chdir(tmp_path)

@@ -12,19 +12,11 @@ from pathlib import Path
 
 import anyio
 import pytest
+from system_features import is_gone, needs
 
 from pyconsul_client.process import Child, Runner, StartError, Tail, run
 
 pytestmark = pytest.mark.anyio
-
-
-def is_gone(pid: int) -> bool:
-    """Whether a process is no more, or somebody else's zombie."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
-    except (FileNotFoundError, ProcessLookupError):
-        return True
-    return state.split()[0] == "Z"
 
 
 def written(path: Path) -> int:
@@ -117,6 +109,7 @@ async def test_who_is_cancelled_by_asyncio_leaves_nobody(tmp_path: Path) -> None
     await gone(pid)
 
 
+@needs("os.waitid")
 async def test_the_number_of_a_child_is_its_own_until_it_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

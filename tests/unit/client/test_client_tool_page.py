@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from system_features import can_bind
 
 from pyconsul_support.runtime.addresses import split_address
 from pyconsul_support.runtime.exits import ToolError
@@ -75,7 +76,7 @@ def test_a_socket_is_the_owners_alone_and_no_file_is_taken_for_one(
     assert not path.exists()
 
 
-@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="no IPv6")
+@pytest.mark.skipif(not can_bind("::1"), reason="no IPv6")
 def test_addresses_of_both_kinds() -> None:
     with serving("[::1]:0") as port:
         assert fetch_status(f"[::1]:{port}") == {}

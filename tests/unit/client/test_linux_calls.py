@@ -6,9 +6,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from system_features import needs_linux_calls
 
 from pyconsul_support.platform.files import memory_file
 from pyconsul_support.platform.linux_calls import pidfd_open
+
+pytestmark = needs_linux_calls
 
 
 def test_a_secret_stays_in_memory_and_is_not_inherited(monkeypatch):

@@ -13,6 +13,7 @@ from dnslib import CLASS, EDNS0, QTYPE, RCODE, DNSRecord, EDNSOption
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from system_features import needs_loopback_range
 
 from pyconsul.dns import codec, recursor
 from pyconsul.dns.codec import FormatError, Packing, parse_query
@@ -586,6 +587,7 @@ async def listen(server: DnsServer, host: str = "127.0.0.1") -> None:
 @pytest.mark.parametrize(
     ("host", "asked"), [("0.0.0.0", "127.7.7.7"), ("::", "127.7.7.7"), ("::", "::1")]
 )
+@needs_loopback_range
 def test_replies_leave_from_the_address_that_was_asked(
     catalog: Catalog, host: str, asked: str
 ) -> None:

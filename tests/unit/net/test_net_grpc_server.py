@@ -7,13 +7,13 @@ import contextlib
 import ctypes
 import socket
 import struct
-import sys
 
 import idle_time
 import pytest
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from h2.settings import SettingCodes
+from system_features import needs
 
 from pyconsul.lib.grpc import framed
 from pyconsul.net.rpc.streaming import grpc_server
@@ -122,7 +122,7 @@ def drop_all_packets(sock):
     sock.setsockopt(socket.SOL_SOCKET, attach_filter, argument)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a socket filter")
+@needs("socket.TCP_USER_TIMEOUT")
 @pytest.mark.parametrize("has_unacknowledged_data", [False, True])
 def test_the_connection_of_a_vanished_client_is_closed(
     monkeypatch, has_unacknowledged_data

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import sys
 from asyncio import Future
 from collections.abc import Callable, Coroutine
 from random import Random
@@ -13,6 +12,7 @@ from typing import Any
 import idle_time
 import pytest
 from pool_fakes import lone_pools
+from system_features import needs
 
 from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.server import Server
@@ -335,7 +335,7 @@ async def test_only_reads_leave_a_stalled_connection(cluster: Cluster) -> None:
     await write
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports TCP's backoff")
+@needs("socket.TCP_INFO")
 @on_cluster
 async def test_a_failed_write_does_not_reach_a_failed_server_later(cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:

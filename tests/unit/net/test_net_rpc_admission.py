@@ -8,6 +8,7 @@ import threading
 import pytest
 from certificates import server_files
 from net_rpc_fakes import METHODS, PlainMethod, loopback, run
+from system_features import needs_loopback_range
 
 from pyconsul.agent.main import loop_factory
 from pyconsul.lib.request_queue import request_queue
@@ -127,6 +128,7 @@ def test_a_client_that_gives_up_leaves_the_queue(files):
     run(scenario)
 
 
+@needs_loopback_range
 def test_servers_do_not_wait_behind_client_agents(files):
     async def scenario():
         limits = RpcServerLimits(handshake_timeout_s=60, stop_grace_s=0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 from certificates import server_files
 from msgspec.structs import replace
 from net_rpc_fakes import METHODS, loopback, run
+from system_features import needs_loopback_range
 from test_net_snapshot_stream import ARCHIVE, REPLY, Port, whole
 
 from pyconsul.agent.tls_files import AgentTls
@@ -162,7 +162,7 @@ def test_the_source_address_is_bound_if_it_can_reach_the_target(
     assert source_address(source, target) == ((source, 0) if is_bound else None)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@needs_loopback_range
 def test_rpc_connections_come_from_bind_addr() -> None:
     async def main() -> None:
         outgoing = AgentTls(

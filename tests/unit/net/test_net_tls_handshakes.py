@@ -57,7 +57,7 @@ async def grpc(context):
 def test_a_pool_grows_with_the_usable_cores(
     monkeypatch, tmp_path, cores, quota, threads
 ):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores), raising=False)
     monkeypatch.setattr(handshake_pool, "_CPU_QUOTA", tmp_path / "cpu.max")
     if quota:
         (tmp_path / "cpu.max").write_text(quota)

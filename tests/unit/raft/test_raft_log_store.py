@@ -6,11 +6,11 @@ import fcntl
 import os
 import re
 import shutil
-import sys
 import threading
 from pathlib import Path
 
 import pytest
+from system_features import needs
 
 from pyconsul.net.disk.records import (
     HEADER_BYTES,
@@ -498,7 +498,7 @@ def _may_come_first() -> bool:
     return tried[0]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="Linux says who runs first")
+@needs("os.sched_setscheduler")
 def test_the_writer_does_not_wait_for_a_core(tmp_path: Path) -> None:
     if not _may_come_first():
         pytest.skip("real-time priority is not allowed here")
@@ -531,7 +531,7 @@ def test_a_log_that_is_gone_from_beside_its_snapshot_is_told(
     assert "a snapshot but no log" in caplog.text
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="real-time priority needs Linux")
+@needs("os.sched_setscheduler")
 @pytest.mark.parametrize(
     ("realtime", "is_permitted", "logged"),
     [

@@ -9,6 +9,7 @@ from typing import Any
 
 import idle_time
 import pytest
+from system_features import is_gone
 from template_process import until
 
 from pyconsul_support.settings import schema
@@ -175,14 +176,8 @@ def test_a_timeout_ends_the_whole_process_group(tmp_path: Path) -> None:
     command = Command(("/bin/sh", "-c", text), 0.05)
     with pytest.raises(CommandError, match="killed"):
         idle_time.run(run_command(command, {}), start_when=ready.exists)
-    state = Path(f"/proc/{pid.read_text().strip()}/stat")
-
-    def ended() -> bool:
-        # Gone, or a zombie that nobody reaps in this container.
-        return not state.exists() or state.read_text().split()[2] == "Z"
-
     # The kernel ends a killed process when it gets its turn.
-    until("the command's child ends", ended)
+    until("the command's child ends", lambda: is_gone(int(pid.read_text())))
 
 
 @pytest.fixture

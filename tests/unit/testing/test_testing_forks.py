@@ -11,7 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
+from system_features import needs_linux_calls
 
 from pyconsul.testing.child import Order, Outcome
 from pyconsul.testing.forks import Forked, Forks
@@ -50,8 +52,7 @@ def asked(child: Forked, order: Order) -> Outcome:
 
 
 def parent_of(pid: int) -> int:
-    status = Path(f"/proc/{pid}/stat").read_text()
-    return int(status.rpartition(")")[2].split()[1])
+    return psutil.Process(pid).ppid()
 
 
 def script(text: str) -> subprocess.CompletedProcess[bytes]:
@@ -116,6 +117,7 @@ def test_a_child_that_does_not_answer_is_killed(
     assert child.wait() == -signal.SIGKILL
 
 
+@needs_linux_calls
 def test_a_killed_server_takes_its_children_and_is_replaced(fresh: Forks) -> None:
     child = fresh.fork()
     asked(child, Order(action="problem", name="x"))
@@ -149,7 +151,7 @@ def test_a_child_has_the_environment_and_the_folder_of_its_order(
     environ = ((b"HOME", b"/\xff"), (b"PATH", b"/bin"))
     order = Order(action="settle", environ=environ, folder=bytes(tmp_path))
     assert asked(child, order) == Outcome()
-    assert Path(f"/proc/{child.pid}/cwd").readlink() == tmp_path
+    assert psutil.Process(child.pid).cwd() == str(tmp_path)
     child.end()
 
 

@@ -9,6 +9,7 @@ import time
 
 import pytest
 from client_stub import StubAgent
+from system_features import is_gone
 from watch_mains import watch_main
 from watch_process import (
     KEY,
@@ -475,17 +476,8 @@ def test_a_reload_ends_what_a_handler_runs(agent, tmp_path):
         path.write_text(watch_line("b", "echo b"))
         command.reload()
         command.until("b\n")
-        stat = f"/proc/{pid.read_text().strip()}/stat"
-        until(lambda: not running(stat))
+        until(lambda: is_gone(int(pid.read_text())))
         assert command.end() == 0
-
-
-def running(stat):
-    try:
-        with open(stat, encoding="ascii") as file:
-            return file.read().split()[2] != "Z"
-    except OSError:
-        return False
 
 
 def test_a_folder_of_an_agent_and_the_flags_are_defaults(agent, tmp_path):

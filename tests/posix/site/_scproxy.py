@@ -1,0 +1,1 @@
+"""Python for macOS has this module, whose presence shows that forks are unsafe."""
