@@ -25,6 +25,7 @@ acl/authorizer.py _unnamed
 agent/metrics/host_gauges.py _earlier_times
 entry_kinds/base.py definitions
 filter/config_entries.py config_entry_schema
+net/consul_store/checksums.py _algorithm
 net/rpc/streaming/subscribe.py _logged_rejections
 types/field_table.py fields_of
 types/gomsgpack.py _readers
@@ -49,6 +50,7 @@ agent/metrics/telemetry.py _logged
 mesh/certificates.py _issuer_key
 pyconsul_client/blocking/overflow.py _indexes
 pyconsul_support/outbound.py _lasting_file
+pyconsul_support/platform/mounts.py _is_temporary
 pyconsul_support/system/file_watcher.py _known
 pyconsul_support/system/secret_sources.py _memory_file
 pyconsul_toolkit/logins.py _active
