@@ -1,5 +1,7 @@
 """Real Consul servers are replaced on their ``data_dir``, under write load."""
 
+import json
+import re
 import shutil
 import signal
 
@@ -7,7 +9,7 @@ import pytest
 from raft_directories import bolt_file, put
 from real_consul import needs_consul, needs_new_consul
 from scale import sampled, scaled
-from swapped_servers import NEW, OLD, PYCONSUL, SwappedCluster
+from swapped_servers import NEW, OLD, PYCONSUL, SwappedCluster, until
 
 from pyconsul.net.consul_store import log
 from pyconsul.raft.messages import Entry
@@ -24,13 +26,17 @@ SNAPSHOTS = {
 def replace(cluster, program, is_rolling, seed, number=signal.SIGKILL):
     """Write a history, replace the program under load, and check the data."""
     cluster.write_history(seed)
+    if program == NEW:
+        cluster.delete_routes_that_block_a_hand_back()
     before = cluster.records()
+    bound = cluster.leader.bindings() if program == NEW else set()
     with cluster.load(seed):
         if is_rolling:
             cluster.replace_one_at_a_time(program, number)
         else:
             cluster.replace_all(program, number)
     cluster.check(before)
+    assert not bound or bound <= cluster.leader.bindings()
     print(f"{len(cluster.acknowledged)} keys, {cluster.generated} generated writes")
 
 
@@ -96,7 +102,7 @@ def test_writes_by_pyconsuls_own_rules_return_unchanged_or_are_named(tmp_path, s
         cluster.replace_all(PYCONSUL)
         for number in (seed, seed + 4):
             cluster.write_history(number)
-        before = cluster.records()
+        before, bound = cluster.records(), cluster.leader.bindings()
         with cluster.load(seed):
             errors = cluster.try_hand_back(signal.SIGKILL)
         if "SIGTERM" in errors:
@@ -107,6 +113,7 @@ def test_writes_by_pyconsuls_own_rules_return_unchanged_or_are_named(tmp_path, s
         assert not errors or "Consul cannot use the" in errors
         cluster.start(PYCONSUL if errors else NEW)
         cluster.check(before)
+        assert bound <= cluster.leader.bindings()
 
 
 @needs_new_consul
@@ -114,3 +121,52 @@ def test_servers_that_never_ran_consul_are_handed_over(tmp_path):
     with SwappedCluster(tmp_path, SNAPSHOTS, {}, {}) as cluster:
         cluster.start(PYCONSUL)
         replace(cluster, NEW, is_rolling=False, seed=7)
+
+
+def gateway_entries():
+    """Yield entries of which pyconsul binds all routes, and Consul only ``kept*``."""
+    yield {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+    for name, protocol in (("inherits", ""), ("grpc", "grpc"), ("tcp", "tcp")):
+        yield {"Kind": "service-defaults", "Name": name, "Protocol": protocol}
+    plain = {"Name": "a", "Port": 1, "Protocol": "http"}
+    tls = {"Certificates": [{"Kind": "inline-certificate", "Name": "missing"}]}
+    secure = {"Name": "b", "Port": 2, "Protocol": "http", "TLS": tls}
+    yield {"Kind": "api-gateway", "Name": "gw", "Listeners": [plain]}
+    yield {"Kind": "api-gateway", "Name": "tls", "Listeners": [plain, secure]}
+    for name, gateway, services in (
+        ("inherited", "gw", ["inherits"]),
+        ("grpc", "gw", ["grpc"]),
+        ("last", "gw", ["web", "tcp"]),
+        ("certificate", "tls", ["web"]),
+        ("kept", "gw", ["web"]),
+        ("kept-last", "gw", ["tcp", "web"]),
+        ("kept-repeated", "gw", ["web", "tcp", "web"]),
+    ):
+        rules = [{"Services": [{"Name": service}]} for service in services]
+        parents = [{"Name": gateway}]
+        yield {"Kind": "http-route", "Name": name, "Parents": parents, "Rules": rules}
+
+
+@needs_new_consul
+def test_a_hand_back_names_exactly_the_routes_that_consul_does_not_bind(tmp_path):
+    with SwappedCluster(tmp_path, {}) as cluster:
+        cluster.start(NEW)
+        server, entries = cluster.leader, [*gateway_entries()]
+        for entry in entries:
+            server.succeed("PUT", "config", json.dumps(entry))
+
+        def bound():
+            return {binding.name for binding in server.bindings()}
+
+        def has_statuses():
+            listed = json.loads(server.succeed("GET", "config/http-route"))
+            return all(route["Status"].get("Conditions") for route in listed)
+
+        routes = {entry["Name"] for entry in entries if entry["Kind"] == "http-route"}
+        kept = {name for name in routes if name.startswith("kept")}
+        until(lambda: has_statuses() and bound() >= kept, "Consul's bindings")
+        assert bound() == kept
+        cluster.replace_all(PYCONSUL)
+        until(lambda: bound() == routes, "pyconsul's bindings")
+        errors = cluster.try_hand_back(signal.SIGTERM)
+        assert {*re.findall(r'use the http-route "(.*?)"', errors)} == routes - kept

@@ -20,6 +20,8 @@ from differential.runs import perform
 from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
+from pyconsul.cli.commands.migrate.routes import bindings, unbound_by_consul
+from pyconsul.state.features import restored
 from pyconsul.state.snapshot_archive import read_archive_file
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
@@ -122,10 +124,17 @@ class Server:
 
         return until(attempt, f"{path} on {self.name}")[0]
 
-    def records(self):
+    def state(self):
         archive = io.BytesIO(self.succeed("GET", "snapshot?stale"))
         read_archive_file(archive, state := io.BytesIO())
-        return hash_records(0, [state.getvalue()])
+        return [state.getvalue()]
+
+    def records(self):
+        return hash_records(0, self.state())
+
+    def bindings(self):
+        with restored(self.state()) as state:
+            return {*bindings(state)}
 
 
 class SwappedCluster(contextlib.ExitStack):
@@ -235,6 +244,18 @@ class SwappedCluster(contextlib.ExitStack):
             if not (operation.get("remote") or _OMITTED.search(json.dumps(operation))):
                 self.generated += perform(self, operation, ids)[0] == 200
 
+    def delete_routes_that_block_a_hand_back(self):
+        self.settle()
+        with restored(self.leader.state()) as state:
+            routes = unbound_by_consul(state, "dc1")
+        for (kind, name), reason in routes.items():
+            print(f"deleting {kind} {name}: {reason}")
+            self.leader.succeed("DELETE", f"config/{kind}/{name}")
+        until(
+            lambda: not any(one[2:] in routes for one in self.leader.bindings()),
+            "new bindings",
+        )
+
     def records(self):
         self.settle()
         return self.leader.records()
@@ -278,7 +299,8 @@ _LEADERS_KINDS = (
     *("system metadata", "federation state", "bound-api-gateway entry"),
     "CA provider state",
 )
-"""Records that a new leader computes again. The CA's root is compared."""
+"""Records that a new leader computes again. The CA's root is compared, and a test of a
+hand-back checks that Consul keeps the ``bindings`` of routes."""
 _BUILT_IN = ("builtin/global-read-only", "global-management")
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from pyconsul.cli.commands.migrate.comparison import differences_of, hash_records
 from pyconsul.cli.commands.migrate.finding import listed
 from pyconsul.cli.commands.migrate.rollback import rollback_limits
+from pyconsul.cli.commands.migrate.routes import unbound_by_consul
 from pyconsul.cli.commands.migrate.stopped_server import StoppedServer, commands_in
 from pyconsul.endpoints.leader import intention_format
 from pyconsul.entry_kinds.malformed import as_map
@@ -101,6 +102,8 @@ def _state_losses(
         )
     for record in rollback.unacceptable:
         yield f"Consul cannot use the {record}"
+    for (kind, name), reason in unbound_by_consul(state, datacenter).items():
+        yield f'Consul cannot use the {kind} "{name}": {reason}'
     addresses = state.virtual_ips.by_key.values()
     if rollback.loses_virtual_ips and (names := [one.name for one in addresses]):
         yield (
