@@ -30,6 +30,12 @@ class OlderServers:
     A failed server counts until it is removed, because it can return at any time.
     """
 
+    BACKUP_REMEDY = (
+        "if you will not return to Consul, delete raft/consul-backup* in each server's "
+        "data_dir"
+    )
+    """How to end ``expects_consul``."""
+
     def __init__(self, wan_members: Callable[[], Iterable[Member]]) -> None:
         self._wan_members = wan_members
         # The LAN pool can have thousands of members, so it is not scanned per write.

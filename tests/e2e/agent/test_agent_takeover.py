@@ -9,6 +9,8 @@ import signal
 
 import pytest
 from consul_directories import STORES, unpack
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from power_cuts import read_image
 from raft_directories import seen_by_consul
 from scale import sampled
@@ -61,6 +63,13 @@ def test_consuls_rules_apply_until_its_backup_is_deleted(server, is_waiting):
         server.succeed("PUT", "config", json.dumps(entry))
     status, message = server.request("PUT", "config", ROUTING[2])
     assert status == 400
+    assert "delete raft/consul-backup" in message
+    assert "Consul's rules limit writes" in server.output()
+    key = ec.generate_private_key(ec.SECP256R1()).public_key()
+    pem = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    method = {"Name": "ci", "Type": "jwt", "Config": {"JWTValidationPubKeys": [pem]}}
+    server.succeed("PUT", "acl/auth-method", json.dumps(method))
+    _, message = server.request("PUT", "acl/auth-method", method | {"Name": "CI"})
     assert "delete raft/consul-backup" in message
 
     shutil.rmtree(data / "raft" / "consul-backup")

@@ -219,6 +219,14 @@ def test_check_and_validate_predict_the_import(run, tmp_path):
     assert "state.bin: the checksum is wrong" in error
 
 
+def test_raft_data_that_cannot_be_read_does_not_fail_a_check(run, tmp_path):
+    raft, config = consul_directory(tmp_path / "data", "wal"), server_config(tmp_path)
+    (raft / "raft.db").symlink_to("raft.db")  # Even root cannot open this.
+    status, findings = check(run, f"-config-file={config}")
+    assert (status, "note: Cannot check whether" in findings) == (0, True)
+    assert run("validate", str(config))[0] == 0
+
+
 def test_hand_back_converts_a_directory_and_leaves_no_lock_file(run, tmp_path):
     raft = pyconsul_directory(tmp_path)
     status, out, _ = run(

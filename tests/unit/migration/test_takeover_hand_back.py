@@ -21,6 +21,7 @@ from raft_directories import (
     take_over,
 )
 
+from pyconsul.agent.cluster.way_back import has_consul_backup
 from pyconsul.cli.commands.migrate.exporter import export
 from pyconsul.endpoints.leader.intention_format import SET_FORMAT
 from pyconsul.net.consul_store import log, snapshots
@@ -166,6 +167,53 @@ def test_data_that_consul_would_lose_is_named(tmp_path, written, cause, applied)
     with open(next(raft.glob("log/*")), "ab") as segment:
         segment.write(b"\xa5RL1" + bytes(1024))
     assert_refused(raft, f"Nothing was changed.*{cause}")
+
+
+def bound_route(kind, *services, certificate=""):
+    listed = [{"Name": name} for name in services]
+    own = {"Rules": [{"Services": listed}]} if kind == "http" else {"Services": listed}
+    listeners = [{"Name": "a", "Port": 1, "Protocol": kind}]
+    if certificate:
+        tls = {"Certificates": [{"Kind": "inline-certificate", "Name": certificate}]}
+        listeners.append({"Name": "b", "Port": 2, "Protocol": "http", "TLS": tls})
+    bound = {"Name": "a", "Routes": [{"Kind": f"{kind}-route", "Name": "r"}]}
+    return log_of(
+        [
+            config("proxy-defaults", "global", Config={"protocol": "http"}),
+            config("service-defaults", "inherits"),
+            *(config("service-defaults", p, Protocol=p) for p in ("grpc", "tcp")),
+            config("api-gateway", "gw", Listeners=listeners),
+            config(f"{kind}-route", "r", Parents=[{"Name": "gw"}], **own),
+            config("bound-api-gateway", "gw", Listeners=[bound]),
+        ]
+    )
+
+
+@pytest.mark.parametrize(
+    ("entries", "cause"),
+    [
+        (bound_route("http", "inherits"), '"inherits" as "tcp". Set Protocol = "http"'),
+        (bound_route("http", "grpc"), '"grpc" as "grpc"'),
+        (bound_route("http", "web", "tcp"), '"tcp" as "tcp"'),
+        (bound_route("http", "web", certificate="c"), '"c" does not exist. Create it'),
+        (bound_route("http", "web"), ""),
+        (bound_route("http", "web", "tcp", "web"), ""),
+        (bound_route("tcp", "tcp"), ""),
+        (bound_route("http", "grpc")[:-1], ""),
+    ],
+)
+def test_a_route_that_consul_would_unbind_is_named(tmp_path, entries, cause):
+    raft = pyconsul_directory(tmp_path, entries, len(entries))
+    if cause:
+        assert_refused(raft, f'http-route "r": it would unbind .* "gw".*{cause}')
+    else:
+        assert "Converted" in hand_back(raft)
+
+
+def test_only_the_backup_of_an_import_keeps_consuls_rules(tmp_path):
+    ((own := pyconsul_directory(tmp_path / "a")) / "consul-backup").mkdir()
+    take_over(imported := consul_directory(tmp_path / "b", "wal"))
+    assert (has_consul_backup(own), has_consul_backup(imported)) == (False, True)
 
 
 def test_a_newer_consul_can_get_its_own_fields(tmp_path):

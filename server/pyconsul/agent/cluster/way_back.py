@@ -14,6 +14,8 @@ from pyconsul_support.system.atomic_files import replace_file
 log = logging.getLogger("server")
 CONSUL_BACKUP = "consul-backup"
 """The directory in ``raft/`` with Consul's files from before the import."""
+TAKEN_OVER_FILE = "taken-over"
+"""An empty file that shows that this log began with an import."""
 APPLIED_FILE = "applied-index"
 """The index and term of the last entry that was applied before an orderly stop.
 
@@ -24,11 +26,18 @@ POLL_S = 10.0
 
 def has_consul_backup(directory: Path) -> bool:
     """Return whether the operator still keeps the files of an import."""
-    return any(directory.glob(f"{CONSUL_BACKUP}*"))
+    # Without an import, such a name is the operator's own, and must change nothing.
+    is_imported = (directory / TAKEN_OVER_FILE).exists()
+    return is_imported and any(directory.glob(f"{CONSUL_BACKUP}*"))
 
 
 async def watch_backup(directory: Path, older_servers: OlderServers) -> None:
     """Stop writing by Consul's rules when the operator deletes Consul's backup."""
+    log.info(
+        "Consul's rules limit writes, so that this server can return to Consul. To end "
+        "that, delete the backup on each server: path=%s",
+        directory / f"{CONSUL_BACKUP}*",
+    )
     while await asyncio.to_thread(has_consul_backup, directory):  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     older_servers.expects_consul = False

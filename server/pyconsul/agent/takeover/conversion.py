@@ -16,7 +16,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 from pyconsul.agent.cluster import bootstrap_guard, history_file, log_rules
-from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP
+from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP, TAKEN_OVER_FILE
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, WAL_DIRECTORY
 from pyconsul_support.platform.files import open_descriptor, replace, sync_file
@@ -25,8 +25,6 @@ from pyconsul_support.system.atomic_files import replace_file, sync_directory
 
 LOG = "log"
 SNAPSHOTS = "snapshots"
-TAKEN_OVER_FILE = "taken-over"
-"""An empty file that shows that this log began with an import."""
 STALE_BOLT_FILE = "raft.db.stale"
 """A ``raft.db`` that pyconsul had ignored, because it already had its own log."""
 PYCONSUL_BACKUP = "pyconsul-backup"

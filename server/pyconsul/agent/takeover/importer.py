@@ -10,10 +10,10 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 from pyconsul.agent.cluster.log_rules import mark_rules_unknown
+from pyconsul.agent.cluster.way_back import TAKEN_OVER_FILE
 from pyconsul.agent.takeover.conversion import (
     LOG,
     SNAPSHOTS,
-    TAKEN_OVER_FILE,
     Conversion,
     link_or_copy,
 )

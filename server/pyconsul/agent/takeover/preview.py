@@ -35,7 +35,11 @@ def preview_import(data_dir: str) -> Preview | None:
             return None
         return _verify(directory, path)
     except StoreError as error:
-        return Preview(f"The server {explain(error)}", is_refused=True)
+        text = (
+            f"The server {explain(error)}. This does not affect a server that will "
+            "start with an empty data_dir"
+        )
+        return Preview(text, is_refused=True)
     except OSError as error:
         text = (
             f"Cannot check whether {directory} has Raft data of Consul that can be "

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pyconsul.agent.cluster.way_back import TAKEN_OVER_FILE
 from pyconsul.agent.takeover.applicability import Applicability
 from pyconsul.agent.takeover.conversion import (
     LOG,
     SNAPSHOTS,
-    TAKEN_OVER_FILE,
     Conversion,
 )
 from pyconsul.net.consul_store import log as consul_log

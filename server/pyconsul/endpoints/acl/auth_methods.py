@@ -67,6 +67,7 @@ def _check_spelling(server: Context, name: str) -> None:
             raise BadRequestError(
                 f"{subject} ignores case and would replace the auth method "
                 f'"{other.name}"; choose another name'
+                + ("" if consul else f", or, {older.BACKUP_REMEDY}")
             )
 
 

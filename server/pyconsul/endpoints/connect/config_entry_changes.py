@@ -76,9 +76,9 @@ def check_with_consul(server: Context, entry: ConfigEntry, *, gone: bool) -> Non
             check_nested_headers(server.state, entry)
     except CommandError as error:
         if consul is None:
+            remedy = server.older_servers.BACKUP_REMEDY
             raise BadRequestError(
-                f"Consul would reject this change: {error}; if you will not return to "
-                "Consul, delete raft/consul-backup* in each server's data_dir"
+                f"Consul would reject this change: {error}; {remedy}"
             ) from None
         raise BadRequestError(
             f'server "{consul.name}" runs Consul and would reject this change: {error}'

@@ -109,7 +109,8 @@ def _check_import(config: AgentConfig) -> Iterator[Finding]:
     if (preview := preview_import(config.data_dir)) is None:
         return
     if not preview.is_verified:
-        yield Finding(Severity.WARNING, preview.message)
+        # Nothing is known to stop working, so this must not change the exit status.
+        yield Finding(Severity.NOTE, preview.message)
         return
     severity = Severity.BLOCKER if preview.is_refused else Severity.NOTE
     yield Finding(severity, preview.message)

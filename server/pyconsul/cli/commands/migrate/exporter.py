@@ -58,9 +58,10 @@ def export(directory: Path, version: Version) -> str:
             )
         server = StoppedServer(directory, closing)
         _stage(conversion, server, version)
+    expects_consul = has_consul_backup(directory)
     backup = conversion.commit_hand_back()
     text = f"Converted {directory} for Consul. pyconsul's files are in {backup}."
-    if len(server.members.servers) > 1 and not has_consul_backup(directory):
+    if len(server.members.servers) > 1 and not expects_consul:
         # Only a leader with Consul's backup writes by Consul's rules in the meantime.
         text += "\nStop and convert all servers before you start Consul on any of them."
     return text
