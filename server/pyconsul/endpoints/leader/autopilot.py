@@ -278,12 +278,12 @@ class Autopilot:
         features = stored_features(self._server.state)
         if is_peer:
             features = [feature for feature in features if not feature.keeps(older)]
-        losses = [feature.loss for feature in features if feature.is_missing_on(older)]
+        losses = {feature.loss for feature in features if feature.is_missing_on(older)}
         if losses:
             self._keep_out(
                 server,
                 "a server cannot be a Raft peer, because it would lose "
-                f"{' and '.join(losses)}; upgrade it, or remove that data",
+                f"{' and '.join(sorted(losses))}; upgrade it, or remove that data",
             )
         return bool(losses)
 

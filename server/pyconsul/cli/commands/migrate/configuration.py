@@ -98,8 +98,9 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
             yield Finding(
                 Severity.WARNING,
                 f"An empty data_dir loses the {kind} that were registered through this "
-                f"server's agent API. Copy {Path(data_dir, kind)} into the new "
-                f"data_dir, or register them again: {listed(ids)}",
+                "server's agent API. Replacing the program on this data_dir keeps "
+                f"them. Otherwise, copy {Path(data_dir, kind)} into the new data_dir, "
+                f"or register them again: {listed(ids)}",
             )
     yield from check_registrations(data_dir)
 

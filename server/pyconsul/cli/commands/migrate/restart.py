@@ -79,8 +79,9 @@ def check_join_addresses(
     if leaving:
         yield Finding(
             Severity.NOTE,
-            "These join addresses belong to servers that will leave. Unless new "
-            "servers take them over, update retry_join on every agent: "
+            "These join addresses belong to servers that will leave. Unless you "
+            "replace their programs in place, or new servers take them over, update "
+            "retry_join on every agent: "
             f"{listed(leaving)}",
         )
     if gone and (lasting or leaving):
