@@ -4,6 +4,7 @@ import importlib
 import os
 import socket
 import sys
+import tempfile
 
 import psutil
 import pytest
@@ -35,6 +36,16 @@ def _has_linux_calls():
         return False  # The call's number means something else.
     try:
         os.close(pidfd_open(os.getpid()))
+    except OSError:
+        return False
+    return True
+
+
+def can_change_owners():
+    """Even root cannot do that in a user namespace with only one user."""
+    try:
+        with tempfile.TemporaryFile() as file:
+            os.fchown(file.fileno(), 1234, 1235)
     except OSError:
         return False
     return True

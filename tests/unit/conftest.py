@@ -2,12 +2,14 @@
 
 import itertools
 import logging
+import resource
 from types import SimpleNamespace
 
 import pytest
 from slice_clock import limit_slices
 
 from pyconsul.testing import handles
+from pyconsul_support.platform.host import raise_open_files_limit
 
 PATIENCE_S = 90.0
 READING_S = 0.000_01
@@ -32,6 +34,15 @@ def _isolated():
     root.setLevel(level)
     for handler in set(root.handlers) - handlers:
         root.removeHandler(handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _enough_descriptors():
+    """Some tests hold both ends of hundreds of connections, and macOS allows 256."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    raise_open_files_limit(1024)
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def count_steps_instead_of_time(patch):

@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from system_features import needs_linux_calls
 
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.join_providers.rest import connect
@@ -234,6 +235,7 @@ def test_the_hosts_cas_include_a_hashed_directory(serve, files):
     assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
 
 
+@needs_linux_calls
 def test_aws_uses_the_hosts_cas_unless_it_has_its_own(files, monkeypatch):
     pytest.importorskip("botocore")
     for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"):

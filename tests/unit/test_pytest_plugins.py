@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from system_features import needs_proc
+
 TESTS = Path(__file__).parents[1]
 EXAMPLE = """
 import pytest
@@ -28,6 +30,7 @@ def test_scale(broken_teardown): assert scaled(2, 100) == 6
 """
 
 
+@needs_proc
 def test_unlisted_skips_and_failed_teardowns_fail_the_run(tmp_path):
     (tmp_path / "test_a.py").write_text(EXAMPLE)
     (tmp_path / "test_b.py").write_text("import pytest; pytest.importorskip('absent')")
@@ -51,6 +54,7 @@ def test_unlisted_skips_and_failed_teardowns_fail_the_run(tmp_path):
     assert "FAILED test_a.py::test_unlisted" in done.stdout
 
 
+@needs_proc
 def test_the_shards_run_each_file_once_and_report_a_failure(tmp_path):
     (tmp_path / "test_a.py").write_text("def test_good(): pass")
     (tmp_path / "test_bb.py").write_text("def test_bad(): assert False")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from system_features import needs_proc
 
 from pyconsul.agent.cluster.rejoin_age import FILE, RejoinAge
 from pyconsul.agent.metrics.host_gauges import HostGauges
@@ -57,6 +58,7 @@ def test_clients_and_unreadable_files_do_not_matter(tmp_path: Path) -> None:
     RejoinAge(client, lambda: 1e12).check()
 
 
+@needs_proc
 def test_the_machine_has_gauges_on_request(tmp_path: Path, monkeypatch) -> None:
     assert telemetry_settings(
         {"telemetry": {"enable_host_metrics": True}}, 0

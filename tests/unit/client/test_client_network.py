@@ -17,7 +17,7 @@ import psutil
 import pytest
 from client_stub import StubAgent
 from scale import sampled
-from system_features import is_gone
+from system_features import is_gone, needs_linux_calls
 
 from pyconsul_client import ApiError, Client, Read, Rules, TransportError, Views
 from pyconsul_client.oneshot import request
@@ -492,6 +492,7 @@ def test_a_run_cancelled_during_the_start_leaves_no_child():
     anyio.run(main)
 
 
+@needs_linux_calls  # The clock starts late, so polling cannot notice the first exits.
 def test_runner_ends_groups_and_survives_failures(tmp_path):
     from pyconsul_client.process import Runner, shell_argv
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from system_features import needs_proc
 
 from pyconsul_envconsul.cache import Cache, default_path
 from pyconsul_envconsul.cli import ENVCONSUL
@@ -239,6 +240,7 @@ def test_a_pipe_is_written_to_and_stays(tmp_path: Path) -> None:
         write_private(str(tmp_path), b"")
 
 
+@needs_proc
 def test_stdout_stays_a_link(tmp_path: Path) -> None:
     code = (
         "from pyconsul_envconsul.output import write_private\n"

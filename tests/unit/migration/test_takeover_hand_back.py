@@ -20,6 +20,7 @@ from raft_directories import (
     seen_by_pyconsul,
     take_over,
 )
+from system_features import can_change_owners
 
 from pyconsul.agent.cluster.way_back import has_consul_backup
 from pyconsul.cli.commands.migrate.exporter import export
@@ -263,7 +264,7 @@ def test_a_pending_recovery_and_a_full_disk_are_refused(tmp_path, monkeypatch):
     assert_refused(peers.parent, "too full")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.skipif(not can_change_owners(), reason="needs root")
 def test_root_gives_the_new_files_to_the_servers_user(tmp_path):
     raft = pyconsul_directory(tmp_path, applied=5)
     for path in (raft, *raft.rglob("*")):

@@ -8,6 +8,7 @@ import stat
 from pathlib import Path
 
 import pytest
+from system_features import can_change_owners
 
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output import files as output
@@ -51,7 +52,7 @@ def test_the_mode_of_the_old_file_is_kept(tmp_path: Path) -> None:
     assert (path.read_bytes(), mode_of(path)) == (b"new", 0o640)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give files away")
+@pytest.mark.skipif(not can_change_owners(), reason="only root may give files away")
 def test_the_owner_of_the_old_file_is_kept(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"old")
