@@ -49,6 +49,7 @@ ONE_ANSWER = {
     "lock",
     "login",
     "logout",
+    "migrate hand-back",
     "monitor",
     "operator area create",
     "operator area delete",

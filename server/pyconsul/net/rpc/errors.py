@@ -69,6 +69,7 @@ _BAD_REQUEST = (
     "A point is either ",
     "Advice is off ",
     "CertFile ",
+    "Consul would reject this change: ",
     "Expired OIDC state: ",
     "HealthFilterType must be ",
     "Invalid advice ",
