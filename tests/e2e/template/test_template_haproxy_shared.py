@@ -2,7 +2,9 @@
 
 import contextlib
 import os
+import re
 import signal
+import socket
 import subprocess
 from random import Random
 from urllib.error import HTTPError
@@ -244,6 +246,57 @@ def test_a_restart_of_the_tool_removes_what_only_the_proxy_had(site, stop):
     site.until("the instance is gone", lambda: site.is_right() and not site.health())
 
 
+@every_version
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
+def test_servers_follow_after_a_restart_while_the_check_fails(site, stop):
+    def restart(change):
+        site.tool.end(stop)
+        change()
+        site.restart()
+        site.until("the servers follow", site.is_right)
+        site.until("health fails", lambda: AHEAD in site.health())
+        site.tool.said("the running HAProxy is ahead of it")
+
+    def send(command):
+        with socket.socket(socket.AF_UNIX) as admin:
+            admin.connect(str(site.directory / "admin"))
+            admin.sendall(f"{command}\n".encode())
+            with admin.makefile() as response:
+                return response.read()
+
+    site.files["reload"] = f"[ ! -e broken ] && {RELOAD}"
+    site.start()
+    text = (site.directory / "haproxy.cfg").read_text()
+    backend = re.findall(r"^backend (\S*shop\S*)", text, re.MULTILINE)[0]
+    with site.checks("broken"):
+        site.register(2, "shop")
+        site.register(3, "shop", "shop.test")
+        site.deregister(1)
+        site.until("the proxy is ahead", site.is_right)
+        # An operator's server is ready, but its weight keeps requests away from it.
+        manual = f"{backend}/manual"
+        send(f"add server {manual} 127.0.0.6:{site.port} weight 0")
+        send(f"set server {manual} state ready")
+        restart(lambda: (site.deregister(2), site.register(4, "shop")))
+        site.register(5, "shop")
+        site.deregister(4)
+        site.until("the servers still follow", site.is_right)
+        site.register(1, "shop", "shop.test")
+        site.until("the first instance is back", site.is_right)
+        site.deregister(1)
+        site.until("it is gone again", site.is_right)
+        # The output now equals the file, but HAProxy has none of its servers.
+        back = lambda: site.register(1, "shop", "shop.test")  # noqa: E731
+        restart(lambda: (back(), site.deregister(3), site.deregister(5)))
+        site.register(2, "shop")
+        site.until("no failed reload blocks the servers", site.is_right)
+        assert " manual 127.0.0.6 2 0 " in send(f"show servers state {backend}")
+        assert site.reloads() == 0
+    site.until("it is repaired", lambda: site.has_saved() and not site.health())
+    site.until("HAProxy is reloaded", lambda: site.reloads() and site.is_right())
+    assert not [*site.directory.glob(".pyconsul-servers-*")]
+
+
 def test_a_stop_waits_for_the_check(site):
     site.start()
     with site.checks("hold"):
@@ -350,9 +403,11 @@ def test_without_a_command_a_server_with_any_keyword_is_updated(site):
 
 
 def test_the_files_of_a_notify_group_take_effect_together(site):
-    socket = 'haproxy_socket = "/run/haproxy/admin.sock"'
-    site.edit("c.hcl", 'notify      = "haproxy-socket:/run/haproxy/admin.sock"', socket)
-    site.edit("c.hcl", socket, f'{socket}\n notify = "lb"')
+    setting = 'haproxy_socket = "/run/haproxy/admin.sock"'
+    site.edit(
+        "c.hcl", 'notify      = "haproxy-socket:/run/haproxy/admin.sock"', setting
+    )
+    site.edit("c.hcl", setting, f'{setting}\n notify = "lb"')
     site.files["c.hcl"] += 'notify "lb" { window = "1s" }\n'
     site.start()
     site.until("the first reloads have ended", lambda: site.tool.text().count("ran "))
@@ -383,8 +438,11 @@ def test_the_proxy_follows_a_history_with_faults(site, seed):
 
     def crash():
         site.tool.end(signal.SIGKILL)
+        before = {name for name, _ in site.instances.values()}
         change(["shop", "blog"])
         site.restart()
+        if before == {name for name, _ in site.instances.values()}:
+            site.until("the servers follow without a check", site.is_right)
 
     site.start()
     for _ in range(5):

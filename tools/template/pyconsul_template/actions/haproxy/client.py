@@ -16,14 +16,16 @@ from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.diff import (
     Backend,
     Outline,
+    backend_texts,
     changed_backends,
     has_sections,
 )
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.included import earlier_files
+from pyconsul_template.actions.haproxy.journal import Journal
 from pyconsul_template.actions.haproxy.plan import Plan, Running, differences, validate
 from pyconsul_template.actions.haproxy.retired import RetiredServers, deletion
-from pyconsul_template.actions.haproxy.servers import Section
+from pyconsul_template.actions.haproxy.servers import Section, Server
 from pyconsul_template.actions.haproxy.verification import (
     File,
     Process,
@@ -129,23 +131,42 @@ class Haproxy:
         self.resume()
 
     async def apply(
-        self, path: Path, old: bytes, new: bytes, *, can_reload: bool = True
+        self,
+        path: Path,
+        old: bytes,
+        new: bytes,
+        *,
+        can_reload: bool = True,
+        journal: Journal | None = None,
+        is_resumed: bool = False,
     ) -> int:
         """Apply a change of the file ``path``, and return the number of commands sent.
 
         Raises ``ReloadRequiredError`` if the runtime API cannot make the change, or if
         the changed backends do not match ``old`` before it or ``new`` after it.
+        ``journal`` records the changed servers. If the update ``is_resumed``, those
+        that it already has can be in any state.
         """
         self._verifier.loaded.setdefault(path, old)
-        backends = await self._backends(path, old, new)
+        resumed = journal if is_resumed else None
+        backends = await self._backends(path, old, new, resumed)
         if not backends:
             return 0
+        returning: dict[str, dict[str, Server]] = {}
+        if resumed:
+            running = await (await self.worker()).servers(b.name for b in backends)
+            for index, backend in enumerate(backends):
+                found = resumed.observed(backend, running[backend.name])
+                backends[index], returning[backend.name] = found
+                await asyncio.sleep(0)
         for backend in backends:
             validate(backend, can_reload=can_reload)
+        if journal:
+            journal.add(backends)
         await self._wait_for_reload()
         try:
             async with self._lock:
-                count = await self._update(backends)
+                count = await self._update(backends, returning)
         finally:
             self.resume()
         if self._reload is not None and self._reload.before is not None:
@@ -178,12 +199,20 @@ class Haproxy:
 
     # Runtime updates
 
-    async def _backends(self, path: Path, old: bytes, new: bytes) -> list[Backend]:
+    async def _backends(
+        self, path: Path, old: bytes, new: bytes, resumed: Journal | None
+    ) -> list[Backend]:
         pairs: list[tuple[Section, Section]] = []
         for count, pair in enumerate(changed_backends(old, new), 1):
             pairs += [pair] if pair else []
             if count % SECTIONS_PER_STEP == 0:
                 await asyncio.sleep(0)
+        if resumed:
+            changed = {section.backend for section, _ in pairs}
+            for name, text in backend_texts(new).items():
+                if name not in changed and resumed.has(name):
+                    pairs.append((section := Section(text), section))
+                    await asyncio.sleep(0)
         last = self._outline
         outline = last[1] if last and last[0] == old else Outline(new)
         self._outline = new, outline
@@ -193,7 +222,9 @@ class Haproxy:
         outline = Outline(new, await earlier_files(await self.worker(), path))
         return [outline.backend(*pair) for pair in pairs]
 
-    async def _update(self, backends: list[Backend]) -> int:
+    async def _update(
+        self, backends: list[Backend], returning: Mapping[str, Mapping[str, Server]]
+    ) -> int:
         worker, verifier = Worker(self._address), self._verifier
         running = await worker.servers(backend.name for backend in backends)
         if worker.pid != self._retired.pid:
@@ -203,7 +234,9 @@ class Haproxy:
             running = await worker.servers(running)
         plan = Plan(worker.version)
         for backend in backends:
-            plan.add(backend, running[backend.name], self._retired.of(backend.name))
+            name = backend.name
+            retired = {**self._retired.of(name), **returning.get(name, {})}
+            plan.add(backend, running[name], retired)
         replies = await worker.send(plan.additions)
         added = sum(command.startswith("add ") for command in plan.additions)
         if replies.count("New server registered") != added:

@@ -1,9 +1,10 @@
 """Give changed servers to HAProxy before ``check`` has accepted their file.
 
 This implements ``servers_before_check``. The proxy is *ahead* from the runtime update
-until the file has the same content. Meanwhile, the template has a pending marker, so a
-tool that stops in between reloads HAProxy after its next start. Only the check and the
-write run in the background. Everything that changes HAProxy is part of a render pass.
+until the file has the same content. Meanwhile, the template has a pending marker and a
+journal. A tool that stops in between continues from the journal after its next start,
+and reloads HAProxy once the check passes. Only the check and the write run in the
+background. Everything that changes HAProxy is part of a render pass.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from pyconsul_template.actions.commands import retry_delay
 from pyconsul_template.actions.haproxy.client import Haproxy
 from pyconsul_template.actions.haproxy.connection import pid_at
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.journal import Journal
 from pyconsul_template.errors import CommandError, OutputError
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.writer import Writer
@@ -53,6 +55,10 @@ class EarlyServers:
         self.needs_reload = False
         """Whether HAProxy's servers are uncertain, so that only a reload is safe."""
         self.has_marker = False
+        self.journal = Journal(self.target.path)
+        self._has_loaded = False
+        self.is_resumed = False
+        """Whether an earlier run left HAProxy ahead, and no check has passed since."""
         self.retry_at = 0.0
         self._failures = 0
         self._task: asyncio.Task[None] | None = None
@@ -63,11 +69,22 @@ class EarlyServers:
         self.pid, self._saved_at = last.pid, last._saved_at
         self.needs_reload, self.has_marker = last.needs_reload, last.has_marker
         self.state.check_error = last.state.check_error
+        self.journal, self._has_loaded = last.journal, last._has_loaded
+        self.is_resumed = last.is_resumed
+
+    def load_journal(self) -> None:
+        """Continue where an earlier run has stopped, before the first update."""
+        if not self._has_loaded and self.journal.load():
+            self.is_resumed = self.needs_reload = self.has_marker = True
+        self._has_loaded = True
 
     @property
     def is_ahead(self) -> bool:
         """Whether HAProxy has servers that the file lacks."""
-        return self._running is not None and self._running != self._versions[-1]
+        if self._running is None:
+            return False
+        # Even an unchanged file is checked, because a failed reload blocks updates.
+        return self.is_resumed or self._running != self._versions[-1]
 
     @property
     def is_watched(self) -> bool:
@@ -90,14 +107,17 @@ class EarlyServers:
             self._restart_from(current)
         await self.catch_up(haproxy)
         old = self._versions[-1] if self._running is None else self._running
-        if old == new:
+        is_resumed = self.is_resumed and self._running is None
+        if old == new and not is_resumed:
             return None
         if not self.has_marker:
             self.has_marker = True
             pending_marker.create(self.state.plan)
         was_uncertain, self.needs_reload = self.needs_reload, True
         try:
-            count = await haproxy.apply(self.target.path, old, new)
+            count = await haproxy.apply(
+                self.target.path, old, new, journal=self.journal, is_resumed=is_resumed
+            )
         except ReloadRequiredError as error:
             self.needs_reload = was_uncertain or error.is_failure
             raise
@@ -140,11 +160,13 @@ class EarlyServers:
         """Drop all state, because the file is up to date and its command will run."""
         self._running, self._versions = None, deque(maxlen=VERSIONS_MAX)
         self.needs_reload = self.has_marker = False
+        self.journal.clear()
         self._saved()
         self._saved_at = -math.inf
 
     def _saved(self) -> None:
         self.state.check_error, self._failures = "", 0
+        self.is_resumed = False
         self._saved_at = anyio.current_time()
 
     def start_check(self) -> None:

@@ -89,11 +89,12 @@ class HaproxyUpdates:
         """
         plan, scheduler = state.plan, self._scheduler
         early, error = self._early[plan.destination], None
+        early.load_journal()
         # A reload for another file can keep failing, so it must not stop the updates.
         is_pending = scheduler.is_child_pending(plan) or any(
             change.target.path == file.target.path for change in scheduler.unapplied()
         )
-        is_changed = file.is_changed or early.is_ahead
+        is_changed = file.is_changed or early.is_ahead or early.is_resumed
         if is_changed and file.current is not None and not (is_pending or file.writes):
             try:
                 haproxy = self._commands.haproxy(plan.haproxy)
@@ -180,6 +181,7 @@ class HaproxyUpdates:
         state.is_ahead = early.is_ahead or early.needs_reload
         if not state.is_ahead and early.has_marker:
             early.has_marker = False
+            early.journal.clear()
             pending_marker.remove(state.plan)
         elif early.needs_reload and not (early.is_ahead or state.error):
             text = "HAProxy's servers were uncertain after an interrupted update"
