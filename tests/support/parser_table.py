@@ -454,7 +454,12 @@ def _text_parsers() -> dict[str, Parser]:
             parse=certificates.fingerprint,
             errors=(ReloadRequiredError,),
             samples=[b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"],
-            largest=[lambda: b"-----BEGIN CERTIFICATE-----\n" * 500],
+            largest=[
+                lambda: (
+                    b"-----BEGIN CERTIFICATE-----\n%s-----END CERTIFICATE-----"
+                    % (b"AAAA\n" * 2800)
+                )
+            ],
             limited_by="template_haproxy_certificate_bytes",
         ),
         "go template": Parser(
