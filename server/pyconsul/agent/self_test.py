@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
 from pyconsul.agent.api.info import FullAgent
+from pyconsul.agent.api.registrations import NODE_MAINTENANCE
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.local.anti_entropy import size_factor
 from pyconsul.agent.local.identities import Identity
@@ -28,7 +29,7 @@ from pyconsul.dns.exchange import exchange
 from pyconsul.serf.diagnostics import Failure
 from pyconsul.types.acl import ACLAuthorizationRequest, RemoteACLAuthorizationRequest
 from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
-from pyconsul.types.messages import EmptyRequest
+from pyconsul.types.messages import EmptyRequest, ServiceSpecificRequest
 
 log = logging.getLogger("agent")
 TESTS = ("token", "dns", "rpc", "registration")
@@ -192,10 +193,30 @@ class SelfTest:
                 "dns", "no-response", f"{host} port {self._config.ports.dns}"
             )
         flags, _, answers = struct.unpack_from("!HHH", response, 2)
-        if answers:
+        if answers or await self._are_servers_in_maintenance():
             return None
         outcome = _RCODES.get(flags & 0xF, "no records")
         return Failure("dns", "error", f"{name} returns {outcome}")
+
+    async def _are_servers_in_maintenance(self) -> bool:
+        """Return whether DNS rightly omits every server."""
+        args = ServiceSpecificRequest(
+            datacenter=self._config.datacenter,
+            token=self._agent.tokens.secret(Identity.DNS),
+            allow_stale=True,
+            service_name="consul",
+        )
+        try:
+            async with asyncio.timeout(_PING_S):
+                reply = await await_call(
+                    self._agent.caller, "Health.ServiceNodes", args
+                )
+        except (ConsulError, TimeoutError):
+            return False
+        return bool(reply.value) and all(
+            any(check.check_id == NODE_MAINTENANCE for check in row.record.checks)
+            for row in reply.value
+        )
 
     async def _dns_authorizer(self) -> Authorizer | None:
         """Return the DNS token's permissions, or ``None`` if they are not known."""

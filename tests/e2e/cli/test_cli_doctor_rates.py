@@ -8,6 +8,7 @@ from foreign import eventually
 from running_agent import RunningAgent, free_port
 from scale import scaled
 
+from pyconsul.agent import self_test
 from pyconsul.doctor.checks import CHECKS
 from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Thresholds
@@ -47,6 +48,14 @@ def test_stalling_leaders_are_reported_but_restarts_and_transfers_are_not(seed):
             cluster.heal()
         (message,) = eventually(lambda: messages(agent, "elections"))
         assert "unplanned leader elections in the last 30 minutes" in message
+
+
+def test_dns_is_not_blamed_while_all_servers_are_in_maintenance(monkeypatch):
+    monkeypatch.setattr(self_test, "MAX_AGE_S", 0)
+    with run_agent() as agent:
+        agent.request("PUT", "/v1/agent/maintenance?enable=true")
+        agent.wait_for("/v1/health/state/critical", bool)
+        assert not messages(agent, "dns")
 
 
 def test_failing_logins_and_frequent_server_errors_are_reported(monkeypatch):
