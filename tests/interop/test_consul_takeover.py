@@ -66,6 +66,8 @@ def test_consul_reads_extends_and_truncates_a_log_that_pyconsul_wrote(tmp_path):
             cluster.acknowledged[key] = value
         (raft / "raft.db").write_bytes(bolt_file(entries, vote))
         server.start(OLD)
+        for number in range(4):
+            server.succeed("PUT", f"kv/appended/{number}", b"by Consul")
         before = cluster.records()  # The snapshot makes Consul delete most entries.
         server.stop()
         assert len([*log.read_entries(raft, 1)]) < 20
