@@ -36,7 +36,7 @@ DIFFERENT = (
     # These describe the agent itself, or its own services and checks.
     "/debug/pprof/*",
     *(f"/v1/agent/{name}*" for name in ("checks", "health/", "host", "metrics")),
-    *(f"/v1/agent/{name}*" for name in ("monitor", "self", "service")),
+    *(f"/v1/agent/{name}*" for name in ("monitor", "proxy-", "self", "service")),
     "/v1/operator/diagnostics*",
     "/ui/dc1/cluster/log",
     # These are created for each request or agent.

@@ -222,9 +222,8 @@ class _Services:
         require(authz.service_read(service.service))
         # An error can name upstreams, which only the proxy's own token can list.
         owner = service.proxy_config.destination_service_name or service.service
-        has_errors = authz.service_write(owner)
         stale = [
-            {"Data": name, "Error": error if has_errors else ""}
+            {"Data": name, "Error": error if authz.service_write(owner) else ""}
             for name, error in self._agent.stale_proxy_data(service.id).items()
         ]
         return json_response(request, {"Stale": stale})
