@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import http.client
 import signal
 import time
 from pathlib import Path
@@ -70,19 +69,6 @@ class Writer:
             assert hashlib.sha256(found).hexdigest() == wanted, key
 
 
-def served_or_ended(node: Node, seconds: float = 100.0) -> None:
-    """Wait until a server that was started serves, or has given up."""
-    end = time.monotonic() + seconds
-    while node.running:
-        try:
-            if node.request("GET", "/v1/status/leader", timeout=2)[1]:
-                return
-        except (OSError, http.client.HTTPException):
-            pass
-        assert time.monotonic() < end, node.tail()
-        time.sleep(0.05)
-
-
 def raw(node: Node, path: str) -> bytes:
     connection = node.connection()
     try:
@@ -119,11 +105,9 @@ def test_a_lone_server_refuses_writes_and_recovers(tmp_path: Path) -> None:
         writer.until_refused(server)
         server.kill()
         server.start()
-        served_or_ended(server)
+        # It starts, and votes for itself as soon as it can store the vote.
+        server.eventually("/v1/agent/self", bool, 60)
         disk.free()
-        if not server.running:
-            assert "No space left" in server.tail()
-            server.start()
         server.eventually("/v1/status/leader", bool, 60)
         writer.until_accepted(server)
         writer.check(server)
