@@ -66,7 +66,8 @@ INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 TOO_OLD = pyconsul needs Python 3.11 or later, which "$(PYTHON)" is not. Install it, \
 	for example with "brew install python@3.12" or "sudo apt install python3.12-venv"
 # A failed or interrupted attempt removes its environment, so that the next starts afresh.
-REMOVE_VENV = test ! -f $(VENV)/pyvenv.cfg || rm -rf $(VENV)
+# Another directory or a link belongs to the user, and is never removed.
+REMOVE_VENV = test "$(VENV)" != .venv || test -L .venv || test ! -f .venv/pyvenv.cfg || rm -rf .venv
 CREATE_VENV = $(if $(call supported,$(PYTHON)),,$(error $(TOO_OLD))) \
 	$(REMOVE_VENV); trap '$(REMOVE_VENV)' EXIT; trap 'exit 1' HUP INT TERM; \
 	$(PYTHON) -m venv $(VENV) && $(INSTALL) && trap - EXIT

@@ -33,8 +33,8 @@ def install(path, is_old=0, pip_status=0):
     return path.read_text()
 
 
-def make(clone, *settings):
-    argv, env = ["make", ".venv/.runtime", *settings], {"PATH": f"{clone}/bin"}
+def make(clone, *settings, venv=".venv"):
+    argv, env = ["make", f"{venv}/.runtime", *settings], {"PATH": f"{clone}/bin"}
     return subprocess.run(argv, cwd=clone, env=env, capture_output=True, text=True)
 
 
@@ -60,6 +60,16 @@ def test_a_failed_attempt_does_not_defeat_the_next(clone):
     assert make(clone).returncode != 0
     assert not (clone / ".venv").exists()
     assert make(clone, "PYTHON=other").returncode == 0
+
+
+@pytest.mark.parametrize("venv", ["own", ".venv"])
+def test_a_failed_attempt_keeps_the_users_directory_and_link(clone, venv):
+    install(clone / "bin/python3.12", pip_status=1)
+    (clone / "own").mkdir()
+    (clone / "own/data").touch()
+    (clone / ".venv").symlink_to("own")
+    assert make(clone, f"VENV={venv}", venv=venv).returncode != 0
+    assert (clone / ".venv/data").exists()
 
 
 def test_a_failed_update_keeps_an_existing_environment(clone):
