@@ -22,7 +22,13 @@ import atheris
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
-PACKAGES = ["pyconsul", "pyconsul_client", "pyconsul_support", "pyconsul_template"]
+PACKAGES = [
+    "pyconsul",
+    "pyconsul_client",
+    "pyconsul_support",
+    "pyconsul_template",
+    "pyconsul_toolkit",
+]
 with atheris.instrument_imports(include=PACKAGES, enable_loader_override=False):
     from parser_table import Parser, parse_all, parsers
 

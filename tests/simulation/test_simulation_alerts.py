@@ -19,7 +19,7 @@ from scale import scaled
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
 from pyconsul_client.records import AgentService, CatalogNode, HealthCheck, ServiceEntry
-from pyconsul_client.watches.handlers import HandlerResult
+from pyconsul_toolkit.watches.handlers import HandlerResult
 from pyconsul_watch.alerts import delivery, health, pending, sender, source
 from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
 from pyconsul_watch.alerts.receivers import Receiver

@@ -27,9 +27,9 @@ from sim_network import Clock
 
 from pyconsul_client.client import Client
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.ledger import Shared, ledger_key
-from pyconsul_client.rollout.overview import Overview
-from pyconsul_client.rollout.records import HostRecord, Slot, state_key
+from pyconsul_toolkit.rollout.shared.ledger import Shared, ledger_key
+from pyconsul_toolkit.rollout.shared.overview import Overview
+from pyconsul_toolkit.rollout.shared.records import HostRecord, Slot, state_key
 
 __all__ = ["MAX_DELAY", "SESSION_TTL", "Fleet", "OlderHost", "Violation", "is_bad"]
 _processes = []

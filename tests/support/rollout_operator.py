@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from pyconsul_client.rollout import control
-from pyconsul_client.rollout.keys import ClientBackend
-from pyconsul_client.rollout.releases import Release
-from pyconsul_client.rollout.revert import plan_revert
+from pyconsul_toolkit.rollout.shared import control
+from pyconsul_toolkit.rollout.shared.keys import ClientBackend
+from pyconsul_toolkit.rollout.shared.releases import Release
+from pyconsul_toolkit.rollout.shared.revert import plan_revert
 
 OPERATOR = Release(user="operator")
 

@@ -14,7 +14,7 @@ import msgspec
 from pyconsul_client.errors import TransportError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.records import HostRecord
+from pyconsul_toolkit.rollout.shared.records import HostRecord
 
 PREFIX = "rollouts/web"
 SESSION_TTL = 15.0

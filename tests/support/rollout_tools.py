@@ -27,7 +27,6 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Kind
 from pyconsul_client.records import ServiceEntry
-from pyconsul_client.rollout.groups import SOURCES_BYTES_MAX
 from pyconsul_envconsul import cache, coordinator, startup, watch
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_envconsul.service import Service
@@ -44,6 +43,7 @@ from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_toolkit import agent_link, common, registration
 from pyconsul_toolkit.rollout import adapter, driver, health, restart_cache
 from pyconsul_toolkit.rollout.fleet_probe import NoResultError
+from pyconsul_toolkit.rollout.shared.groups import SOURCES_BYTES_MAX
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.vault.records import Secret

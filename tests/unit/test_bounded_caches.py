@@ -109,7 +109,7 @@ pyconsul_toolkit/signalling/process_group.py _stopping
 
 # Programs fill these from the responses of the agent or Vault server that they trust.
 pyconsul_client/advice.py _causes
-pyconsul_client/watches/change_filter.py _seen_ids
+pyconsul_toolkit/watches/change_filter.py _seen_ids
 """
 """Each line has a file and the names of its tables that need no byte limit."""
 

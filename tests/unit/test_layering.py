@@ -47,7 +47,7 @@ FLOORS = {
 IMPURE = {"asyncio", "anyio", "socket", "ssl", "time", "logging"}
 SHARED = {"pyconsul_support", "pyconsul_client", "pyconsul_toolkit"}
 # What each import root may take from the others. Of the server's packages, only
-# the CLI imports from ``tools/``, so a change to a tool cannot break the agent.
+# the CLI imports freely from ``tools/``, so a change to a tool cannot break the agent.
 MAY_IMPORT = {
     "pyconsul_support": set[str](),
     "pyconsul_client": {"pyconsul_support"},
@@ -59,6 +59,8 @@ MAY_IMPORT = {
     "pyconsul": {"pyconsul_support", "pyconsul_client"},
 }
 CLI_MAY_IMPORT = {*SHARED, "pyconsul_replicate", "pyconsul_watch"}
+# The whole server may import these packages, which use nothing else of the toolkit.
+SHARED_WITH_SERVER = ("pyconsul_toolkit.rollout.shared.", "pyconsul_toolkit.watches.")
 # The rooms inside of a room, and what each may import of the others; what it is
 # for stands first in its ``__init__.py``. A file beside the folders that others
 # build on has a row of its own, "." are all other files there.
@@ -93,11 +95,13 @@ INNER = {
     "pyconsul_toolkit": {
         "signalling": "",
         ".": "signalling",
-        "rollout": ".",
+        "rollout": ". watches",
+        "watches": "",
         "vault": ".",
         "consul_token": ". vault",
         "logins": ". vault consul_token",
     },
+    "pyconsul_toolkit.rollout": {"shared": "", "host": ". shared", ".": ALL},
     "pyconsul_client": {
         "errors": "",
         "backoff": "",
@@ -105,9 +109,7 @@ INNER = {
         "api": "errors http .",
         "blocking": "errors backoff http .",
         "mesh": "errors .",
-        "rollout": "errors api .",
         "sync": "errors api blocking .",
-        "watches": "errors blocking .",
         ".": ALL,  # the documented modules
     },
     "pyconsul.state": {
@@ -274,8 +276,12 @@ def problems(source: str, module: str) -> list[str]:
     allowed = CLI_MAY_IMPORT if room == "cli" else MAY_IMPORT[root]
     for name in names:
         other = name.split(".")[0]
-        if other != root and other in MAY_IMPORT and other not in allowed:
+        is_shared = f"{name}.".startswith(SHARED_WITH_SERVER)
+        is_foreign = other != root and other in MAY_IMPORT and other not in allowed
+        if is_foreign and not (root == "pyconsul" and is_shared):
             found.append(f"{module} imports {name}: not for {root}")
+        if module.startswith(SHARED_WITH_SERVER) and other == root and not is_shared:
+            found.append(f"{module} imports {name}: the server would import it too")
         for house, rooms in INNER.items():
             if not (name.startswith(f"{house}.") and module.startswith(f"{house}.")):
                 continue
@@ -370,6 +376,10 @@ def test_every_inner_room_is_listed_and_says_what_it_is_for() -> None:
         ("pyconsul_client.cache", "import pyconsul_watch.cli"),
         ("pyconsul.agent.main", "from pyconsul_toolkit import common"),
         ("pyconsul.ui.pages.rollouts", "import pyconsul_replicate.sync"),
+        ("pyconsul.ui.pages.rollouts", "from pyconsul_toolkit.rollout import core"),
+        ("pyconsul_client.view", "from pyconsul_toolkit.watches import spec"),
+        ("pyconsul_toolkit.rollout.shared.keys", "from ... import common"),
+        ("pyconsul_toolkit.watches.runner", "from .. import supervisor"),
         ("pyconsul_template.settings.build", "import pyconsul_template.cli"),
         ("pyconsul.net.rpc.codec.reply_formats", "from pyconsul.net.rpc import pool"),
         ("pyconsul.http.wire.server", "from pyconsul.http.reads import read"),
@@ -386,6 +396,8 @@ def test_a_wrong_import_is_found(module: str, source: str) -> None:
         ("pyconsul.net.disk.store", "import time"),
         ("pyconsul.state.store", "from . import watch"),
         ("pyconsul.cli.main", "from pyconsul_watch import cli"),
+        ("pyconsul.agent.main", "from pyconsul_toolkit.watches import plans"),
+        ("pyconsul.doctor.rollouts", "from pyconsul_toolkit.rollout import shared"),
         ("pyconsul.agent.main", "import pyconsul"),
         ("pyconsul.agent.main", "import pyconsul.agent.api.info"),
     ],

@@ -22,13 +22,13 @@ from pyconsul.endpoints.authmethod.http_client import fetch
 from pyconsul_client.http.responses import Response, redirect_target
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.plans import HttpHandler
 from pyconsul_support import outbound
 from pyconsul_toolkit.probes import get_url
 from pyconsul_toolkit.vault import connection
 from pyconsul_toolkit.vault_settings import VaultSettings
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import HttpHandler
 
 ROOT = Path(__file__).parents[2]
 BUILDERS = re.compile(

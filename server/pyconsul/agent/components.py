@@ -47,10 +47,10 @@ from pyconsul.serf.consul import NEW_LEADER_EVENT, decode_user_event, server_inf
 from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
-from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.runtime.notify import Notifier
 from pyconsul_support.runtime.reaper import reap_orphans
 from pyconsul_support.system.file_watcher import WatchedFiles
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 if TYPE_CHECKING:
     from pyconsul.agent.advice.tasks import AdviceTasks

@@ -33,11 +33,11 @@ from pyconsul.lib.request_queue import request_queue
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
-from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.platform import signals
 from pyconsul_support.platform.permissions import make_directories
 from pyconsul_support.runtime.notify import Notifier, for_this_process
 from pyconsul_support.system.atomic_files import replace_file
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 log = logging.getLogger("agent")
 GRACEFUL_S = 15.0

@@ -15,10 +15,10 @@ from pyconsul.config.tls import tls_settings
 from pyconsul.mesh.server_names import covers, server_name
 from pyconsul.net.gossip.addresses import AddressError, parse_target
 from pyconsul.types.errors import StartError
-from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.platform.files import HAS_DURABLE_LOG
 from pyconsul_support.platform.host import HAS_SYSLOG
 from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 
 def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:

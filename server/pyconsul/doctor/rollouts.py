@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul_client.errors import LockConflictError
-from pyconsul_client.rollout.next_step import next_step
-from pyconsul_client.rollout.overview import Overview
-from pyconsul_client.rollout.records import prefixes_of
+from pyconsul_toolkit.rollout.shared.next_step import next_step
+from pyconsul_toolkit.rollout.shared.overview import Overview
+from pyconsul_toolkit.rollout.shared.records import prefixes_of
 
 
 def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:

@@ -28,8 +28,8 @@ from pyconsul.http import routing
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.types.errors import PermissionDeniedError
-from pyconsul_client.rollout.records import USUAL_PREFIX
 from pyconsul_support.limits import Limit
+from pyconsul_toolkit.rollout.shared.records import USUAL_PREFIX
 
 _log = logging.getLogger("agent")
 REFRESH_S = 30.0

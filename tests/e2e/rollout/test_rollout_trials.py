@@ -16,7 +16,7 @@ from running_agent import free_port
 from template_process import Process, until
 
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.overview import Overview
+from pyconsul_toolkit.rollout.shared.overview import Overview
 
 BIN = Path(sys.executable).parent
 ENVCONSUL, TEMPLATE = "envconsul", "pyconsul-template"

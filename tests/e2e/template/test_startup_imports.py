@@ -8,7 +8,7 @@ import pytest
 
 UNUSED = """
     cryptography h11 httpcore httpx jwt psutil re2 watchfiles yaml
-    pyconsul.agent pyconsul_client.api.peering pyconsul_client.rollout
+    pyconsul.agent pyconsul_client.api.peering
     pyconsul_support.runtime.status_http pyconsul_toolkit.rollout
 """
 UNUSED_BY_TEMPLATES = """

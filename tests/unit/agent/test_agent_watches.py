@@ -21,10 +21,10 @@ from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Request, Response, Routes
 from pyconsul.types.errors import StartError
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.handlers import HandlerResult
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.plans import HttpHandler, WatchPlan
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.handlers import HandlerResult
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import HttpHandler, WatchPlan
 
 
 def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

@@ -10,13 +10,13 @@ from object_stores import Recorder
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.join_providers.rest import connect
 from pyconsul.endpoints.authmethod.http_client import fetch
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.plans import HttpHandler
 from pyconsul_support import outbound
 from pyconsul_support.outbound import http_client, is_exempt
 from pyconsul_toolkit.vault import connection
 from pyconsul_toolkit.vault_settings import VaultSettings
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import HttpHandler
 
 
 @pytest.mark.parametrize(

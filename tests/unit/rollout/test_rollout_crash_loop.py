@@ -5,9 +5,9 @@ from rollout_fleet import Fleet
 from rollout_tools import SEALED
 from scale import scaled
 
-from pyconsul_client.rollout.next_step import next_step
-from pyconsul_client.rollout.verdict import judge
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.next_step import next_step
+from pyconsul_toolkit.rollout.shared.verdict import judge
 
 RULES = Rules(timeout_s=10, stable_s=1, steps=(Step(1, bake_s=40), Step(2, bake_s=20)))
 seeds = pytest.mark.parametrize("seed", range(scaled(3, 100, quick=1)))

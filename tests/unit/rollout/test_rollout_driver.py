@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 from pyconsul.testing import run_agent
 from pyconsul_client.options import resolve
-from pyconsul_client.rollout.stamps import Candidate, Input, Mark, Memory
 from pyconsul_support.runtime.daemon import background
 from pyconsul_toolkit.agent_link import AgentLink
 from pyconsul_toolkit.rollout.core import Host
 from pyconsul_toolkit.rollout.driver import Rollout, make_rules
 from pyconsul_toolkit.rollout.messages import Apply
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Input, Mark, Memory
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 

@@ -5,8 +5,8 @@ from rollout_fleet import Fleet
 from rollout_operator import release, revert
 from rollout_tools import SEALED
 
-from pyconsul_client.rollout.overview import UnchangedError
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.overview import UnchangedError
 
 RULES = Rules(timeout_s=10, stable_s=1, steps=(Step(1, bake_s=20),))
 

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.ledger import Failure, Shared, Trial
-from pyconsul_client.rollout.overview import Overview
-from pyconsul_client.rollout.records import state_key
-from pyconsul_client.rollout.stamps import Candidate, Input, Mark
 from pyconsul_envconsul.cache import Cache
 from pyconsul_template.data.held import HeldViews
 from pyconsul_toolkit.rollout.decision import decide
+from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared, Trial
+from pyconsul_toolkit.rollout.shared.overview import Overview
+from pyconsul_toolkit.rollout.shared.records import state_key
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Input, Mark
 
 PREFIX = "rollouts/web"
 SAMPLE = json.loads(

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from rollout_fleet import Fleet
 from rollout_tools import APP, COUNTED, VERSIONED, EnvconsulProcess, TemplateProcess
 
-from pyconsul_client.rollout.next_step import next_step
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.next_step import next_step
 
 pytestmark = pytest.mark.long
 

@@ -7,13 +7,13 @@ import pytest
 
 from pyconsul_client.errors import LockConflictError, SettingsError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.ledger import Failure, Shared
-from pyconsul_client.rollout.records import decode_state
-from pyconsul_client.rollout.stamps import KeySource, Mark, Memory
 from pyconsul_envconsul.config import SCHEMA, Config
 from pyconsul_support.settings import schema
 from pyconsul_toolkit import common
 from pyconsul_toolkit.rollout.driver import make_rules
+from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared
+from pyconsul_toolkit.rollout.shared.records import decode_state
+from pyconsul_toolkit.rollout.shared.stamps import KeySource, Mark, Memory
 from pyconsul_toolkit.supervisor_rules import (
     DRAIN,
     EXIT,

@@ -12,10 +12,10 @@ from rollout_operator import release, revert
 from rollout_tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
 
-from pyconsul_client.rollout.control import ControlError
-from pyconsul_client.rollout.next_step import next_step
-from pyconsul_client.rollout.sync_watches import session_name
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.control import ControlError
+from pyconsul_toolkit.rollout.shared.next_step import next_step
+from pyconsul_toolkit.rollout.shared.sync_watches import session_name
 
 pytestmark = pytest.mark.long
 

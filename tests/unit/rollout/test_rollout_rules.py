@@ -7,9 +7,9 @@ from rollout_operator import revert
 from rollout_tools import APP, COUNTED, EXTRA, VERSIONED, TemplateProcess
 from scale import scaled
 
-from pyconsul_client.rollout.next_step import next_step
 from pyconsul_toolkit.rollout.host.members import REPLACEMENTS
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.next_step import next_step
 
 QUICK = Rules(timeout_s=10, stable_s=1)
 SLOW = Rules(timeout_s=10, stable_s=1, steps=(Step(1, bake_s=3600),))

@@ -8,17 +8,17 @@ import msgspec
 import pytest
 
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.groups import SOURCES_BYTES_MAX, overlaps
-from pyconsul_client.rollout.ledger import LEDGER_BYTES_MAX, Failure, Shared
-from pyconsul_client.rollout.overview import Overview
-from pyconsul_client.rollout.records import PROTOCOL, HostRecord
-from pyconsul_client.rollout.stamps import Candidate, Input, Mark, stamp_of_keys
-from pyconsul_client.rollout.verdict import judge
 from pyconsul_toolkit.rollout.decision import decide, vouched
 from pyconsul_toolkit.rollout.host.admission import Admission
 from pyconsul_toolkit.rollout.host.numbering import Numbering
 from pyconsul_toolkit.rollout.messages import Start
 from pyconsul_toolkit.rollout.rules import Rules
+from pyconsul_toolkit.rollout.shared.groups import SOURCES_BYTES_MAX, overlaps
+from pyconsul_toolkit.rollout.shared.ledger import LEDGER_BYTES_MAX, Failure, Shared
+from pyconsul_toolkit.rollout.shared.overview import Overview
+from pyconsul_toolkit.rollout.shared.records import PROTOCOL, HostRecord
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Input, Mark, stamp_of_keys
+from pyconsul_toolkit.rollout.shared.verdict import judge
 
 MANY = dict.fromkeys((f"key:app/{number}" for number in range(2000)), 1)
 

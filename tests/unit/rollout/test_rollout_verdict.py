@@ -10,9 +10,9 @@ from rollout_fleet import Fleet
 from rollout_tools import APP
 from scale import scaled
 
-from pyconsul_client.rollout.stamps import Mark, stamp_of_pairs
-from pyconsul_client.rollout.verdict import judge
 from pyconsul_toolkit.rollout.rules import Rules, Step
+from pyconsul_toolkit.rollout.shared.stamps import Mark, stamp_of_pairs
+from pyconsul_toolkit.rollout.shared.verdict import judge
 
 pytestmark = pytest.mark.long
 

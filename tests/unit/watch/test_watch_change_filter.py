@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from pyconsul_client.watches.change_filter import IDS_MAX, ChangeFilter
-from pyconsul_client.watches.diff import difference
-from pyconsul_client.watches.payload import shape
+from pyconsul_toolkit.watches.change_filter import IDS_MAX, ChangeFilter
+from pyconsul_toolkit.watches.diff import difference
+from pyconsul_toolkit.watches.payload import shape
 from pyconsul_watch.command import joining_splits_arguments
 from pyconsul_watch.output import render
 

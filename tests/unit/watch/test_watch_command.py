@@ -9,7 +9,7 @@ import pytest
 from watch_mains import watch_main
 from watch_process import PAIR, Command, asked_from, until
 
-from pyconsul_client.watches.payload import dumps, event_index, shape
+from pyconsul_toolkit.watches.payload import dumps, event_index, shape
 
 
 def run(capsys, *argv):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_client.watches.debounce import Burst
+from pyconsul_toolkit.watches.debounce import Burst
 
 
 def test_it_is_over_when_nothing_changes() -> None:

@@ -15,10 +15,10 @@ from scale import scaled
 from pyconsul_client.client import Client
 from pyconsul_client.http.responses import Response
 from pyconsul_client.options import Options
-from pyconsul_client.watches.handlers import HandlerResult
-from pyconsul_client.watches.plans import read_plans
-from pyconsul_client.watches.runner import Watches
-from pyconsul_client.watches.watcher import Watcher, WatchOptions
+from pyconsul_toolkit.watches.handlers import HandlerResult
+from pyconsul_toolkit.watches.plans import read_plans
+from pyconsul_toolkit.watches.runner import Watches
+from pyconsul_toolkit.watches.watcher import Watcher, WatchOptions
 from pyconsul_watch.seen_events import SeenFile
 
 SEEDS = range(scaled(5, 500, quick=2))

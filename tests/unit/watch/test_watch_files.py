@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_client.errors import SettingsError
-from pyconsul_client.watches.plans import HttpHandler
+from pyconsul_toolkit.watches.plans import HttpHandler
 from pyconsul_watch.files import load
 
 HCL = """

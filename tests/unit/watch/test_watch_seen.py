@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from pyconsul_client.errors import SettingsError
-from pyconsul_client.watches.change_filter import IDS_MAX
-from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_toolkit.watches.change_filter import IDS_MAX
+from pyconsul_toolkit.watches.plans import WatchPlan
 from pyconsul_watch.seen_events import SeenFile, handler_hash
 
 GIVEN = {"name": "deploy"}

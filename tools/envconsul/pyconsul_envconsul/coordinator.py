@@ -14,7 +14,7 @@ from pyconsul_toolkit.rollout.tool import Progress
 from pyconsul_toolkit.workload_settings import RolloutBlock
 
 if TYPE_CHECKING:
-    from pyconsul_client.rollout.stamps import Candidate
+    from pyconsul_toolkit.rollout.shared.stamps import Candidate
     from pyconsul_toolkit.supervisor import Supervisor
     from pyconsul_toolkit.vault.records import Secret
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from pyconsul_client.rollout.stamps import (
+from pyconsul_toolkit.rollout.shared.stamps import (
     Candidate,
     Input,
     Inputs,

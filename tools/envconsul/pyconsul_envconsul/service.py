@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_client.watches.debounce import Burst
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.daemon import Daemon, background, cancel
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_toolkit.supervised_child import ChildProcess, Program
 from pyconsul_toolkit.supervisor import Supervisor
+from pyconsul_toolkit.watches.debounce import Burst
 
 from .report import Report
 from .startup import POLL, Startup

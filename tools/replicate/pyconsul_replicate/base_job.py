@@ -11,7 +11,6 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from pyconsul_client.blocking.trust import Trust
-from pyconsul_client.watches.debounce import Burst
 from pyconsul_replicate.delete_guard import Decision, DeleteGuard
 from pyconsul_replicate.errors import IncompletePassError, write_error
 from pyconsul_replicate.model import PrefixMapping, Rules
@@ -20,6 +19,7 @@ from pyconsul_replicate.report import Counters, JobSettings
 from pyconsul_replicate.store import Listing, Store
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_toolkit.watches.debounce import Burst
 
 T = TypeVar("T")
 

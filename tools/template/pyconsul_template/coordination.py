@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, cast
 
 from pyconsul_client.errors import reason_of
 from pyconsul_client.queries import Query
-from pyconsul_client.rollout.stamps import SECRET
 from pyconsul_support.limits import Limit
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.system.atomic_files import replace_file
@@ -37,6 +36,7 @@ from pyconsul_template.settings.plans import Settings
 from pyconsul_toolkit.agent_link import AgentLink
 from pyconsul_toolkit.rollout.adapter import Adapter, Plan
 from pyconsul_toolkit.rollout.restart_cache import default_path
+from pyconsul_toolkit.rollout.shared.stamps import SECRET
 from pyconsul_toolkit.rollout.status import RolloutStatus
 from pyconsul_toolkit.rollout.tool import Progress
 from pyconsul_toolkit.supervisor import Supervisor

@@ -33,10 +33,10 @@ from pyconsul_client.errors import (
 )
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import Options, from_flags
-from pyconsul_client.watches.payload import shape
-from pyconsul_client.watches.spec import Spec, make_spec
 from pyconsul_support.formats.govalues import parse_bool
 from pyconsul_support.system.terminal import hint
+from pyconsul_toolkit.watches.payload import shape
+from pyconsul_toolkit.watches.spec import Spec, make_spec
 
 from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of
 from .messages import (
@@ -49,7 +49,7 @@ from .output import render
 
 if TYPE_CHECKING:
     from pyconsul_client.blocking.trust import Params, Reply, Request
-    from pyconsul_client.watches.plans import WatchPlan
+    from pyconsul_toolkit.watches.plans import WatchPlan
 
 USAGE = """\
 Usage: pyconsul watch [options] [child...]
@@ -160,8 +160,8 @@ def _params(flags: Flags) -> dict[str, str | Sequence[str]]:
 
 
 def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> WatchPlan:
-    from pyconsul_client.watches.plans import HttpHandler, WatchPlan
     from pyconsul_support.platform import shell
+    from pyconsul_toolkit.watches.plans import HttpHandler, WatchPlan
 
     from .command import joining_splits_arguments
 
@@ -299,8 +299,8 @@ def _watch(
 
     import anyio
 
-    from pyconsul_client.watches.watcher import WatchOptions
     from pyconsul_support.runtime.reaper import reap_orphans
+    from pyconsul_toolkit.watches.watcher import WatchOptions
 
     from .runner import Setup, run_watches
     from .seen_events import SeenFile

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
 from pyconsul_client.errors import OptionsError, SettingsError
-from pyconsul_client.watches.plans import WatchPlan, read_plans
-from pyconsul_client.watches.spec import AGENT_ONLY
 from pyconsul_support.formats import hcl
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.text_file import read_text
+from pyconsul_toolkit.watches.plans import WatchPlan, read_plans
+from pyconsul_toolkit.watches.spec import AGENT_ONLY
 
 MAX_FILES = Limit(1000, "watch_files")
 """Files that `pyconsul watch -file` reads; more are an error."""

@@ -7,10 +7,10 @@ import sys
 
 import anyio
 
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.handlers import HandlerResult
-from pyconsul_client.watches.payload import dumps
-from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.handlers import HandlerResult
+from pyconsul_toolkit.watches.payload import dumps
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 CHUNK_BYTES = 512
 """Bytes that a writable pipe accepts without blocking on every system (PIPE_BUF)."""

@@ -9,8 +9,8 @@ import base64
 import binascii
 from typing import Any
 
-from pyconsul_client.watches.payload import dumps
 from pyconsul_support.system.terminal import printable
+from pyconsul_toolkit.watches.payload import dumps
 
 VALUE_MAX = 80
 """Characters of a value that a table shows."""

@@ -14,15 +14,15 @@ import msgspec
 
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
-from pyconsul_client.watches.handlers import CommandHandler
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.payload import dumps
-from pyconsul_client.watches.runner import Watches
-from pyconsul_client.watches.watcher import Watcher, WatchOptions
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime.daemon import STOP_SIGNALS, Daemon
 from pyconsul_support.system import journal
 from pyconsul_support.system.standard_streams import StreamWriter
+from pyconsul_toolkit.watches.handlers import CommandHandler
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.payload import dumps
+from pyconsul_toolkit.watches.runner import Watches
+from pyconsul_toolkit.watches.watcher import Watcher, WatchOptions
 
 from .json_lines import LineHandler, standard_output
 from .seen_events import SeenFile, handler_hash
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from anyio.abc import TaskGroup
 
     from pyconsul_client.options import Options
-    from pyconsul_client.watches.handlers import Handler, HandlerResult
-    from pyconsul_client.watches.plans import WatchPlan
+    from pyconsul_toolkit.watches.handlers import Handler, HandlerResult
+    from pyconsul_toolkit.watches.plans import WatchPlan
 
 Say = Callable[[str], None]
 """A callback that prints a message to standard error."""

@@ -16,10 +16,10 @@ from typing import Any
 import msgspec
 
 from pyconsul_client.errors import SettingsError
-from pyconsul_client.watches.change_filter import IDS_MAX
-from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_support.platform import existing_files, files
 from pyconsul_support.system.atomic_files import replacing
+from pyconsul_toolkit.watches.change_filter import IDS_MAX
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 MAX_FILE = 64 * 1024 * 1024
 """Maximum file size in bytes; the file for a thousand watches has 20 MB."""

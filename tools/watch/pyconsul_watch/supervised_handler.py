@@ -8,9 +8,9 @@ from contextlib import ExitStack
 import anyio
 
 from pyconsul_client.process import POLL_S, Child
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.handlers import CommandHandler, HandlerResult
 from pyconsul_support.platform import processes, signals
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.handlers import CommandHandler, HandlerResult
 
 
 class SupervisedHandler(CommandHandler):

@@ -9,7 +9,7 @@ from importlib import import_module
 import anyio
 
 from pyconsul.http.app import HttpApp
-from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 
 class ConfiguredWatches:

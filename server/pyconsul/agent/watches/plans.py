@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul.types.errors import StartError
 from pyconsul_client.errors import OptionsError
-from pyconsul_client.watches.plans import WatchPlan, read_plans
+from pyconsul_toolkit.watches.plans import WatchPlan, read_plans
 
 
 def read_watches(

@@ -20,14 +20,14 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.options import Options
-from pyconsul_client.watches.handlers import (
+from pyconsul_toolkit.watches.handlers import (
     CommandHandler,
     HandlerResult,
 )
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.plans import WatchPlan
-from pyconsul_client.watches.runner import Watches
-from pyconsul_client.watches.watcher import Watcher, WatchOptions
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import WatchPlan
+from pyconsul_toolkit.watches.runner import Watches
+from pyconsul_toolkit.watches.watcher import Watcher, WatchOptions
 
 log = logging.getLogger("agent")
 TOKEN_CHECK_S = 5.0

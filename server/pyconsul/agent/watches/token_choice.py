@@ -18,7 +18,7 @@ from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.calls.acl_cache import RETRY_AFTER_S, UnresolvedAuthorizer
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.records import NodeService
-from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_toolkit.watches.plans import WatchPlan
 
 _NO_ACCESS = Authorizer((), default_allow=False)
 

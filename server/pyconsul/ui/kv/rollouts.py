@@ -25,10 +25,10 @@ from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
-from pyconsul_client.rollout.ledger import Shared, shared_keys
-from pyconsul_client.rollout.overview import Overview, may_be_halted
-from pyconsul_client.rollout.records import USUAL_PREFIX, prefixes_of
-from pyconsul_client.rollout.stamps import KeySource
+from pyconsul_toolkit.rollout.shared.ledger import Shared, shared_keys
+from pyconsul_toolkit.rollout.shared.overview import Overview, may_be_halted
+from pyconsul_toolkit.rollout.shared.records import USUAL_PREFIX, prefixes_of
+from pyconsul_toolkit.rollout.shared.stamps import KeySource
 
 T = TypeVar("T")
 

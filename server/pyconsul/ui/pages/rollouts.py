@@ -34,19 +34,19 @@ from pyconsul.ui.kv.rollouts import (
 from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul_client.rollout.changed_keys import changed_keys
-from pyconsul_client.rollout.control import Control, ControlError, check_version
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.next_step import command_line, next_step
-from pyconsul_client.rollout.overview import Overview, UnchangedError
-from pyconsul_client.rollout.releases import Release
-from pyconsul_client.rollout.revert import (
+from pyconsul_toolkit.rollout.shared.changed_keys import changed_keys
+from pyconsul_toolkit.rollout.shared.control import Control, ControlError, check_version
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.next_step import command_line, next_step
+from pyconsul_toolkit.rollout.shared.overview import Overview, UnchangedError
+from pyconsul_toolkit.rollout.shared.releases import Release
+from pyconsul_toolkit.rollout.shared.revert import (
     Revert,
     RevertError,
     plan_revert,
     revert_command,
 )
-from pyconsul_client.rollout.stamps import Mark
+from pyconsul_toolkit.rollout.shared.stamps import Mark
 
 KEYS_SHOWN = 50
 DIFF_SIZE = 16, 240

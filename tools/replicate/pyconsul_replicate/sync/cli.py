@@ -229,7 +229,7 @@ async def _wait_for_rollouts(flags: Flags, job: SyncJob) -> int:
     from base64 import b64decode
 
     from pyconsul_client.client import Client
-    from pyconsul_client.rollout.waiting import wait_for_change
+    from pyconsul_toolkit.rollout.shared.waiting import wait_for_change
 
     from .rollouts import report
 

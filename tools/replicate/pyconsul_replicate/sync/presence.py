@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
-from pyconsul_client.rollout.sync_watches import session_name
+from pyconsul_toolkit.rollout.shared.sync_watches import session_name
 
 from .job import SyncJob
 

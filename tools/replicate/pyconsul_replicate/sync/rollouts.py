@@ -12,10 +12,10 @@ from pyconsul_client.advice import CLI_SETTINGS
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.options import Options
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.revert import Recorded, Restore
-from pyconsul_client.rollout.stamps import KeySource
-from pyconsul_client.rollout.waiting import Outcome
 from pyconsul_support.system.terminal import printable
+from pyconsul_toolkit.rollout.shared.revert import Recorded, Restore
+from pyconsul_toolkit.rollout.shared.stamps import KeySource
+from pyconsul_toolkit.rollout.shared.waiting import Outcome
 
 from ..agent_client import Agent
 from ..batches import Operation, batches, too_large

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from pyconsul_client.watches.debounce import Burst
 from pyconsul_template.settings.plans import TemplatePlan
+from pyconsul_toolkit.watches.debounce import Burst
 
 WINDOW_S = 0.05
 """Seconds without a change after which the pending changes are applied."""

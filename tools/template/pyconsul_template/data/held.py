@@ -14,7 +14,11 @@ import msgspec
 
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.stamps import (
+from pyconsul_template.data.source import QueryResult, ViewsLike
+from pyconsul_template.data.template_texts import Texts
+from pyconsul_template.data.vault_lookups import VaultQuery
+from pyconsul_toolkit.rollout.messages import Recalled
+from pyconsul_toolkit.rollout.shared.stamps import (
     TEMPLATES,
     Candidate,
     Input,
@@ -27,10 +31,6 @@ from pyconsul_client.rollout.stamps import (
     stamp_of_templates,
     version_of,
 )
-from pyconsul_template.data.source import QueryResult, ViewsLike
-from pyconsul_template.data.template_texts import Texts
-from pyconsul_template.data.vault_lookups import VaultQuery
-from pyconsul_toolkit.rollout.messages import Recalled
 from pyconsul_toolkit.vault.records import Request, Secret, is_credential
 
 Results = dict[Query, Any]

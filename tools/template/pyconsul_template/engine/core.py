@@ -27,9 +27,9 @@ from typing import Generic
 
 from msgspec import Struct, field
 
-from pyconsul_client.watches.debounce import Burst
 from pyconsul_template.data.result import Outcome, Q
 from pyconsul_template.settings.plans import Wait
+from pyconsul_toolkit.watches.debounce import Burst
 
 BLOCKED_REPORT_AFTER_S = 10.0
 """Seconds after which a blocked template is reported, with the data that it waits

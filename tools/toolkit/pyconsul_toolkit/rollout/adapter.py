@@ -18,8 +18,8 @@ from typing import Generic, NamedTuple, TypeVar
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.stamps import Candidate, key_source
-from pyconsul_client.watches.debounce import Burst
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, key_source
+from pyconsul_toolkit.watches.debounce import Burst
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration, instance_id

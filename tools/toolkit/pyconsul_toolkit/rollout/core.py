@@ -22,9 +22,9 @@ from collections.abc import Mapping, Set
 from random import Random
 from typing import Generic, TypeVar
 
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.records import HostRecord
-from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks, grouped
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.records import HostRecord
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Marks, grouped
 
 from .host.admission import Admission
 from .host.census import VALID_S, Census

@@ -7,10 +7,10 @@ from typing import Literal, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.rollout.groups import is_group, overlaps
-from pyconsul_client.rollout.ledger import Failure, Shared, Trial, differ
-from pyconsul_client.rollout.records import WaitsFor
-from pyconsul_client.rollout.stamps import (
+from pyconsul_toolkit.rollout.shared.groups import is_group, overlaps
+from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared, Trial, differ
+from pyconsul_toolkit.rollout.shared.records import WaitsFor
+from pyconsul_toolkit.rollout.shared.stamps import (
     ABSENT,
     TEMPLATES,
     Candidate,

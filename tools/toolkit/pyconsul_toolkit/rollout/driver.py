@@ -16,8 +16,12 @@ from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
-from pyconsul_client.rollout.records import SESSION_NAME, HostRecord, decode_host
-from pyconsul_client.rollout.stamps import SECRET, secret_input
+from pyconsul_toolkit.rollout.shared.records import (
+    SESSION_NAME,
+    HostRecord,
+    decode_host,
+)
+from pyconsul_toolkit.rollout.shared.stamps import SECRET, secret_input
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration

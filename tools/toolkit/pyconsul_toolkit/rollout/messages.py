@@ -8,8 +8,8 @@ from typing import Any, Generic, TypeVar
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.stamps import Candidate, Inputs, Marks
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Marks
 
 T = TypeVar("T")
 

@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 
 from pyconsul_client.errors import ClientError, reason_of
-from pyconsul_client.rollout.ledger import Shared
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.atomic_files import replace_file
 from pyconsul_support.system.encrypted_files import (
@@ -26,6 +25,7 @@ from pyconsul_support.system.encrypted_files import (
     encrypt,
     read_trusted,
 )
+from pyconsul_toolkit.rollout.shared.ledger import Shared
 from pyconsul_toolkit.state_directory import state_path
 
 from ..agent_link import AgentLink

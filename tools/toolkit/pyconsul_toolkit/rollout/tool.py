@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from pyconsul_client.rollout.stamps import Candidate, Inputs, Memory
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Memory
 
 from .messages import Recalled
 

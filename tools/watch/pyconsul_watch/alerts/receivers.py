@@ -14,12 +14,12 @@ import msgspec
 
 from pyconsul_client.commandline import WrongUsageError
 from pyconsul_client.errors import ClientError
-from pyconsul_client.watches.change_filter import Invocation
-from pyconsul_client.watches.handlers import CommandHandler, Handler
-from pyconsul_client.watches.http_handler import RequestHandler
-from pyconsul_client.watches.plans import HttpHandler
 from pyconsul_support.system.terminal import printable
 from pyconsul_support.system.text_file import read_text
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.handlers import CommandHandler, Handler
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import HttpHandler
 
 from .core import KINDS, RESOLVED, Alert
 from .outbox import Outbox

@@ -13,9 +13,9 @@ import anyio
 from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError, LockConflictError
-from pyconsul_client.rollout.ledger import shared_keys
-from pyconsul_client.rollout.overview import Overview, may_be_halted
-from pyconsul_client.rollout.records import prefixes_of, state_key
+from pyconsul_toolkit.rollout.shared.ledger import shared_keys
+from pyconsul_toolkit.rollout.shared.overview import Overview, may_be_halted
+from pyconsul_toolkit.rollout.shared.records import prefixes_of, state_key
 
 from .core import Condition
 from .source import Source

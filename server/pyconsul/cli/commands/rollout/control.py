@@ -35,28 +35,28 @@ from pyconsul_client.commandline import (
     Flags,
     WrongUsageError,
 )
-from pyconsul_client.rollout.control import (
-    Control,
-    ControlError,
-    PauseDeniedError,
-    check_version,
-)
-from pyconsul_client.rollout.keys import ClientBackend
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.next_step import command_line
-from pyconsul_client.rollout.overview import Overview, UnchangedError
-from pyconsul_client.rollout.releases import Release
-from pyconsul_client.rollout.revert import (
-    Revert,
-    RevertError,
-    plan_revert,
-    revert_command,
-)
 from pyconsul_replicate.sync.rollouts import (
     IncompleteRevertError,
     apply_revert,
     transactions,
     undone_states,
+)
+from pyconsul_toolkit.rollout.shared.control import (
+    Control,
+    ControlError,
+    PauseDeniedError,
+    check_version,
+)
+from pyconsul_toolkit.rollout.shared.keys import ClientBackend
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.next_step import command_line
+from pyconsul_toolkit.rollout.shared.overview import Overview, UnchangedError
+from pyconsul_toolkit.rollout.shared.releases import Release
+from pyconsul_toolkit.rollout.shared.revert import (
+    Revert,
+    RevertError,
+    plan_revert,
+    revert_command,
 )
 
 T = TypeVar("T")

@@ -37,18 +37,18 @@ from pyconsul_client.commandline import (
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
-from pyconsul_client.rollout.changed_keys import ChangedKey, changed_keys
-from pyconsul_client.rollout.keys import ClientBackend
-from pyconsul_client.rollout.next_step import next_step
-from pyconsul_client.rollout.overview import Overview
-from pyconsul_client.rollout.records import prefixes_of
-from pyconsul_client.rollout.stamps import Mark
-from pyconsul_client.rollout.waiting import Result, wait_for_change
 from pyconsul_replicate.sync.cli import WAIT_TIMEOUT_S
 from pyconsul_replicate.sync.rollouts import (
     report,
 )
 from pyconsul_support.system.terminal import printable
+from pyconsul_toolkit.rollout.shared.changed_keys import ChangedKey, changed_keys
+from pyconsul_toolkit.rollout.shared.keys import ClientBackend
+from pyconsul_toolkit.rollout.shared.next_step import next_step
+from pyconsul_toolkit.rollout.shared.overview import Overview
+from pyconsul_toolkit.rollout.shared.records import prefixes_of
+from pyconsul_toolkit.rollout.shared.stamps import Mark
+from pyconsul_toolkit.rollout.shared.waiting import Result, wait_for_change
 
 T = TypeVar("T")
 

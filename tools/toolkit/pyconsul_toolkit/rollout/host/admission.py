@@ -7,8 +7,8 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.stamps import (
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.stamps import (
     Candidate,
     Inputs,
     Mark,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Generic, TypeVar
 
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.stamps import Candidate, Marks
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Marks
 
 from ..decision import changes, is_same_change
 

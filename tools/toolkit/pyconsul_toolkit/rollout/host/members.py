@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from pyconsul_client.rollout.ledger import Shared
+from pyconsul_toolkit.rollout.shared.ledger import Shared
 
 from .turn import Turn
 

@@ -7,8 +7,8 @@ other host then reads the secret again, and gives that number to what it gets.
 
 from __future__ import annotations
 
-from pyconsul_client.rollout.ledger import Ledger
-from pyconsul_client.rollout.stamps import Input, Inputs, Mark
+from pyconsul_toolkit.rollout.shared.ledger import Ledger
+from pyconsul_toolkit.rollout.shared.stamps import Input, Inputs, Mark
 
 
 class Numbering:

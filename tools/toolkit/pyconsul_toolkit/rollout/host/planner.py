@@ -9,9 +9,21 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul_client.rollout.ledger import Failure, Member, Shared, Trial, differ
-from pyconsul_client.rollout.records import RECHECK, Slot
-from pyconsul_client.rollout.stamps import SECRETS, TEMPLATES, Inputs, Mark, Marks
+from pyconsul_toolkit.rollout.shared.ledger import (
+    Failure,
+    Member,
+    Shared,
+    Trial,
+    differ,
+)
+from pyconsul_toolkit.rollout.shared.records import RECHECK, Slot
+from pyconsul_toolkit.rollout.shared.stamps import (
+    SECRETS,
+    TEMPLATES,
+    Inputs,
+    Mark,
+    Marks,
+)
 
 from ..decision import UNNUMBERED, is_same_change, vouched
 from .recovery import Attempt

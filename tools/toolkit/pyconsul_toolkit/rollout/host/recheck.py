@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Generic, TypeVar
 
-from pyconsul_client.rollout.ledger import Shared, differ
-from pyconsul_client.rollout.records import FAILED_VERSIONS, RECHECK
-from pyconsul_client.rollout.stamps import Candidate, Mark, Marks, secrets_among
+from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
+from pyconsul_toolkit.rollout.shared.records import FAILED_VERSIONS, RECHECK
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Mark, Marks, secrets_among
 
 from .census import Census
 from .turn import Turn, tag_of_change

@@ -13,8 +13,8 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from pyconsul_client.backoff import backoff_delay
-from pyconsul_client.rollout.ledger import Shared, differ
-from pyconsul_client.rollout.stamps import Candidate
+from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
+from pyconsul_toolkit.rollout.shared.stamps import Candidate
 
 from ..decision import Decision, decide, still_written
 from .backlog import REPLACEMENTS

@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.records import Slot
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.records import Slot
 
 from .members import BOOT_S, with_progress, with_stopped
 from .recheck import failed_among

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from pyconsul_client.rollout.ledger import Shared, Trial
-from pyconsul_client.rollout.records import HostRecord
+from pyconsul_toolkit.rollout.shared.ledger import Shared, Trial
+from pyconsul_toolkit.rollout.shared.records import HostRecord
 
 from ..rules import Rules
 

@@ -7,9 +7,9 @@ from typing import Generic, Literal, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.rollout.records import RECHECK
-from pyconsul_client.rollout.releases import tag_of
-from pyconsul_client.rollout.stamps import Candidate, Mark, Marks
+from pyconsul_toolkit.rollout.shared.records import RECHECK
+from pyconsul_toolkit.rollout.shared.releases import tag_of
+from pyconsul_toolkit.rollout.shared.stamps import Candidate, Mark, Marks
 
 from ..rules import Rules
 

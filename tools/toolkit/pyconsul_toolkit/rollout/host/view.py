@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
-from pyconsul_client.rollout.ledger import Shared
-from pyconsul_client.rollout.records import HostRecord
-from pyconsul_client.rollout.stamps import Inputs
+from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.records import HostRecord
+from pyconsul_toolkit.rollout.shared.stamps import Inputs
 
 from .members import departed
 

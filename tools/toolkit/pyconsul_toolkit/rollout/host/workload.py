@@ -7,9 +7,20 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.rollout.ledger import Failure, Shared, text_of
-from pyconsul_client.rollout.records import PROTOCOL, HostRecord, HostStatus, WaitsFor
-from pyconsul_client.rollout.stamps import EARLY, Candidate, Mark, Marks, secrets_among
+from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared, text_of
+from pyconsul_toolkit.rollout.shared.records import (
+    PROTOCOL,
+    HostRecord,
+    HostStatus,
+    WaitsFor,
+)
+from pyconsul_toolkit.rollout.shared.stamps import (
+    EARLY,
+    Candidate,
+    Mark,
+    Marks,
+    secrets_among,
+)
 
 from ..decision import Decision, changes, decide
 from ..messages import Accept, Action, Apply, Start, Stop

@@ -19,21 +19,22 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 import anyio
 import msgspec
 
+from pyconsul_client.advice import OmissionWarnings, is_denied, read_permission
+from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for
+from pyconsul_client.errors import ClientError, ends_single_read
+from pyconsul_client.queries import Kind, Query
+from pyconsul_client.view import Rules, Views
 from pyconsul_support.limits import Limit
 
-from ..advice import OmissionWarnings, is_denied, read_permission
-from ..blocking.trust import Trust, probe_passes, probes_for
-from ..errors import ClientError, ends_single_read
-from ..queries import Kind, Query
-from ..view import Rules, Views
 from .change_filter import ChangeFilter, Invocation
 from .debounce import Burst
 from .handlers import HandlerResult
 from .payload import event_index, shape
 
 if TYPE_CHECKING:
-    from ..blocking.trust import Request
-    from ..client import Client
+    from pyconsul_client.blocking.trust import Request
+    from pyconsul_client.client import Client
+
     from .handlers import Handler
     from .plans import WatchPlan
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..errors import OptionsError
+from pyconsul_client.errors import OptionsError
 
 AGENT_ONLY = frozenset(("connect_roots", "connect_leaf", "agent_service"))
 """The watch types that are allowed only in an agent's configuration."""

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 import anyio
 import anyio.to_thread
 
+from pyconsul_client.errors import system_error
+from pyconsul_client.process import OUTPUT_MAX, Tail
 from pyconsul_support.outbound import http_client, tls_context
 
-from ..errors import system_error
-from ..process import OUTPUT_MAX, Tail
 from .handlers import HandlerResult
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from .change_filter import Invocation
     from .plans import HttpHandler
 
+# Users see and filter the name of the logger, so it is not the name of this package.
 _log = logging.getLogger("pyconsul_client")
 
 

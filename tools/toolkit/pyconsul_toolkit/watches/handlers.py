@@ -6,7 +6,8 @@ from typing import Protocol
 
 import msgspec
 
-from ..process import Child, Runner, Tail
+from pyconsul_client.process import Child, Runner, Tail
+
 from .change_filter import Invocation
 
 

@@ -11,11 +11,11 @@ from typing import Any, cast
 
 import msgspec
 
+from pyconsul_client.errors import OptionsError
 from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-from ..errors import OptionsError
 from .spec import AGENT_ONLY, make_spec
 
 _OWN_KEYS = frozenset(
@@ -168,7 +168,9 @@ def _handler(
     if handler is not None:
         if not isinstance(handler, str):
             raise OptionsError("Watch handler must be a string")
-        from ..process import shell_argv  # Imported late because it loads anyio.
+        from pyconsul_client.process import (
+            shell_argv,  # Imported late because it loads anyio.
+        )
 
         warnings.append(
             "The 'handler' field in watches has been deprecated and replaced with "
