@@ -96,6 +96,7 @@ def test_the_test_agent_starts(root):
 def test_the_manuals_installation_commands_work_with_busybox(root):
     page = (ROOT / "docs/getting-started/install.md").read_text()
     steps = re.search(r"(?m)(^    .+\n)+", page)[0].replace("amd64", native().name)
+    steps = steps.replace("VERSION", VERSION)
     output = root.run_as_root(
         f"PATH=/bin; cd /dist\n{steps}", "--ro-bind", DIST, "/dist"
     )

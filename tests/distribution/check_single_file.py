@@ -71,7 +71,7 @@ def test_an_installer_finds_the_zip_its_checksum_and_the_version(mirror, root, p
     title = "Consul" if name == "consul" else name
     assert root.run(f"{name} --version").splitlines()[0] == f"{title} v{version}"
     page = (ROOT / "docs/how-to/operate/mirror.md").read_text()
-    assert f"`{title} v{version}`" in page
+    assert f"`{title} v{version}`" in page.replace("RELEASE", VERSION)
 
 
 def test_a_rebuild_has_another_version():

@@ -1,17 +1,27 @@
-"""The README's examples, which every kind of installation must be able to run."""
+"""The examples that every kind of installation must be able to run.
+
+They are those of the README, and the three servers of the guide to a secure cluster.
+"""
 
 import re
 
 from typed_docs import blocks, script
 
 
+def secure_cluster():
+    """Return the blocks that start, use and stop the three servers."""
+    found = blocks(
+        "docs/how-to/secure/secure-cluster.md", "Try three servers on one host"
+    )
+    return list(script(found))
+
+
 def commands(*, with_cluster=True):
     """Return everything that a reader types after the installation."""
     install, *examples = script(blocks("README.md"))
     assert "pip install" in install
-    if not with_cluster:
-        cluster = [*script(blocks("README.md", "A secure three-server cluster"))]
-        examples = [each for each in examples if each not in cluster]
+    if with_cluster:
+        examples += secure_cluster()
     return "".join(examples)
 
 

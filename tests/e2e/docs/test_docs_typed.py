@@ -30,8 +30,8 @@ def test_the_readme_works_in_one_shell_and_cleans_up(tmp_path: Path) -> None:
 
 
 def test_a_secure_cluster_can_be_extended(tmp_path: Path) -> None:
-    start, use, _stop = blocks("README.md", "A secure three-server cluster")
-    generate, _, run = start[1].partition("\n")
+    start, use, _stop = readme_examples.secure_cluster()
+    _change_directory, generate, run = start.split("\n", 2)
     web = "dc1/server-127.0.0.3/web.hcl"
     [_, later, tokens] = blocks(
         "docs/how-to/secure/secure-cluster.md", "Secure a new cluster"
@@ -41,7 +41,7 @@ def test_a_secure_cluster_can_be_extended(tmp_path: Path) -> None:
         echo 'service {{ name = "web" }}' > {web}
         {run}
         until_ok sh -c '. dc1/keep/env.sh; pyconsul health web'
-        {use[1]}
+        {use}
         echo
         dig +short @127.0.0.2 -p 8600 web.service.consul
         find dc1 -type f -perm /077 ! -name web.hcl
