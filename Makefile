@@ -48,18 +48,20 @@ WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min((os.cpu_count() or 1) + 1,
 THOROUGH ?=
 SEED ?= 1
 PYTEST = -m pytest -q -n $(WORKERS) $(THOROUGH) $(ARGS)
+# The benchmarks and the soak scripts import the modules of the tests.
+SCRIPT = PYTHONPATH=tests:tests/support:tests/simulation $(BIN)/python
 CONFORMANCE = $(BIN)/python tests/run_conformance.py $(THOROUGH)
 SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 # A follower answers these itself, or forwards them differently from a client agent.
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
-BENCHMARKS := $(addprefix bench-,acl advice audit cluster fleet freshness gossip memory \
-	peering production replicas stalls takeover tls tools ui wan)
+BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys fleet freshness gossip \
+	memory peering production replicas stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
-	bench $(BENCHMARKS) bench-client bench-mesh soak clean
+	bench $(BENCHMARKS) bench-client bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
@@ -220,7 +222,7 @@ docs-site: $(VENV)/.dev
 	$(BIN)/python docs/build_site.py
 
 bench: $(VENV)/.dev
-	$(BIN)/python tests/bench/run.py $(ARGS)
+	$(SCRIPT) tests/bench/run.py $(ARGS)
 
 $(VENV)/.fuzz $(VENV)/.mutate: $(VENV)/.%: $(VENV)/.dev
 	$(BIN)/python -m pip install --quiet --group $*
@@ -231,31 +233,38 @@ mutate: $(VENV)/.mutate
 
 soak: THOROUGH = --thorough
 soak: $(VENV)/.fuzz
-	$(BIN)/python tests/simulation/soak_doors.py
-	$(BIN)/python tests/simulation/fuzz_parsers.py
-	$(BIN)/python tests/simulation/acl_writes.py
+	$(SCRIPT) tests/simulation/soak_doors.py
+	$(SCRIPT) tests/simulation/fuzz_parsers.py
+	$(SCRIPT) tests/simulation/acl_writes.py
 	$(BIN)/python -m pytest -q -n $(WORKERS) --scale=$(SCALE) tests
 	$(CONFORMANCE) --agent follower
 	$(CONFORMANCE) --agent follower --area=acl --area=acl-enforce
 	$(CONFORMANCE) --agent client --area=acl --area=acl-enforce
-	$(BIN)/python tests/simulation/autopilot_sim.py
-	$(BIN)/python tests/simulation/soak.py $(ARGS)
-	$(BIN)/python tests/bench/churn.py
-	$(BIN)/python tests/bench/freshness.py --against none
+	$(SCRIPT) tests/simulation/autopilot_sim.py
+	$(SCRIPT) tests/simulation/soak.py $(ARGS)
+	$(SCRIPT) tests/bench/churn.py
+	$(SCRIPT) tests/bench/freshness.py --against none
 	$(MAKE) compare ARGS=
 	$(MAKE) test-dist-full
 
 # Each file in tests/bench describes its measurement in its first lines.
 $(BENCHMARKS): bench-%: $(VENV)/.dev
-	$(BIN)/python tests/bench/$*.py $(ARGS)
+	$(SCRIPT) tests/bench/$*.py $(ARGS)
 
 bench-client: $(VENV)/.dev
-	$(BIN)/python tests/bench/python_client.py
+	$(SCRIPT) tests/bench/python_client.py
+
+bench-cluster: $(VENV)/.dev
+	$(SCRIPT) tests/bench/three_servers.py $(ARGS)
+
+# PYTHONPATH would slow down the imports that this benchmark measures.
+bench-startup: $(VENV)/.dev
+	$(BIN)/python tests/bench/startup.py $(ARGS)
 
 bench-mesh: $(VENV)/.dev
-	$(BIN)/python tests/bench/mesh.py $(ARGS)
-	$(BIN)/python tests/bench/envoys.py
-	$(BIN)/python tests/bench/agentless.py
+	$(SCRIPT) tests/bench/mesh.py $(ARGS)
+	$(SCRIPT) tests/bench/envoys.py
+	$(SCRIPT) tests/bench/agentless.py
 
 clean:
 	rm -rf .python $(VENV) .venv-* .pytest_cache .ruff_cache build dist

@@ -1,7 +1,7 @@
 """Run the conformance cases of the areas built so far against a local agent.
 
-The areas are listed in ``conformance_areas.txt``. These ``conformance_*.txt`` files say
-what may differ from the recordings, in the format of ``conformance_exemptions.py``:
+The areas are listed in ``conformance_setup/areas.txt``. These ``.txt`` files in that
+directory say what may differ from the recordings, in the format of ``exemptions.py``:
 
 - ``differences``: what pyconsul does differently on purpose.
 - ``cluster``, ``client`` and ``follower``: what differs with ``--agent``.
@@ -26,6 +26,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 CASES = HERE / "conformance" / "cases"
+SETUP = HERE / "conformance_setup"
 SUBNET = "127.0.16."
 PORTS = (
     " -http-port={http} -dns-port={dns} -serf-lan-port={serf}"
@@ -36,7 +37,7 @@ START = f"agent -dev -node=node1 -datacenter=dc1 -bind=127.0.0.1{PORTS}"
 IN_CLUSTER = f"{sys.executable} -m conformance_cluster AGENT {{data}}{PORTS}"
 # Its programs are forked, not started: there are 500 in a run.
 KIT = [sys.executable, str(HERE / "support" / "programs.py")]
-KIT += [str(HERE / "conformance_exceptions.py")]
+KIT += [str(SETUP / "exceptions.py")]
 PATIENCE_S = 60
 BEFORE_WAIT_ENDS_S = 15
 """A blocking query waits for 20 s, so an earlier response was not a timeout."""
@@ -223,7 +224,7 @@ def main() -> int:
     )
     parser.add_argument("--offset", type=int, default=0, help="where --every starts")
     options = parser.parse_args()
-    listing = (HERE / "conformance_areas.txt").read_text(encoding="utf-8")
+    listing = (SETUP / "areas.txt").read_text(encoding="utf-8")
     areas, left_out = selected(listing)
     if options.area:
         areas = set(options.area)

@@ -19,6 +19,7 @@ import tracemalloc
 from pathlib import Path
 
 from acl import ROOT, SETTINGS, TOKEN, limited_token, seed
+from advice_workloads import WORKLOADS, Score, score
 from harness import Agent, agent, wrk_together
 from run import PUT, put_keys, register, say
 
@@ -26,9 +27,6 @@ from pyconsul.advice.recorder import Recorder
 from pyconsul.advice.store import UseStore
 from pyconsul.advice.uses import DAY_S, Subject
 from pyconsul.lib.timeslice import run_to_end
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "support"))
-from advice_workloads import WORKLOADS, Score, score
 
 SEEDS = (8001, 8002, 8003)
 PAIRS, ROUNDS = 16, 2

@@ -1,6 +1,6 @@
 """Agentless proxies on three servers with ACLs and TLS.
 
-    python tests/bench/agentless.py [PROXIES [PROXIES_PER_SERVICE]]
+    make bench-agentless ARGS='[PROXIES [PROXIES_PER_SERVICE]]'
 
 The dataplanes are simulated, and each has its own token and five upstreams. If
 ``CONSUL_DATAPLANE`` is set, two real ones with Envoy also carry requests.
@@ -24,18 +24,15 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE.parent / "support"))  # Both have a cluster.py.
-
-import public_grpc  # noqa: E402
-from cluster import Loopback  # noqa: E402
-from harness import PYTHON, quantile, rss_mb  # noqa: E402
-from light_dataplane import LightDataplane  # noqa: E402
-from public_grpc import bearer, pod, with_status  # noqa: E402
-from real_dataplane import DATAPLANE, MISSING, dataplane, traffic  # noqa: E402
-from real_envoy import Application, wait_for_response  # noqa: E402
-from running_agent import free_port  # noqa: E402
-from secured_cluster import (  # noqa: E402
+import public_grpc
+from cluster import Loopback
+from harness import PYTHON, quantile, rss_mb
+from mesh_proxies.light_dataplane import LightDataplane
+from mesh_proxies.real_dataplane import DATAPLANE, MISSING, dataplane, traffic
+from mesh_proxies.real_envoy import Application, wait_for_response
+from public_grpc import bearer, pod, with_status
+from running_agent import free_port
+from secured_cluster import (
     BASE_PORT,
     SecuredAgent,
     certificates,
@@ -45,8 +42,9 @@ from secured_cluster import (  # noqa: E402
     secret,
 )
 
-from pyconsul.agent.main import loop_factory  # noqa: E402
+from pyconsul.agent.main import loop_factory
 
+HERE = Path(__file__).parent
 UPSTREAMS = {
     name: 9000 + at for at, name in enumerate(("api", "db", "cache", "mail", "search"))
 }

@@ -1,6 +1,6 @@
 """A thousand Envoys at one server: how soon they hear of a change, what each costs.
 
-    python tests/bench/envoys.py [PROXIES]
+    make bench-envoys ARGS='[PROXIES]'
 
 The Envoys are simulated: they subscribe and acknowledge as real ones do. Each proxy has
 five upstreams; ten proxies are of one service.
@@ -16,13 +16,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from harness import cpu_s, free_ports, quantile, rss_mb
+from mesh_proxies.light_envoy import LightEnvoy
+from stalls import Ticking
+
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent / "support"))
-
-from harness import cpu_s, free_ports, quantile, rss_mb  # noqa: E402
-from light_envoy import LightEnvoy  # noqa: E402
-from stalls import Ticking  # noqa: E402
-
 UPSTREAMS = ("api", "db", "cache", "mail", "search")
 REGISTER = "/v1/agent/service/register"
 PATIENCE_S = 120.0

@@ -1,6 +1,6 @@
 """Gossip with LAN defaults, simulated: prints one table for N nodes.
 
-    python tests/bench/gossip.py [--sizes 10,100,1000] [--seed 1]
+    make bench-gossip ARGS='[--sizes 10,100,1000] [--seed 1]'
 
 Times are virtual seconds; CPU is real, of this process, the simulator's own
 share included. The pool is the production code (``tests/simulation``).
@@ -13,9 +13,6 @@ import statistics
 import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "simulation"))
 
 from gossip_sim import GossipSim
 from sim_network import Weather

@@ -10,15 +10,11 @@ import hashlib
 import json
 import ssl
 import statistics
-import sys
 import time
-from pathlib import Path
 
+import haproxy_guide
 from haproxy_updates import HAPROXY, ORIGINAL, running_tool
 from harness import BIN
-
-sys.path.append(str(Path(__file__).parents[1] / "support"))
-import haproxy_guide
 from site_certificates import SiteCa
 
 CERTIFICATES = 50

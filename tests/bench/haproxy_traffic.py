@@ -15,6 +15,9 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from haproxy_shared import Sites, has_certificate, has_host, host, shared_balancer
 from harness import agent

@@ -13,15 +13,12 @@ import signal
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
-from harness import BIN, Http, cpu_s
-
-sys.path.append(str(Path(__file__).parents[1] / "support"))
 import haproxy_guide
+from harness import BIN, Http, cpu_s
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 ORIGINAL = os.environ.get("CONSUL_TEMPLATE") or shutil.which("consul-template")

@@ -1,6 +1,6 @@
 """Measures the memory of a server and a client agent while objects come and go.
 
-    python tests/bench/memory.py [--cycles 100000] [--rate 60]
+    make bench-memory ARGS='[--cycles 100000] [--rate 60]'
 
 ``tests/support/lifecycles.py`` defines a cycle. The benchmark fails unless both agents
 stay below twice their initial size and are flat at the end. KV tombstones are kept for
@@ -16,10 +16,8 @@ from pathlib import Path
 from statistics import median
 
 import psutil
-from secured_cluster import ROOT_TOKEN, SecuredAgent, certificates, exit_on_sigterm
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 from lifecycles import run_cycles
+from secured_cluster import ROOT_TOKEN, SecuredAgent, certificates, exit_on_sigterm
 
 SAMPLES = 200
 GROWTH_MAX = 0.02

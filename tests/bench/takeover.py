@@ -20,8 +20,6 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).parents[1] / name) for name in ("", "support")]
-
 _KEYS_PER_WRITE = 64
 
 

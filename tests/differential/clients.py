@@ -25,8 +25,8 @@ from urllib.parse import quote
 
 import programs
 from foreign import eventually
+from mesh_proxies.recorded_xds import differences
 from real_consul import NewConsul
-from recorded_xds import differences
 from running_agent import RunningAgent
 
 from differential.client_steps import (

@@ -19,7 +19,7 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from envoy_validation import validation_error
+from mesh_proxies.envoy_validation import validation_error
 from real_consul import NewConsul
 
 from differential.entries import config_entry

@@ -11,8 +11,8 @@ import json
 import re
 from typing import NamedTuple
 
-from envoy_validation import inlined
-from recorded_xds import differences, maps
+from mesh_proxies.envoy_validation import inlined
+from mesh_proxies.recorded_xds import differences, maps
 
 from differential.xds_runs import virtual_ip
 

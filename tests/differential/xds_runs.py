@@ -10,7 +10,7 @@ import time
 from urllib.parse import quote
 
 from foreign import eventually
-from light_envoy import LightEnvoy, plain
+from mesh_proxies.light_envoy import LightEnvoy, plain
 from running_agent import RunningAgent
 
 from differential.xds_setups import LOCAL, REMOTE, UPSTREAMS

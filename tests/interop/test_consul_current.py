@@ -8,8 +8,8 @@ import pytest
 from captured_consul import SNAPSHOT
 from certificates import server_files
 from foreign import eventually
+from mesh_proxies.real_envoy import ENVOY, Application, envoys, fetch, wait_for_response
 from real_consul import NewConsul, needs_new_consul, save_and_restore
-from real_envoy import ENVOY, Application, envoys, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
 
 pytestmark = [pytest.mark.interop, needs_new_consul]

@@ -6,9 +6,9 @@ import dnslib
 import pytest
 from agentless_cluster import GRPC_PORT, agentless_cluster
 from foreign import eventually
+from mesh_proxies.real_dataplane import DATAPLANE, MISSING, dataplane, traffic
+from mesh_proxies.real_envoy import Application, wait_for_response
 from public_grpc import bearer, pod, with_status
-from real_dataplane import DATAPLANE, MISSING, dataplane, traffic
-from real_envoy import Application, wait_for_response
 from running_agent import free_port
 
 pytestmark = [pytest.mark.interop, pytest.mark.skipif(not DATAPLANE, reason=MISSING)]

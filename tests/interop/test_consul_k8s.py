@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from chart_pods import NETWORK, PATH
 from foreign import eventually, needs, running
-from real_dataplane import DATAPLANE, dataplane
+from mesh_proxies.real_dataplane import DATAPLANE, dataplane
 from real_kubernetes import api_server
 from running_agent import free_port
 from typed_docs import blocks

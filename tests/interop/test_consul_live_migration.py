@@ -10,10 +10,10 @@ import socket
 from functools import partial
 
 import pytest
+from mesh_proxies.real_envoy import ENVOY, Application, envoys, wait_for_response
 from migrating_cluster import Datacenter, Network, until
 from migration_traffic import Traffic, any_agent, virtual_ip
 from real_consul import needs_new_consul
-from real_envoy import ENVOY, Application, envoys, wait_for_response
 from running_agent import free_port
 
 pytestmark = [

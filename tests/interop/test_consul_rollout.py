@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
-from rollout_hosts import needs_haproxy, play_demo
-from rollout_incidents import INCIDENTS, Stage
+from rollouts.hosts import needs_haproxy, play_demo
+from rollouts.incidents import INCIDENTS, Stage
 from scale import scaled
 
 pytestmark = pytest.mark.interop

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from certificates import server_files
-from real_envoy import ENVOY, Application, envoys, wait_for_response
+from mesh_proxies.real_envoy import ENVOY, Application, envoys, wait_for_response
 from real_nomad import Nomad, needs_nomad
 from running_agent import free_port
 

@@ -4,9 +4,9 @@ from contextlib import ExitStack
 
 import pytest
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
-from rollout_commands import run_pyconsul
-from rollout_hosts import PREFIX, needs_haproxy
-from rollout_supervisor import FIRST_STEP, HOSTS, SupervisedFleet
+from rollouts.commands import run_pyconsul
+from rollouts.hosts import PREFIX, needs_haproxy
+from rollouts.supervisor import FIRST_STEP, HOSTS, SupervisedFleet
 from running_agent import RunningAgent
 from scale import soak_only
 from template_process import until

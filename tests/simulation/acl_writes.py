@@ -7,7 +7,7 @@ server, the agent and the HTTP routes are the real ones; only the Raft log is in
 ``make soak`` runs ``SOAK_SEEDS`` seeds (2000) from ``SOAK_FIRST`` (0), for at most
 ``SOAK_SECONDS``. To repeat one seed::
 
-    python tests/simulation/acl_writes.py 17
+    PYTHONPATH=tests/support python tests/simulation/acl_writes.py 17
 """
 
 from __future__ import annotations
@@ -21,11 +21,8 @@ import tempfile
 import time
 from collections import Counter
 from dataclasses import dataclass
-from pathlib import Path
 from random import Random
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 from acl_write_requests import (
     AGENT_NODE,
@@ -391,7 +388,8 @@ def run_seed(seed: int, rounds: int = ROUNDS) -> Run:
             # Virtual time would race ahead while a thread writes the agent's files.
             return asyncio.run(main()) if persists else run(main)
         except BaseException:
-            print(f"repeat: python tests/simulation/acl_writes.py {seed}", flush=True)
+            command = "PYTHONPATH=tests/support python tests/simulation/acl_writes.py"
+            print(f"repeat: {command} {seed}", flush=True)
             raise
 
 

@@ -1,9 +1,11 @@
 """Fuzz the parsers of ``parser_table.py`` with atheris: part of ``make soak``.
 
-``python tests/simulation/fuzz_parsers.py [NAME...]`` runs atheris on each named parser,
-or on all of them, for ``FUZZ_SECONDS`` each (default 60). An input fails if it raises
-an exception that is not the parser's own, takes more than 10 s or allocates more than
-1 GiB. Failing inputs are kept in a directory whose name is printed.
+    PYTHONPATH=tests/support python tests/simulation/fuzz_parsers.py [NAME...]
+
+This script runs atheris on each named parser, or on all of them, for ``FUZZ_SECONDS``
+each (default 60). An input fails if it raises an exception that is not the parser's
+own, takes more than 10 s or allocates more than 1 GiB. Failing inputs are kept in a
+directory whose name is printed.
 """
 
 from __future__ import annotations
@@ -19,8 +21,6 @@ from pathlib import Path
 from typing import NoReturn
 
 import atheris
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 PACKAGES = [
     "pyconsul",

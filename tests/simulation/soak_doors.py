@@ -5,7 +5,8 @@
 then one odd message for each reader of the network. What fails prints its seed; the
 line that repeats it is::
 
-    DOORS_FIRST=17 DOORS_SEEDS=1 python tests/simulation/soak_doors.py
+    DOORS_FIRST=17 DOORS_SEEDS=1 PYTHONPATH=tests/support \\
+        python tests/simulation/soak_doors.py
 """
 
 from __future__ import annotations
@@ -13,9 +14,6 @@ from __future__ import annotations
 import os
 import sys
 import time
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 import acl_model
 import parser_table

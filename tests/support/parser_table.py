@@ -18,13 +18,13 @@ from functools import cache, partial
 from random import Random
 from urllib.parse import quote_from_bytes
 
-import consul_store_parsers as consul_files
-import parser_inputs as inputs
-import peering_inputs
 from gossip_peers import encode_compress
-from hostile_bytes import readers
 from memory_archives import read_archive
-from parser_inputs import KIB, MIB, any_of, array_of, numbered
+from parser_samples import consul_store_parsers as consul_files
+from parser_samples import parser_inputs as inputs
+from parser_samples import peering_inputs
+from parser_samples.hostile_bytes import readers
+from parser_samples.parser_inputs import KIB, MIB, any_of, array_of, numbered
 
 from pyconsul.acl import aws_iam, rules
 from pyconsul.acl.authorizer import Authorizer

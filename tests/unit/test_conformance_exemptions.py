@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-import conformance_exemptions
 import pytest
-from conformance_exceptions import Runner, steps
+from conformance_setup import exemptions
+from conformance_setup.exceptions import Runner, steps
 
 ERROR = {"status": 500, "text": "no such node"}
 FORWARDED = {"status": 500, "text": "rpc error making call: no such node"}
@@ -12,8 +12,8 @@ NODES = {"json": [{"ID": 1, "IDs": 2}]}
 
 
 def problems(monkeypatch, line, expect, answer, name="example"):
-    exemptions = conformance_exemptions.parse(line)
-    monkeypatch.setattr(conformance_exemptions, "load", lambda *_: exemptions)
+    parsed = exemptions.parse(line)
+    monkeypatch.setattr(exemptions, "load", lambda *_: parsed)
     monkeypatch.setattr(Runner, "_answer", lambda *_: answer)
     step = {"http": "GET /", "expect": expect}
     case = steps.Case(Path(name), {"steps": [step]})
@@ -47,11 +47,11 @@ def test_an_unused_exception_fails(monkeypatch):
 @pytest.mark.parametrize("line", ["kv 1 2  # why", "kv 1 text", "kv 1 status  # why"])
 def test_a_vague_exemption_is_rejected(line):
     with pytest.raises(ValueError, match=line):
-        conformance_exemptions.parse(line)
+        exemptions.parse(line)
 
 
 def test_every_exemption_names_an_existing_step():
     names = "differences cluster client follower consul_server consul_command"
     cases = Path(steps.__file__).with_name("cases")
-    for case, number in conformance_exemptions.load(*names.split()):
+    for case, number in exemptions.load(*names.split()):
         assert 1 <= number <= len(steps.Case.load(cases / f"{case}.json").steps)

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from cluster import Loopback
 from manual_policies import policies
-from rollout_hosts import needs_haproxy, play_demo
+from rollouts.hosts import needs_haproxy, play_demo
 
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request

@@ -12,8 +12,14 @@ import json
 import time
 
 import pytest
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    envoys,
+    wait_for_response,
+)
 from real_consul import NewConsul, needs_new_consul
-from real_envoy import ENVOY, PASSING, Application, envoys, wait_for_response
 from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.tls.certificates import create_ca, issue_certificate, load_ca

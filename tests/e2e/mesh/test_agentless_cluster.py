@@ -8,7 +8,7 @@ from pathlib import Path
 
 import public_grpc as api
 from agentless_cluster import GRPC_PORT, agentless_cluster
-from light_dataplane import LightDataplane
+from mesh_proxies.light_dataplane import LightDataplane
 from public_grpc import Client, pod, repeated, with_status
 
 PROXIES, SHARE = 6, 3

@@ -21,7 +21,7 @@ import jwt
 import pytest
 from certificates import server_files
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
 from scale import scaled
 from sds_server import sds_server

@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from foreign import eventually
+from mesh_proxies.real_envoy import ENVOY, envoys, fetch, wait_for_response
 from real_consul import NewConsul, needs_new_consul
-from real_envoy import ENVOY, envoys, fetch, wait_for_response
 from running_agent import free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

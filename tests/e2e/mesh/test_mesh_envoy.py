@@ -7,7 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_envoy import ENVOY, PASSING, Application, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    envoys,
+    fetch,
+    wait_for_response,
+)
 from running_agent import RunningAgent, free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

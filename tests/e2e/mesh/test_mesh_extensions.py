@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, envoys, fetch
+from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch
 from running_agent import RunningAgent, free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

@@ -14,10 +14,16 @@ from urllib.parse import urlencode
 
 import pytest
 from foreign import eventually
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    fetch,
+    wait_for_response,
+)
 from newer_snapshots import archive_of, entry
 from peered_agents import establish, export, peering_port
 from real_consul import NewConsul, needs_new_consul
-from real_envoy import ENVOY, PASSING, Application, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.troubleshoot import diagnosis

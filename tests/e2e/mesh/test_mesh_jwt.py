@@ -19,7 +19,7 @@ import pytest
 from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, envoys
+from mesh_proxies.real_envoy import ENVOY, PASSING, envoys
 from running_agent import RunningAgent, free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

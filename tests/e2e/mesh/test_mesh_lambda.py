@@ -18,7 +18,7 @@ import pytest
 from dnslib import QTYPE, RR, A
 from dnslib.server import BaseResolver, DNSLogger, DNSServer
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
 from running_agent import RunningAgent, free_port
 
 pytestmark = [

@@ -11,7 +11,14 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from real_envoy import ENVOY, PASSING, Application, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    envoys,
+    fetch,
+    wait_for_response,
+)
 from running_agent import free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

@@ -9,8 +9,8 @@ from differential.xds import RECORDING, REGRESSIONS, problems
 from differential.xds_comparison import compare
 from differential.xds_runs import DEADLINE_S, Datacenters
 from differential.xds_setups import OWN_CLUSTER
-from real_envoy import ENVOY
-from recorded_xds import maps
+from mesh_proxies.real_envoy import ENVOY
+from mesh_proxies.recorded_xds import maps
 from scale import scaled
 
 CASES = json.loads(lzma.decompress(RECORDING.read_bytes()))

@@ -3,7 +3,13 @@
 import json
 
 import pytest
-from real_envoy import ENVOY, PASSING, Application, envoys, wait_for_response
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    envoys,
+    wait_for_response,
+)
 from running_agent import free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

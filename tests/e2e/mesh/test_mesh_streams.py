@@ -14,7 +14,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from differential.entries import key_pair
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, TIMEOUT_S, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    TIMEOUT_S,
+    envoys,
+    fetch,
+    wait_for_response,
+)
 from running_agent import RunningAgent, free_port
 
 grpc = pytest.importorskip("grpc")

@@ -10,7 +10,14 @@ from functools import partial
 
 import pytest
 from foreign import eventually
-from real_envoy import ENVOY, PASSING, Application, envoys, fetch, wait_for_response
+from mesh_proxies.real_envoy import (
+    ENVOY,
+    PASSING,
+    Application,
+    envoys,
+    fetch,
+    wait_for_response,
+)
 from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.troubleshoot import diagnosis, sources

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 from foreign import eventually, needs
+from mesh_proxies.real_envoy import ENVOY, envoys, fetch
 from newer_snapshots import UNUSED, archive_of, record, virtual_ip
-from real_envoy import ENVOY, envoys, fetch
 from running_agent import RunningAgent, free_port
 
 pytestmark = needs("dig")

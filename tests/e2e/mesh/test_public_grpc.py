@@ -12,7 +12,7 @@ import dnslib
 import public_grpc as api
 import pytest
 from cryptography import x509
-from light_envoy import LightEnvoy, plain
+from mesh_proxies.light_envoy import LightEnvoy, plain
 from public_grpc import Client, encode, pod, receive, repeated, with_status
 from running_agent import free_ports
 

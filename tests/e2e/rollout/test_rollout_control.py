@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from envconsul_process import Tool, put, write
-from rollout_commands import run_pyconsul, start_pyconsul
-from rollout_hosts import (
+from rollouts.commands import run_pyconsul, start_pyconsul
+from rollouts.hosts import (
     PREFIX,
     app,
     rollout,

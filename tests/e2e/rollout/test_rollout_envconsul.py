@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 from envconsul_process import Tool, put, write
-from rollout_hosts import PREFIX, app, rollout, until_statuses
+from rollouts.hosts import PREFIX, app, rollout, until_statuses
 from running_agent import free_port
 from secured_agent import inherited
 from template_process import until

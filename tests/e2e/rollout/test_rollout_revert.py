@@ -6,8 +6,8 @@ import os
 
 import pytest
 from envconsul_process import Tool, write
-from rollout_commands import run_pyconsul
-from rollout_hosts import PREFIX, app, records, rollout, until_statuses
+from rollouts.commands import run_pyconsul
+from rollouts.hosts import PREFIX, app, records, rollout, until_statuses
 from running_agent import RunningAgent, free_port
 
 from pyconsul_client.errors import TransportError

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from rollout_incidents import INCIDENTS, PREFIX_BLOCK, Stage
+from rollouts.incidents import INCIDENTS, PREFIX_BLOCK, Stage
 from scale import soak_only
 
 RELEASES = {"0.3": "b698270b", "0.4": "1ea88dd4"}

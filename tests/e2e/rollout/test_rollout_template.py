@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, app, rollout, until_statuses
+from rollouts.hosts import PREFIX, app, rollout, until_statuses
 from running_agent import free_port
 from scale import scaled, soak_only
 from template_process import PROGRAM, Process, until

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import msgspec
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, records, until_statuses
+from rollouts.hosts import PREFIX, records, until_statuses
 from running_agent import free_port
 from template_process import Process, until
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from envconsul_process import put
-from rollout_hosts import PREFIX, app, until_statuses
+from rollouts.hosts import PREFIX, app, until_statuses
 from running_agent import free_port
 from template_process import Process, until
 

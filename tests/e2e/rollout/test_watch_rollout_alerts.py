@@ -3,7 +3,7 @@
 import json
 import sys
 
-from rollout_commands import start_pyconsul
+from rollouts.commands import start_pyconsul
 from template_process import until
 
 from pyconsul_client.records import SEMAPHORE_FLAGS

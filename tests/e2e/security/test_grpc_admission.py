@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
 import pytest
-from light_envoy import PATH as XDS
-from light_envoy import TYPES, LightEnvoy, discovery
+from mesh_proxies.light_envoy import PATH as XDS
+from mesh_proxies.light_envoy import TYPES, LightEnvoy, discovery
 from public_grpc import encode, pod
 from running_agent import free_ports
 

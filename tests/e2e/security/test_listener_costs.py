@@ -14,11 +14,11 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-import parser_inputs
 import psutil
 import pytest
 from listener_inputs import FLOOD, INPUTS, UNFINISHED, Input, parser_cases
 from metered_agent import MeteredAgent
+from parser_samples import parser_inputs
 from running_agent import free_port
 from scale import scaled
 

@@ -3,7 +3,7 @@
 import json
 
 from envconsul_process import Tool, put, write
-from rollout_hosts import PREFIX, app, records, rollout, until_statuses
+from rollouts.hosts import PREFIX, app, records, rollout, until_statuses
 from running_agent import free_port
 from ui_browser import browser, inspect, needs_chromium
 

@@ -11,7 +11,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from real_vault import needs_vault
-from rollout_hosts import PREFIX, records
+from rollouts.hosts import PREFIX, records
 from template_process import Process, until
 
 pytestmark = needs_vault

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 from certificates import server_files
-from envoy_validation import inlined
-from light_envoy import LightEnvoy, plain
-from recorded_xds import (
+from mesh_proxies.envoy_validation import inlined
+from mesh_proxies.light_envoy import LightEnvoy, plain
+from mesh_proxies.recorded_xds import (
     FOLDER,
     canonical,
     differences,

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import MAX_DELAY, Fleet
-from rollout_tools import (
+from rollouts.fleet import MAX_DELAY, Fleet
+from rollouts.tools import (
     APP,
     COUNTED,
     SEALED,

@@ -1,8 +1,8 @@
 """Hosts that have lost their state, and cannot run the released version."""
 
 import pytest
-from rollout_fleet import Fleet
-from rollout_tools import SEALED
+from rollouts.fleet import Fleet
+from rollouts.tools import SEALED
 from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from rollout_fleet import SESSION_TTL, Fleet, OlderHost, Violation, is_bad
-from rollout_tools import COUNTED, EXTRA, ROTATED, VERSIONED
+from rollouts.fleet import SESSION_TTL, Fleet, OlderHost, Violation, is_bad
+from rollouts.tools import COUNTED, EXTRA, ROTATED, VERSIONED
 from scale import scaled
 
 from pyconsul_envconsul import held_variables

@@ -1,9 +1,9 @@
 """Hosts stay available after an operator has released a version that crashes."""
 
 import pytest
-from rollout_fleet import Fleet
-from rollout_operator import release, revert
-from rollout_tools import SEALED
+from rollouts.fleet import Fleet
+from rollouts.operator import release, revert
+from rollouts.tools import SEALED
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 from pyconsul_toolkit.rollout.shared.overview import UnchangedError

@@ -1,9 +1,9 @@
 """Hosts that start with neither a cache nor KV history."""
 
 import pytest
-from rollout_fleet import MAX_DELAY, Fleet
-from rollout_operator import release
-from rollout_tools import APP, SEALED
+from rollouts.fleet import MAX_DELAY, Fleet
+from rollouts.operator import release
+from rollouts.tools import APP, SEALED
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 

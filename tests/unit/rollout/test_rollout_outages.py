@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import Fleet
-from rollout_tools import APP, COUNTED, VERSIONED, EnvconsulProcess, TemplateProcess
+from rollouts.fleet import Fleet
+from rollouts.tools import APP, COUNTED, VERSIONED, EnvconsulProcess, TemplateProcess
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 from pyconsul_toolkit.rollout.shared.next_step import next_step

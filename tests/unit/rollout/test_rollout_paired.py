@@ -1,7 +1,7 @@
 """A host that is healthy without a rollout is also healthy with one."""
 
 import pytest
-from rollout_pairs import OutageError, compare, random_events
+from rollouts.pairs import OutageError, compare, random_events
 from scale import scaled
 
 pytestmark = pytest.mark.long

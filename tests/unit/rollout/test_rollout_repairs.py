@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet
-from rollout_operator import release, revert
-from rollout_tools import APP, COUNTED, VERSIONED, TemplateProcess
+from rollouts.fleet import MAX_DELAY, SESSION_TTL, Fleet
+from rollouts.operator import release, revert
+from rollouts.tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step

@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import Fleet
-from rollout_operator import revert
-from rollout_tools import APP, COUNTED, EXTRA, VERSIONED, TemplateProcess
+from rollouts.fleet import Fleet
+from rollouts.operator import revert
+from rollouts.tools import APP, COUNTED, EXTRA, VERSIONED, TemplateProcess
 from scale import scaled
 
 from pyconsul_toolkit.rollout.host.members import REPLACEMENTS

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
-from rollout_fleet import MAX_DELAY, SESSION_TTL, Fleet, OlderHost
-from rollout_tools import (
+from rollouts.fleet import MAX_DELAY, SESSION_TTL, Fleet, OlderHost
+from rollouts.tools import (
     APP,
     COUNTED,
     EXTRA,

@@ -6,8 +6,8 @@ from collections import Counter
 from random import Random
 
 import pytest
-from rollout_fleet import Fleet
-from rollout_tools import APP
+from rollouts.fleet import Fleet
+from rollouts.tools import APP
 from scale import scaled
 
 from pyconsul_toolkit.rollout.rules import Rules, Step

@@ -8,7 +8,7 @@ from random import Random
 from types import SimpleNamespace
 
 from jumping_time import run
-from light_envoy import KINDS, TYPES, LightEnvoy, discovery, plain
+from mesh_proxies.light_envoy import KINDS, TYPES, LightEnvoy, discovery, plain
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer

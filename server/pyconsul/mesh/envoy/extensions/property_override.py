@@ -2,7 +2,7 @@
 
 ``envoy_fields.json`` has the fields that a path can reach. A server can thus validate a
 write without Envoy's protobuf modules, which are optional and slow to import.
-``tests/support/envoy_fields.py`` generates the file.
+``tests/unit/mesh/envoy_fields.py`` generates the file.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""The conformance areas that run, and what may differ from the recordings."""

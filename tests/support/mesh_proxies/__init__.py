@@ -1,0 +1,1 @@
+"""Real and emulated proxies, and checks of their xDS resources."""

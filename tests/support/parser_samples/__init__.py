@@ -1,0 +1,1 @@
+"""Entry points and inputs for the rows of ``parser_table.py``."""

@@ -1,0 +1,1 @@
+"""Simulated and real hosts that take part in rollouts."""
