@@ -21,7 +21,7 @@ FROM $BASE_IMAGE
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates curl jq \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb
-# /pyconsul is where version 0.1 of this image kept its files.
+# /pyconsul is where earlier builds of this image kept its files.
 # /var/lib/pyconsul is the data_dir that `pyconsul secure-init` configures.
 RUN groupadd --gid 1000 pyconsul \
     && useradd --uid 1000 --gid 1000 --no-create-home --shell /usr/sbin/nologin pyconsul \

@@ -12,7 +12,7 @@ EXEMPT = {
     "operate/monitoring.md": "configures the programs that read metrics and logs",
     "operate/timeline.md": "only reads",
     "operate/troubleshooting.md": "inspects and repairs what has already failed",
-    "operate/upgrade-older.md": "lists changes, and refers to upgrade.md",
+    "operate/upgrade-older.md": "lists changes; check_package_upgrade.py rolls back",
     "operate/web-ui.md": "describes the pages",
     "operate/windows.md": "installs a new agent; make test-windows runs it",
     "secure/security-model.md": "has no commands",

@@ -598,7 +598,7 @@ SCHEMA = obj(
         enabled=B(
             "Enables the service mesh CA, which issues certificates for services and "
             "agents. If you do not set the key, no CA is created while any server in "
-            "the datacenter runs pyconsul 0.1 or a Consul version up to 1.10.",
+            "the datacenter runs Consul 1.10 or earlier.",
             default="true",
         ),
         ca_provider=S(

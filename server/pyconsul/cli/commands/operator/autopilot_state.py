@@ -160,8 +160,8 @@ def _show_server(server: Record, *, with_version: bool) -> None:
     "  The exit status is 0 if you can stop one server now, 2 if that is not safe,\n"
     "  and 1 if the request fails.\n\n"
     "  With -format=json, it prints Status, TargetVersion, Message, PlannedChanges,\n"
-    "  Warnings and Blockers. If the leader is Consul or pyconsul 0.1, the status is\n"
-    "  unsupported.",
+    "  Warnings and Blockers. If the leader has no upgrade migration, as in Consul,\n"
+    "  the status is unsupported.",
     server=True,
     listing=True,
 )
