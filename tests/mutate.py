@@ -3,7 +3,7 @@
 Cosmic Ray generates the mutants. Its own runner edits the checkout and runs every
 test for every mutant, so this script imports each mutant in a new pytest process, and
 runs only the tests that reach the mutated line, the quickest file first. A mutant that
-cannot change behaviour is listed, with the reason, in ``equivalent_mutants.toml``.
+cannot change behaviour is listed, with the reason, in ``data/equivalent_mutants.toml``.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from cosmic_ray.mutating import mutate_code
 from cosmic_ray.operators.provider import OperatorProvider
 
 HERE = Path(__file__).resolve().parent
-EQUIVALENT = HERE / "equivalent_mutants.toml"
+EQUIVALENT = HERE / "data" / "equivalent_mutants.toml"
 END_TO_END = ("tests/e2e/", "tests/interop/", "tests/deployment/")
 # The other replacements, such as ``a + b`` by ``a ** b``, mostly raise a TypeError
 # and would inflate the score.
