@@ -1,4 +1,4 @@
-"""Relative links and anchors in the README and the manual resolve."""
+"""Relative links and anchors in the top-level pages and the manual resolve."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    "page", [ROOT / "README.md", *MANUAL], ids=lambda page: str(page.relative_to(ROOT))
+    "page",
+    [*sorted(ROOT.glob("*.md")), *MANUAL],
+    ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_relative_links_resolve(page: Path) -> None:
     broken = [
