@@ -9,8 +9,9 @@ from pyconsul.agent.takeover.importer import Importer
 from pyconsul.net.consul_store import log, snapshots, wal
 from pyconsul.net.consul_store.bolt_writer import write_bolt
 from pyconsul.net.consul_store.checksums import crc32c
+from pyconsul.net.disk.hard_state import write_hard_state
 from pyconsul.net.disk.segments import write_segments
-from pyconsul.net.disk.writer import DiskStore, write_hard_state
+from pyconsul.net.disk.writer import DiskStore
 from pyconsul.raft.codec import encode_configuration
 from pyconsul.raft.messages import (
     COMMAND,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul.net.disk import hard_state
 from pyconsul.net.disk import writer as disk_store
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.net.raft.driver import RaftDriver
@@ -30,7 +31,7 @@ class Disk:
         self.refused = threading.Semaphore(0)
         self._pwrite = os.pwrite
         monkeypatch.setattr(os, "pwrite", self.pwrite)
-        monkeypatch.setattr(disk_store, "replace_file", self.replace_file)
+        monkeypatch.setattr(hard_state, "replace_file", self.replace_file)
         monkeypatch.setattr(disk_store, "RETRY_S", 0.01)
 
     def pwrite(self, fd: int, data: bytes, at: int) -> int:
@@ -43,7 +44,7 @@ class Disk:
         self.room -= written
         return written
 
-    def replace_file(self, path: Path, data: bytes, *, lasting: bool) -> None:
+    def replace_file(self, path: Path, data: bytes, *, lasting: bool = False) -> None:
         if self.room == 0:
             self.refuse()
         replace_file(path, data, lasting=lasting)

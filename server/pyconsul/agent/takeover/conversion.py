@@ -19,6 +19,7 @@ from pyconsul.agent.cluster import bootstrap_guard, history_file, log_rules
 from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP, TAKEN_OVER_FILE
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, WAL_DIRECTORY
+from pyconsul.net.disk.hard_state import SPARE_FILE
 from pyconsul_support.platform.files import open_descriptor, replace, sync_file
 from pyconsul_support.platform.permissions import set_owner
 from pyconsul_support.system.atomic_files import replace_file, sync_directory
@@ -40,7 +41,8 @@ _REPLACED = (
     # ``state`` is before ``log-rules``, because ``state`` without it means release 0.1.
     *("state", log_rules.FILE, log_rules.NEW_LOG_FILE, log_rules.CONSUL_RULES_FILE),
     *(log_rules.CONSUL_ENTRIES_FILE, bootstrap_guard.FILE, history_file.FILE),
-    *(TAKEN_OVER_FILE, APPLIED_FILE, STALE_BOLT_FILE, SNAPSHOTS, WAL_DIRECTORY),
+    *(SPARE_FILE, TAKEN_OVER_FILE, APPLIED_FILE, STALE_BOLT_FILE),
+    *(SNAPSHOTS, WAL_DIRECTORY),
 )
 _RESERVE_BYTES = 32 << 20
 """The disk space for the first segments of a running server."""

@@ -26,9 +26,9 @@ from pyconsul.agent.takeover.survey import (
 )
 from pyconsul.net.consul_store.errors import DamagedError, StoreError, UnsupportedError
 from pyconsul.net.consul_store.log import BOLT_FILE
+from pyconsul.net.disk.hard_state import write_hard_state
 from pyconsul.net.disk.segments import write_segments
 from pyconsul.net.disk.snapshots import write_meta
-from pyconsul.net.disk.writer import write_hard_state
 from pyconsul.raft.messages import Entry
 from pyconsul.types.errors import StartError, format_os_error
 

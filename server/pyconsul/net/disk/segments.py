@@ -32,8 +32,8 @@ from pyconsul.net.disk.records import (
     scan_after_damage,
     scan_segment,
 )
-from pyconsul.net.disk.store import RecoveredState
-from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
+from pyconsul.net.disk.store import TEMPORARY_ERRORS, RecoveredState
+from pyconsul.raft.messages import BARRIER, CONFIGURATION, NOOP, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
 from pyconsul_support.platform.files import (
     WRITE_THROUGH,
@@ -46,6 +46,11 @@ from pyconsul_support.platform.files import (
 _log = logging.getLogger(__name__)
 
 SEGMENT_BYTES = 8 << 20
+_RESERVE_SHARE = 256
+"""The last 1/256 of a segment is reserved for the first entries of new leaders.
+
+A restarted server serves reads only after it has committed them, also on a full disk.
+"""
 _ZEROS = bytes(1 << 20)
 _OPEN_FLAGS = os.O_RDWR | WRITE_THROUGH
 _SEGMENT_NAME = "{:020d}.seg"
@@ -208,8 +213,10 @@ class LogSegments:
             self._truncate_from(first)
         data, offsets = encode_records(entries)
         segment = self._segments[-1]
-        if segment.end + len(data) > segment.size:
-            segment = self._roll(first, len(data))
+        free = segment.size - segment.end - len(data)
+        reserve = self._segment_bytes // _RESERVE_SHARE
+        if free < reserve and (free < 0 or not _has_leader_entry(entries)):
+            segment = self._roll(first, len(data) + reserve)
         start = segment.end
         try:
             write_all(segment.fd, data, start)
@@ -435,11 +442,7 @@ class LogSegments:
         path = self._log_dir / "next.tmp"
         fd = open_descriptor(path, _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            at = 0
-            while at < size:
-                piece = min(len(_ZEROS), size - at)
-                write_all(fd, _ZEROS[:piece], at)
-                at += piece
+            _write_zeros(fd, 0, size)
             sync_file(fd)
         except OSError:
             os.close(fd)
@@ -500,6 +503,11 @@ class LogSegments:
         segment.size = max(self._segment_bytes, segment.end)
         os.ftruncate(segment.fd, segment.end)
         os.ftruncate(segment.fd, segment.size)
+        try:  # Truncation has released the preallocated blocks.
+            _write_zeros(segment.fd, segment.end, segment.size)
+        except OSError as error:
+            if error.errno not in TEMPORARY_ERRORS:
+                raise
         sync_file(segment.fd)
 
     def delete_before(self, first_kept: int) -> None:
@@ -554,6 +562,15 @@ def write_all(fd: int, data: bytes, at: int) -> None:
         if more == 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         written += more
+
+
+def _write_zeros(fd: int, start: int, end: int) -> None:
+    for at in range(start, end, len(_ZEROS)):
+        write_all(fd, _ZEROS[: end - at], at)
+
+
+def _has_leader_entry(entries: list[Entry]) -> bool:
+    return any(entry.type in (NOOP, BARRIER) for entry in entries)
 
 
 def _matches_snapshot(recovered: RecoveredState, snapshot: SnapshotMeta) -> bool:

@@ -1,6 +1,6 @@
 """The durable Raft store, which writes the log from a dedicated thread.
 
-Its directory holds ``log/*.seg`` (``segments.py``), ``state`` (term and vote) and
+Its directory holds ``log/*.seg`` (``segments.py``), ``state`` (``hard_state.py``) and
 ``snapshots/`` (``snapshots.py``). Writes submitted during a sync form the next batch. A
 lack of disk space or file descriptors is treated as a slow disk: the writer reports it
 through ``on_full`` and retries until the write succeeds.
@@ -17,11 +17,16 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from zlib import crc32
 
 import msgspec
 
 from pyconsul.lib.operations import Operation
+from pyconsul.net.disk.hard_state import (
+    STATE_FILE,
+    read_hard_state,
+    reserve_hard_state,
+    write_hard_state,
+)
 from pyconsul.net.disk.segments import SEGMENT_BYTES, LogSegments
 from pyconsul.net.disk.snapshots import SnapshotFiles, Snapshots
 from pyconsul.net.disk.store import (
@@ -32,10 +37,8 @@ from pyconsul.net.disk.store import (
 )
 from pyconsul.raft.messages import Entry, HardState
 from pyconsul_support.platform.host import raise_thread_priority
-from pyconsul_support.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
-_STATE_FILE = "state"
 _REALTIME_OFF = "performance.raft_realtime_priority is false"
 
 
@@ -69,7 +72,6 @@ class DiskStore:
         self.directory = directory
         self._snapshots = SnapshotFiles(directory / "snapshots", read_only=read_only)
         self.snapshots: Snapshots = self._snapshots
-        self._state_path = directory / _STATE_FILE
         self._files = LogSegments(directory, segment_bytes, read_only=read_only)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -94,6 +96,7 @@ class DiskStore:
         self._files.open(recovered)
         if self._read_only:
             return recovered
+        reserve_hard_state(self.directory)
         self._thread = threading.Thread(
             target=self._write_loop, name="raft-log", daemon=True
         )
@@ -273,19 +276,7 @@ class DiskStore:
 
     def _load_state(self) -> HardState:
         try:
-            data = self._state_path.read_bytes()
-        except FileNotFoundError:
-            return HardState()
-        try:
-            if crc32(data[4:]) != int.from_bytes(data[:4], "little"):
-                raise ValueError("checksum mismatch")
-            return msgspec.msgpack.decode(data[4:], type=HardState)
-        except (ValueError, msgspec.MsgspecError) as error:
-            raise self._files.corrupt(self._state_path, 0, str(error)) from error
-
-
-def write_hard_state(directory: Path, state: HardState) -> None:
-    """Durably replace the term and vote in a ``raft`` directory."""
-    body = msgspec.msgpack.encode(state)
-    checksum = crc32(body).to_bytes(4, "little")
-    replace_file(directory / _STATE_FILE, checksum + body, lasting=True)
+            return read_hard_state(self.directory)
+        except ValueError as error:
+            path = self.directory / STATE_FILE
+            raise self._files.corrupt(path, 0, str(error)) from error
