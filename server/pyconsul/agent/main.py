@@ -209,8 +209,7 @@ def validate_main(flags: ParsedFlags) -> int:
         from pyconsul.agent.takeover.preview import preview_import
 
         if (preview := preview_import(config.data_dir)) is not None:
-            if preview.is_refused:
-                return _fail(f"Config validation failed: {preview.message}")
+            # The configuration is valid for a server whose data is moved away first.
             warning_texts.append(preview.message)
     if not flags.options.get("quiet"):
         for text in warning_texts:

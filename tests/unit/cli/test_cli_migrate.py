@@ -207,15 +207,20 @@ def test_check_and_validate_predict_the_import(run, tmp_path):
     assert run("validate", str(config))[:2] == (0, "Configuration is valid!\n")
 
     raft.with_name("node-id").write_text("x")
-    assert "blocker: An agent that" in check(run, f"-config-file={config}")[1]
+    in_place = "-in-place", f"-config-file={config}"
+    assert "blocker: An agent that" in check(run, *in_place)[1]
+    assert check(run, f"-config-file={config}")[0] == 0
     raft.with_name("node-id").unlink()
 
     next(raft.glob("snapshots/*/state.bin")).write_bytes(b"x")
-    status, findings = check(run, f"-config-file={config}")
-    assert status == 3
-    assert "state.bin: the checksum is wrong" in findings
-    status, _, error = run("validate", "-quiet", str(config))
-    assert status == 1
+    # A migration that starts with an empty data_dir is not affected.
+    for flags, wanted in (in_place, 3), (in_place[1:], 0):
+        status, findings = check(run, *flags)
+        assert status == wanted
+        assert "state.bin: the checksum is wrong" in findings
+    assert run("migrate", "check", "-in-place")[0] == 1
+    status, _, error = run("validate", str(config))
+    assert status == 0
     assert "state.bin: the checksum is wrong" in error
 
 

@@ -15,7 +15,7 @@ from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed, one
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul.config.flags import AGENT_FLAGS, settings
-from pyconsul_client.commandline import FILE, Flag, Flags
+from pyconsul_client.commandline import BOOL, FILE, Flag, Flags
 
 _CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
 _VERDICTS = {
@@ -34,6 +34,12 @@ _VERDICTS = {
     "  The exit status is 0 if nothing would be lost, 2 for warnings, 3 for blockers,\n"
     "  and 1 if the check could not run.",
     Flag("snapshot", "Path to a Consul snapshot to check.", FILE),
+    Flag(
+        "in-place",
+        "The server will start on Consul's data_dir, so data that it cannot import is "
+        "a blocker instead of a note.",
+        BOOL,
+    ),
     *_CONFIG_FLAGS,
     listing=True,
 )
@@ -70,12 +76,16 @@ def _label(finding: Finding) -> str:
 def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
     """Yield the name and findings of each selected input, such as a snapshot."""
     config = settings(flags, _CONFIG_FLAGS)
+    is_in_place = flags.switch("in-place")
+    if is_in_place and not config.sources:
+        raise CommandError("-in-place needs -config-dir or -config-file")
     if config.sources:
         from pyconsul.cli.commands.migrate.configuration import check_configuration
 
         for path in config.sources:
             os.stat(path)  # A mistyped path is an error and not a finding.
-        yield "configuration", check_configuration(config, flags)
+        findings = check_configuration(config, flags, is_in_place=is_in_place)
+        yield "configuration", findings
     if "snapshot" in flags.given:
         yield "snapshot", _check_file(flags.text("snapshot"))
     elif not config.sources:

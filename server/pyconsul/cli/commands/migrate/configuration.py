@@ -32,7 +32,9 @@ The real agent can get its directory from the ``-data-dir`` flag.
 """
 
 
-def check_configuration(flags: ParsedFlags, http_flags: Flags) -> Iterator[Finding]:
+def check_configuration(
+    flags: ParsedFlags, http_flags: Flags, *, is_in_place: bool = False
+) -> Iterator[Finding]:
     """Load configuration files as ``pyconsul validate`` does, and report the result."""
     flags.lists["data_dir"] = _UNSET_DATA_DIR  # The files override ``lists``.
     try:
@@ -53,7 +55,7 @@ def check_configuration(flags: ParsedFlags, http_flags: Flags) -> Iterator[Findi
         )
     if config.server:
         yield from _check_server_data(config.data_dir)
-        yield from _check_import(config)
+        yield from _check_import(config, is_in_place)
     elif config.data_dir != _UNSET_DATA_DIR:
         yield from _check_files(config)
     yield from _check_joining(config, http_flags)
@@ -105,7 +107,7 @@ def _check_server_data(data_dir: str) -> Iterator[Finding]:
     yield from check_registrations(data_dir)
 
 
-def _check_import(config: AgentConfig) -> Iterator[Finding]:
+def _check_import(config: AgentConfig, is_in_place: bool) -> Iterator[Finding]:
     """Report whether the server can start on Consul's ``data_dir``."""
     if (preview := preview_import(config.data_dir)) is None:
         return
@@ -113,10 +115,13 @@ def _check_import(config: AgentConfig) -> Iterator[Finding]:
         # Nothing is known to stop working, so this must not change the exit status.
         yield Finding(Severity.NOTE, preview.message)
         return
-    severity = Severity.BLOCKER if preview.is_refused else Severity.NOTE
-    yield Finding(severity, preview.message)
-    # ``_check_server_data`` has reported the warnings about registrations.
-    yield from (one for one in _check_files(config) if one.severity is Severity.BLOCKER)
+    # Only the user knows whether the server will start with an empty data_dir instead.
+    obstacle = Severity.BLOCKER if is_in_place else Severity.NOTE
+    yield Finding(obstacle if preview.is_refused else Severity.NOTE, preview.message)
+    for finding in _check_files(config):
+        # ``_check_server_data`` has reported the warnings about registrations.
+        if finding.severity is Severity.BLOCKER:
+            yield Finding(obstacle, finding.message)
 
 
 def _check_files(config: AgentConfig) -> Iterator[Finding]:
