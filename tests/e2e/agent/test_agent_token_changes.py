@@ -42,3 +42,25 @@ def test_a_registration_without_a_token_is_stored_with_the_new_one(agent, tmp_pa
     assert stored() == [first] * 2
     second = install(agent, "default", WEB)
     eventually(stored, lambda tokens: tokens == [second] * 2)
+
+
+def test_a_token_that_reads_less_is_used_only_after_the_old_one_is_deleted(
+    agent, tmp_path
+):
+    def stored():
+        (path,) = tmp_path.glob("data/services/[0-9a-f]*")
+        return json.loads(path.read_text())["Token"]
+
+    first = agent.put("/v1/acl/token", WEB)
+    agent.put("/v1/agent/token/default", {"Token": first["SecretID"]})
+    agent.management_token = ""
+    agent.put("/v1/agent/service/register", {"Name": "web"})
+    agent.management_token = ROOT
+    rules = 'service_prefix "" { policy = "write" }'  # It can read no node.
+    agent.put("/v1/acl/policy", {"Name": "narrow", "Rules": rules})
+    second = install(agent, "default", {"Policies": [{"Name": "narrow"}]})
+    for number in range(20):  # A move would have been saved before these writes end.
+        agent.put("/v1/kv/a", b"%d" % number)
+    assert stored() == first["SecretID"]
+    agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
+    eventually(stored, lambda token: token == second)

@@ -2,22 +2,28 @@
 
 A registration keeps the token of its request, which is the default token if the request
 had none. It moves only if the new token can register it, because operators also replace
-a strong default token with a weak one, and then rely on the old token.
+a strong default token with a weak one, and then rely on the old token. Proxies and
+alias checks also read with that token, so a successor that can read less, or more, is
+used only after the old token was deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Container
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.rules import Level
 from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
 from pyconsul.agent.local.state import LocalState
 from pyconsul.calls.acl_cache import UnresolvedAuthorizer
 from pyconsul.lib.operations import Operation
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import AclNotFoundError, ConsulError
 
 _RETRY_MAX_S = 30.0
+_POLL_S = 2.0
+_LAST_CHARACTER = "\U0010ffff"
 
 
 class DefaultTokenFollower:
@@ -37,6 +43,7 @@ class DefaultTokenFollower:
         self._earlier: set[str] = set()
         """The earlier default tokens whose registrations wait for the move."""
         self._is_running = False
+        self._changed = asyncio.Event()
 
     def use(self, token: str) -> bool:
         """Note the default token; return whether the caller must start ``run``."""
@@ -44,6 +51,7 @@ class DefaultTokenFollower:
             self._earlier.add(self._token)
         self._token = token
         self._earlier.discard(token)
+        self._changed.set()
         must_start = bool(self._earlier) and not self._is_running
         self._is_running |= must_start
         return must_start
@@ -53,22 +61,37 @@ class DefaultTokenFollower:
         lookups = Operation("default-token", reveals="")
         try:
             while self._earlier and self._token:
-                new, authz = await lookups.retry(
-                    self._resolved, lambda failures: min(failures, _RETRY_MAX_S)
+                self._changed.clear()
+                await lookups.retry(
+                    self._follow, lambda failures: min(failures, _RETRY_MAX_S)
                 )
-                if new and new == self._token and self._earlier:
-                    await self._move(self._earlier.pop(), new, authz)
+                if self._earlier:
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(self._changed.wait(), _POLL_S)
         finally:
             self._is_running = False
 
-    async def _resolved(self) -> tuple[str, Authorizer]:
-        token = self._token
+    async def _follow(self) -> None:
+        new = self._token
+        authz = await self._resolved(new)
+        for old in [*self._earlier]:
+            try:
+                can_move = _reads_the_same(await self._resolved(old), authz)
+            except AclNotFoundError:
+                can_move = True
+            if not new or new != self._token:
+                return
+            if can_move or not any(self._users(old)):
+                self._earlier.discard(old)
+                await self._move(old, new, authz)
+
+    async def _resolved(self, token: str) -> Authorizer:
         result = self._resolve(token)
         if isinstance(result, asyncio.Future):
             result = await asyncio.shield(result)
         if isinstance(result, UnresolvedAuthorizer):
             raise ConsulError("no server has resolved the default token")
-        return token, result
+        return result
 
     def _users(self, token: str) -> tuple[set[str], set[str]]:
         services, checks = self._local.users_of(token)
@@ -100,3 +123,17 @@ class DefaultTokenFollower:
         if check is not None and check.service_id:
             return self._can_register(authz, check.service_id)
         return authz.node_write(self._local.options.node)
+
+
+def _reads_the_same(old: Authorizer, new: Authorizer) -> bool:
+    """Return whether a proxy or an alias check would get the same data with both."""
+    if old is new:
+        return True
+    for resource in ("service", "node"):
+        names = {r.name for one in (old, new) for r in one.rules_under(resource, "")}
+        # The suffix stands for the longer names that a prefix rule matches.
+        for name in (*(name + _LAST_CHARACTER for name in ("", *names)), *names):
+            levels = (one.decide(resource, name).level for one in (old, new))
+            if len({level >= Level.READ for level in levels}) > 1:
+                return False
+    return (old.mesh_read(), old.mesh_write()) == (new.mesh_read(), new.mesh_write())
