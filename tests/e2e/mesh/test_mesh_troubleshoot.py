@@ -168,6 +168,16 @@ def test_certificates(meshes):
         )
 
 
+def test_a_proxy_that_excludes_the_connection_gauge_does_not_fail(meshes):
+    west, _ = meshes
+    matcher = {"exclusion_list": {"patterns": [{"prefix": "control_plane."}]}}
+    config = {"envoy_stats_config_json": json.dumps({"stats_matcher": matcher})}
+    upstream = {"DestinationName": "quiet", "LocalBindPort": free_port()}
+    west.allow("quiet", source="quiet")
+    west.run("quiet", Config=config, Upstreams=[upstream])
+    west.expect("quiet", "[warning] xds: Envoy does not", status=0, proxy="quiet")
+
+
 def test_peered_upstreams(meshes):
     west, east = meshes
     token = eventually(

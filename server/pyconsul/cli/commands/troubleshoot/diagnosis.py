@@ -82,8 +82,17 @@ def _clusters(state: ProxyState, upstreams: Iterable[Upstream]) -> list[Cluster]
 
 def diagnose_proxy(state: ProxyState, now: datetime) -> Iterator[Finding]:
     """Check what all upstreams depend on: the xDS stream and the certificates."""
-    if state.stats.get("control_plane.connected_state"):
+    is_connected = state.stats.get("control_plane.connected_state")
+    if is_connected:
         yield Finding("ok", "xds", "Envoy is connected to its xDS server.")
+    elif is_connected is None and state.clusters:
+        # Envoy has been connected, so its stats matcher must exclude the gauge.
+        yield Finding(
+            "warning",
+            "xds",
+            "Envoy does not report whether it is connected to its xDS server.",
+            "Include control_plane.connected_state in the proxy's stats_matcher.",
+        )
     else:
         yield Finding(
             "failure",
