@@ -20,7 +20,7 @@ from pyconsul.doctor import (
     self_tests,
     servers,
 )
-from pyconsul.doctor.cluster import Cluster, Token, UnavailableError
+from pyconsul.doctor.cluster import Cluster, Root, Token, UnavailableError
 from pyconsul.doctor.findings import (
     NAMES_SHOWN,
     Finding,
@@ -32,6 +32,7 @@ from pyconsul.doctor.findings import (
 )
 from pyconsul.serf.consul import PYCONSUL_TAG
 from pyconsul.serf.diagnostics import CRASHES_WINDOW_S, AgentReport
+from pyconsul.types.durations import SECOND
 
 _CRASH_LOOP = 3
 _NEARLY_FULL = 0.8
@@ -131,6 +132,32 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
                 "configuration needs a new PrivateKey, or the root stays the same."
             )
             yield Finding(level, f"The mesh CA root {_expiry(left_s)}.", fix)
+        yield from _signing_certificate(root, limits.now)
+
+
+def _signing_certificate(root: Root, now: float) -> Iterator[Finding]:
+    """Report the intermediate CA that signs leaf certificates if it has expired.
+
+    There is no earlier warning, because its whole lifetime can be a few hours.
+    """
+    if not root.intermediate_certs:
+        return
+    from pyconsul.mesh.certificates import CertificateError, certificate_info
+
+    try:
+        own, *chain = map(certificate_info, (root.root_cert, *root.intermediate_certs))
+    except CertificateError:
+        return
+    # A cross-signed certificate has the root's key, and its expiry is harmless.
+    ends = [c.not_after for c in chain if c.key_id == root.signing_key_id != own.key_id]
+    if ends and (left_s := max(ends) / SECOND - now) <= 0:
+        yield Finding(
+            "critical",
+            f"The mesh's intermediate CA certificate {_expiry(left_s)}, so proxies "
+            "reject this datacenter's leaf certificates.",
+            "The leader renews it when it reaches the primary datacenter or Vault. "
+            "Look for the cause in the leader's log.",
+        )
 
 
 def _is_short_lived(token: Token, limits: Thresholds) -> bool:

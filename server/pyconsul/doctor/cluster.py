@@ -105,6 +105,9 @@ class Root(_Record, frozen=True):
 
     active: bool
     not_after: datetime
+    root_cert: str = ""
+    intermediate_certs: list[str] | None = None
+    signing_key_id: str = msgspec.field(name="SigningKeyID", default="")
 
 
 class Roots(_Record, frozen=True):

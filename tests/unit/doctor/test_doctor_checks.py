@@ -12,6 +12,8 @@ from pyconsul.doctor.checks import CHECKS
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Thresholds
 from pyconsul.http.routes.agent.diagnostics import visible_reports
+from pyconsul.mesh import certificates
+from pyconsul.mesh.settings import Settings
 from pyconsul.serf.diagnostics import (
     AgentReport,
     BrokenPath,
@@ -22,6 +24,7 @@ from pyconsul.serf.diagnostics import (
     encode_report,
     join_fingerprints,
 )
+from pyconsul.types.durations import HOUR
 
 BASE = {"acl": "deny", "gossip": "encrypted", "tls_missing": [], "cert_expiry": None}
 
@@ -274,3 +277,31 @@ def test_three_recent_crashes_are_a_crash_loop():
     responses = {"status/leader": "", "operator/diagnostics": reports}
     (finding,) = findings("crash-loop", responses)
     assert (finding.severity, finding.nodes) == ("warning", ("c2",))
+
+
+@pytest.mark.parametrize(
+    ("ages_h", "is_expired"),
+    [((), False), ((2,), False), ((4,), True), ((4, 2), False)],
+)
+def test_only_the_expiry_of_the_signing_intermediate_is_reported(ages_h, is_expired):
+    domain, long_ago = "11111111.consul", -1000 * HOUR
+    old, root = (certificates.make_root(domain, Settings(), 1, long_ago) for _ in "ab")
+    chain = [certificates.cross_sign(old, root.certificate, 2, long_ago)]
+    for age in ages_h:
+        csr = certificates.make_intermediate_request(Settings(), domain)[1]
+        chain.append(
+            certificates.sign_intermediate(
+                root, certificates.read_request(csr), domain, 3, -age * HOUR, 3 * HOUR
+            )
+        )
+    active = {"Active": True, "NotAfter": "2100-01-01T00:00:00Z"}
+    active |= {"RootCert": root.certificate, "IntermediateCerts": chain}
+    active["SigningKeyID"] = certificates.certificate_info(chain[-1]).key_id
+    responses = {
+        "status/leader": "127.0.0.1:8300",
+        "operator/diagnostics": {"s1": report()},
+    }
+    found = findings(
+        "certificates", responses | {"connect/ca/roots": {"Roots": [active]}}
+    )
+    assert ["intermediate CA" in one.message for one in found] == [True] * is_expired

@@ -58,7 +58,8 @@ class RejoinAge:
                 f"than the configured server_rejoin_age_max "
                 f"({format_duration(self._most)}) - consider wiping your data dir, "
                 "unless the system clock is wrong: it shows "
-                f"{time_text(int(self._unix_time()) * SECOND)}"
+                f"{time_text(int(self._unix_time()) * SECOND)}. If all servers were "
+                "offline, keep the data and raise that setting instead"
             )
 
     def write(self) -> None:
