@@ -61,13 +61,12 @@ def play(
         client.eventually("/v1/agent/members", lambda got, w=wanted: names(got) == w)
     everybody = ["c1", "c2", "c3", "s1", "s2"]
     for server in cluster.servers:
-        server.eventually(
-            "/v1/agent/members?segment=_all", lambda got: names(got) == everybody
-        )
-        found = server.get("/v1/agent/members?segment=alpha")
-        assert names(found) == ["c1", "s1", "s2"]
-        assert {one["Tags"]["segment"] for one in found} == {"alpha"}
-        assert names(server.get("/v1/agent/members")) == ["c3", "s1", "s2"]
+        # Each pool gossips separately, so one pool's members say nothing of another's.
+        for segment, own in (("alpha", "c1"), ("beta", "c2"), ("", "c3")):
+            path = "/v1/agent/members" + (segment and f"?segment={segment}")
+            server.eventually(path, lambda got, c=own: names(got) == [c, "s1", "s2"])
+            assert {one["Tags"]["segment"] for one in server.get(path)} == {segment}
+        assert names(server.get("/v1/agent/members?segment=_all")) == everybody
     status, text, _ = first.request("GET", "/v1/agent/members?segment=gamma")
     assert (status, text) == (500, 'Segment "gamma" does not exist')
     assert alpha.get("/v1/operator/segment") == ["", "alpha", "beta"]
