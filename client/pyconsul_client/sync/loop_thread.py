@@ -16,7 +16,9 @@ from typing import Any, Generic, TypeVar
 from pyconsul_support.platform.forking import UnsharedLoop
 
 from ..client import Client
-from .threads import Job, Wakeup, start_thread, thread_id, unpatched
+from .exit_gate import resume_threads, stopping_at_exit
+from .patches import unpatched
+from .threads import Job, Wakeup, start_thread, thread_id
 from .uwsgi_forks import can_fork_unannounced
 
 T = TypeVar("T")
@@ -117,7 +119,8 @@ class LoopThread:
         finally:
             started.set()
         try:
-            self.loop.run_until_complete(self._serve())
+            with stopping_at_exit(self.soon):
+                self.loop.run_until_complete(self._serve())
         finally:
             self.loop.close()
             for notify in self._on_exit:
@@ -149,6 +152,7 @@ class LoopThread:
         """Start work from another thread, which must then call ``result``."""
         if thread_id() == self._id:
             raise RuntimeError("SyncClient cannot be called from its own thread")
+        resume_threads()
         call: Call[T] = Call()
         # Connections must not keep the context variables of a web request alive.
         self.loop.call_soon_threadsafe(self._start, call, work, context=Context())

@@ -24,7 +24,8 @@ from ..client import Client
 from ..options import Options
 from ..transport import REQUEST_TIMEOUT
 from .loop_thread import Call, LoopThread, Work
-from .threads import Job, thread_id, unpatched
+from .patches import unpatched
+from .threads import Job, thread_id
 from .uwsgi_forks import call_in_workers
 
 T = TypeVar("T")

@@ -1,36 +1,20 @@
 """Native threads and waits between them, even after gevent has patched ``threading``.
 
 An event loop in a greenlet would be visible to the application, would stall with it,
-and would continue in a forked child. gunicorn can patch after this module is imported,
-so each function looks for gevent when it is called.
+and would continue in a forked child.
 """
 
 from __future__ import annotations
 
 import _thread
-import sys
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from types import ModuleType
-from typing import Any
+
+from .exit_gate import stopping_at_exit
+from .patches import active_gevent, unpatched
 
 Job = Callable[[], object]
-
-
-def _gevent() -> Any:
-    """Return gevent if it has patched this process, or else ``None``."""
-    # Another thread can be in the middle of importing the module.
-    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_anything_patched", None)
-    return sys.modules["gevent"] if is_patched and is_patched() else None
-
-
-def unpatched(module: ModuleType, name: str) -> Any:
-    """Return a function of the standard library as it was before gevent's patches."""
-    function = getattr(module, name)
-    if gevent := _gevent():
-        return gevent.monkey.get_original(module.__name__, name)
-    return function
 
 
 def thread_id() -> int:
@@ -45,9 +29,10 @@ def start_thread(job: Job) -> None:
         try:
             job()
         finally:
-            if gevent := _gevent():
+            if gevent := active_gevent():
                 # Each thread that creates a patched socket gets a hub with descriptors.
-                gevent.get_hub().destroy(destroy_loop=True)
+                with stopping_at_exit():
+                    gevent.get_hub().destroy(destroy_loop=True)
 
     unpatched(_thread, "start_new_thread")(run, ())
 
@@ -57,7 +42,7 @@ def job_starter() -> Callable[[Job], object]:
 
     Under gevent, the job is a greenlet of this thread, so it can use gevent's objects.
     """
-    if gevent := _gevent():
+    if gevent := active_gevent():
         return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
     return start_thread
 
@@ -70,7 +55,7 @@ class Wakeup:
     def __init__(self, *, blocks_greenlets: bool = False) -> None:
         self.set: Job
         self._wait: Callable[..., bool]
-        if not blocks_greenlets and (gevent := _gevent()):
+        if not blocks_greenlets and (gevent := active_gevent()):
             event, loop = import_module("gevent.event").Event(), gevent.get_hub().loop
             self.set = partial(loop.run_callback_threadsafe, event.set)
             self._wait = event.wait

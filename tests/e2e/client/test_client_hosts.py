@@ -1,5 +1,6 @@
 """``SyncClient`` needs no fork hooks, unpatched threads or living main thread."""
 
+import os
 import socket
 import subprocess
 import sys
@@ -51,10 +52,33 @@ assert reader.get().value.text == seen.get(timeout=60).text == "new"
 assert asyncio._get_running_loop() is None
 finish()
 """
+BUSY_AT_EXIT = """
+import gevent
+def write(client):
+    while True:
+        client.kv.put("a", "1")
+finish()
+for _ in range(12):
+    gevent.spawn(write, SyncClient(sys.argv[1]))
+gevent.sleep(0.3)
+closed = [SyncClient(sys.argv[1]) for _ in range(12)]
+for other in closed:
+    other.kv.get("a")
+gevent.joinall([gevent.spawn(other.close) for other in closed], count=1)
+"""
+PATCH = "from gevent import monkey; monkey.patch_all()"
 PROGRAMS = {
     "fork": START + FORK.format(fork="os.fork()"),
     "fork without hooks": START + FORK.format(fork="ctypes.PyDLL(None).fork()"),
-    "gevent": f"from gevent import monkey; monkey.patch_all(){START}{GEVENT}",
+    "gevent": PATCH + START + GEVENT,
+    "gevent and busy threads at exit": PATCH + START + BUSY_AT_EXIT,
+    "gevent and an earlier atexit function": PATCH
+    + "\nimport atexit; atexit.register(lambda: finish())"
+    + START
+    + "client.kv.get('a')",
+    "gevent after the atexit functions": PATCH
+    + START
+    + "client.kv.get('a'); atexit._run_exitfuncs(); finish()",
     "atexit": START + "atexit.register(finish)",
     "ended main thread": START
     + "threading.Thread(None, lambda: threading.main_thread().join() or finish())"
@@ -67,7 +91,11 @@ def test_the_client_works_with(name):
     with run_agent() as agent:
         argv = [sys.executable, "-Wignore::DeprecationWarning", "-c", PROGRAMS[name]]
         argv.append(f"localhost:{agent.ports['http']}")
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=100)
+        # With this allocator, the use of freed memory crashes more reliably.
+        environ = os.environ | {"PYTHONMALLOC": "debug"}
+        done = subprocess.run(
+            argv, env=environ, capture_output=True, text=True, timeout=100
+        )
         assert (done.returncode, done.stderr) == (0, "")
         assert agent.request("GET", "/v1/kv/done?raw") == "yes"
 
