@@ -136,6 +136,21 @@ def is_denied(error: BaseException | None) -> bool:
     return isinstance(error, ApiError) and error.status == 403
 
 
+def is_unknown_token(error: BaseException) -> bool:
+    """Return whether the agent found no such ACL token, or no such ACL object."""
+    return is_denied(error) and "ACL not found" in str(error)
+
+
+def is_invalid_session(error: BaseException) -> bool:
+    """Return whether a write failed because its session does not exist."""
+    return isinstance(error, ApiError) and "invalid session" in error.text
+
+
+def is_unknown_method(error: BaseException) -> bool:
+    """Return whether the servers lack the RPC method that a request needs."""
+    return isinstance(error, ApiError) and "rpc: can't find " in error.text
+
+
 def advice_for(
     error: BaseException,
     permission: str = "",
@@ -167,7 +182,7 @@ def explained(
 def _advice(error: BaseException) -> str:
     text = str(error)
     if isinstance(error, ApiError):
-        if error.status == 403 and "ACL not found" in text:
+        if is_unknown_token(error):
             return "the ACL token does not exist or has expired; check {token}"
         if error.status == 403:
             return "the ACL token needs {permission}; check its policies and {token}"

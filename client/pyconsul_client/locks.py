@@ -28,7 +28,7 @@ import msgspec
 
 from pyconsul_support.platform.host import boot_time_clock
 
-from .advice import is_denied
+from .advice import is_denied, is_invalid_session
 from .alarms import Alarms
 from .errors import (
     ApiError,
@@ -513,7 +513,7 @@ class Lock:
                     self.cause, index, failures = error, 0, failures + 1
                     if once or not self._may_retry(error, failures):
                         raise
-                    if isinstance(error, ApiError) and "invalid session" in error.text:
+                    if is_invalid_session(error):
                         self._lease.end()
                     if failures == 1:
                         _log.warning("cannot acquire the lock: %s", error)

@@ -11,6 +11,7 @@ from msgspec.json import Decoder
 
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
+from ..advice import is_unknown_token
 from ..arguments import name_in
 from ..caller import PLAIN, Caller, Found, Read, encode, merged
 from ..errors import ApiError
@@ -124,7 +125,7 @@ class ACLObjectsApi(Generic[T]):
         try:
             return await self._caller.find(path, self._one, how)
         except ApiError as error:
-            if error.status != 403 or "ACL not found" not in error.text:
+            if not is_unknown_token(error):
                 raise
         # This error also means that the caller's own token is unknown. If so, the next
         # read raises it again.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 
-from ..advice import FILTERED, is_empty_body, is_single_key, omission
+from ..advice import FILTERED, is_empty_body, is_single_key, is_unknown_token, omission
 from ..errors import ApiError
 
 TYPE_CHECKING = False
@@ -104,10 +104,11 @@ def probes_for(request: Request, item: Any = None) -> Sequence[Request]:
 
 def probe_passes(status: int, headers: Mapping[str, str], body: bytes) -> bool:
     """Return whether a probe shows read access; raise ApiError if it shows nothing."""
-    if status == 403 and b"ACL not found" not in body:
-        return False
     if status not in (200, 404):
-        raise ApiError(status, body[:4096].decode(errors="replace").strip())
+        error = ApiError(status, body[:4096].decode(errors="replace").strip())
+        if status == 403 and not is_unknown_token(error):
+            return False
+        raise error
     return trust_of("", headers, body) is not Trust.UNKNOWN
 
 

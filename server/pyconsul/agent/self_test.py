@@ -28,7 +28,12 @@ from pyconsul.dns import codec
 from pyconsul.dns.exchange import exchange
 from pyconsul.serf.diagnostics import Failure
 from pyconsul.types.acl import ACLAuthorizationRequest, RemoteACLAuthorizationRequest
-from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
+from pyconsul.types.errors import (
+    ConsulError,
+    NoServersError,
+    TooManyRequestsError,
+    is_acl_not_found,
+)
 from pyconsul.types.messages import EmptyRequest, ServiceSpecificRequest
 
 log = logging.getLogger("agent")
@@ -162,7 +167,7 @@ class SelfTest:
         except (ConsulError, TimeoutError) as error:
             # The RPC test reports unreachable servers.
             is_own = kind in self._agent.tokens.configured()
-            is_invalid = is_own and "ACL not found" in str(error)
+            is_invalid = is_own and is_acl_not_found(error)
             # A restarted server has not applied its log until it has a leader.
             if is_invalid and await self._test_rpc() is None:
                 return Failure("token", "invalid", kind)

@@ -45,6 +45,7 @@ from pyconsul.types.errors import (
     AclNotFoundError,
     ConsulError,
     PermissionDeniedError,
+    is_acl_not_found,
 )
 from pyconsul.types.messages import Caller, Cell, Reply
 from pyconsul_support.bounded import BoundedDict, estimate_bytes
@@ -340,9 +341,7 @@ class CachingAclResolver:
         try:
             lookup = await self._resolve(token, max_age_s)
         except ConsulError as error:
-            if not (
-                isinstance(error, AclNotFoundError) or "ACL not found" in str(error)
-            ):
+            if not (isinstance(error, AclNotFoundError) or is_acl_not_found(error)):
                 return self._authorizer(self._apply_down_policy(token))
             # Keep the expiration, so that down_policy cannot revive the token.
             old = self._cache.get(token)

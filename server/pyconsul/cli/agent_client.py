@@ -220,12 +220,12 @@ class AgentClient:
 
 def _connection_error(failing: str, error: Exception) -> CommandError:
     advice = ""
-    if "connection refused" in str(error):
+    if is_refused := "connection refused" in str(error):
         advice = (
             "No agent is listening at that address. Start a development agent with "
             "'pyconsul agent -dev', or set -http-addr or CONSUL_HTTP_ADDR."
         )
-    return CommandError(f"{failing}: {error}", advice)
+    return CommandError(f"{failing}: {error}", advice, is_connection_refused=is_refused)
 
 
 def _denied_permission(detail: str) -> tuple[str, str, str]:
@@ -254,4 +254,4 @@ def _status_error(failing: str, status: int, body: bytes) -> CommandError:
             f"Run 'pyconsul acl explain {required}' to see why, and which rule would "
             "allow it."
         )
-    return CommandError(text, advice)
+    return CommandError(text, advice, status=status)

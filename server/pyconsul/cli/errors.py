@@ -16,13 +16,31 @@ from pyconsul_support.system.terminal import hint
 
 
 class CommandError(click.ClickException):
-    """A command failed. ``advice`` is an optional hint, shown only on a terminal."""
+    """A command failed. ``advice`` is an optional hint, shown only on a terminal.
+
+    ``status`` is the HTTP status of the agent's error response, or ``None`` without
+    one. ``is_connection_refused`` means that the request never reached the agent.
+    """
 
     exit_code = 1
 
-    def __init__(self, message: str, advice: str = "") -> None:
+    def __init__(
+        self,
+        message: str,
+        advice: str = "",
+        *,
+        status: int | None = None,
+        is_connection_refused: bool = False,
+    ) -> None:
         super().__init__(message)
         self.advice = advice
+        self.status = status
+        self.is_connection_refused = is_connection_refused
+
+    @property
+    def lacks_permission(self) -> bool:
+        """Whether the token lacks a permission. An unknown token also gets a 403."""
+        return self.status == 403 and "Permission denied" in self.message
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the error message, if any, followed by the advice."""

@@ -110,7 +110,7 @@ class TargetAgent:
         )
 
     def _remedy(self, error: CommandError, token: str) -> str:
-        is_denied = "response code: 403" in error.message
+        is_denied = error.status == 403
         if not self._directory:
             return _USE_LOCAL if is_denied and os.path.isdir(INSTALLED) else ""
         if is_denied:
@@ -119,7 +119,7 @@ class TargetAgent:
                 "run 'systemctl reload pyconsul'. You can also pass another token with "
                 "-token-file."
             )
-        if "response code" in error.message or self._flags.text("http-addr"):
+        if error.status is not None or self._flags.text("http-addr"):
             return ""
         return "If the agent still listens on an earlier address, also pass -http-addr."
 

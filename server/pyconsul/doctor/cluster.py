@@ -13,6 +13,7 @@ import msgspec
 
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Status
+from pyconsul.types.errors import UNKNOWN_RPC_PREFIX
 from pyconsul.types.operator import ServerIdentity
 from pyconsul_client.records import KVPair
 
@@ -357,8 +358,8 @@ class Cluster:
     def server_identities(self) -> list[ServerIdentity]:
         """The IDs of all datacenters' live servers; earlier releases report none."""
         path = "operator/identities?stale"
-        is_old = self._get(path)[0] == 404 or self._is_off(path, b"rpc: can't find")
-        if is_old:
+        unknown = UNKNOWN_RPC_PREFIX.encode()
+        if self._get(path)[0] == 404 or self._is_off(path, unknown):
             return []
         return self._read(path, list[ServerIdentity] | None, "operator:read") or []
 

@@ -21,6 +21,7 @@ from pyconsul.types.errors import (
     TooLargeError,
     TooManyRequestsError,
     TryLaterError,
+    is_acl_not_found,
 )
 
 _log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ def status_of(error: BaseException) -> int:
         if status is not None:
             text = str(error)
             if status == 500 and (
-                "Permission denied" in text or "ACL not found" in text
+                "Permission denied" in text or is_acl_not_found(error)
             ):
                 return 403
             return status

@@ -21,21 +21,37 @@ def format_os_error(error: OSError, verb: str = "open") -> str:
     return f"{verb} {error.filename}: {reason}" if error.filename else reason
 
 
-NO_SERVICE = "rpc: can't find service "
+UNKNOWN_RPC_PREFIX = "rpc: can't find "
+NO_SERVICE = f"{UNKNOWN_RPC_PREFIX}service "
 INVALID_GROUP = "Invalid sameness group: "
-UNKNOWN_METHOD_PREFIX = "rpc: can't find method "
+UNKNOWN_METHOD_PREFIX = f"{UNKNOWN_RPC_PREFIX}method "
 """The error prefix with which a server rejects an RPC method that it lacks."""
 RELAY_PREFIX = "rpc error making call: "
 """The prefix that a Consul agent adds to an error received from another agent."""
 PERMISSION_DENIED = "Permission denied"
 """The start of the message of every ACL denial, which clients match on."""
-NO_SUCH_TOKEN = "token does not exist: ACL not found"
+ACL_NOT_FOUND = "ACL not found"
+"""The text with which every error for an unknown ACL token or object is recognized."""
+NO_SUCH_TOKEN = f"token does not exist: {ACL_NOT_FOUND}"
 """The error for a request whose subject is an unknown ACL token."""
 
 
 def is_unknown_method(error: Exception) -> bool:
     """Return whether a call failed because the server lacks its RPC method."""
-    return "rpc: can't find " in str(error)
+    return UNKNOWN_RPC_PREFIX in str(error)
+
+
+def is_acl_not_found(error: BaseException) -> bool:
+    """Return whether a call failed because its token or an ACL object is unknown.
+
+    An error from another server keeps its text, but not its class.
+    """
+    return ACL_NOT_FOUND in str(error)
+
+
+def is_invalid_session(error: BaseException) -> bool:
+    """Return whether a write failed because its session does not exist."""
+    return "invalid session" in str(error)
 
 
 class ConsulError(Exception):
@@ -74,7 +90,7 @@ class PermissionDeniedError(ConsulError):
 class AclNotFoundError(PermissionDeniedError):
     """A token, policy or other ACL object does not exist, or a token has expired."""
 
-    def __init__(self, text: str = "ACL not found") -> None:
+    def __init__(self, text: str = ACL_NOT_FOUND) -> None:
         super().__init__(text)
 
 

@@ -21,6 +21,7 @@ from types import SimpleNamespace
 
 import msgspec
 from sim_loop import SimMachine
+from template_settings import settings_from_dict
 
 from pyconsul_client.client import Client
 from pyconsul_client.errors import TransportError
@@ -38,7 +39,6 @@ from pyconsul_template.data import held
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine import runner
 from pyconsul_template.errors import RunError, TemplateError
-from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_toolkit import agent_link, common, registration
 from pyconsul_toolkit.rollout import adapter, driver, health, restart_cache
 from pyconsul_toolkit.rollout.fleet_probe import NoResultError

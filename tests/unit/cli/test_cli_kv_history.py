@@ -1,5 +1,7 @@
 """The output of the commands for KV history, TTLs and paging."""
 
+import pytest
+
 ROOT = "/v1/kv-history"
 BOUNDS = {"Prefix": "a/", "MaxVersions": 3, "MaxAge": "1h0m0s", "MaxBytes": 9000}
 
@@ -80,3 +82,25 @@ def test_an_import_checks_all_ttls_before_it_writes(agent, run):
     status, _, error = run("kv", "import", data)
     assert (status, agent.asked) == (1, [])
     assert "the ttl of key b must be a duration from 1s" in error
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "may_have_changed"),
+    [
+        (400, b"invalid index", False),
+        (403, b"Permission denied", False),
+        (None, b"", False),
+        (500, b"No cluster leader", True),
+        # The agent could not reach the leader, perhaps after the first batch.
+        (500, b"the rollback may be incomplete; repeat it: connection refused", True),
+    ],
+)
+def test_a_failed_rollback_says_whether_keys_may_have_changed(
+    agent, run, status, body, may_have_changed
+):
+    agent.down = status is None
+    agent.answer(f"PUT {ROOT}/rollback/a?at=5", body, status)
+    exit_status, _, error = run("kv", "rollback", "-at=5", "a")
+    assert exit_status == 1
+    assert error.startswith("Error rolling back a: ")
+    assert ("Some keys may have changed" in error) == may_have_changed

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from template_settings import settings_from_dict
 
 from pyconsul_template.cli import should_reap
 from pyconsul_template.data.connection import connection_key
-from pyconsul_template.settings.build import settings_from_dict
 
 BLOCK = {"contents": "{{ key('a') }}", "destination": "out"}
 

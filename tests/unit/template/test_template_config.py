@@ -11,12 +11,13 @@ import idle_time
 import pytest
 from system_features import is_gone
 from template_process import until
+from template_settings import settings_from_dict
 
 from pyconsul_support.settings import schema
 from pyconsul_template import cli
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, ConfigError
-from pyconsul_template.settings.build import parse_template_flag, settings_from_dict
+from pyconsul_template.settings.build import parse_template_flag
 from pyconsul_template.settings.commands import parse_command
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.plans import Command, Settings, Wait

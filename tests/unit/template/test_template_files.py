@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from template_settings import settings_from_dict
 
 from pyconsul_support.runtime.logger import LEVELS
 from pyconsul_support.settings import schema
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.errors import ConfigError
-from pyconsul_template.settings.build import build, settings_from_dict
+from pyconsul_template.settings.build import build
 from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.flags import settings_of
 

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+from template_settings import settings_from_dict
+
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.groups import Groups
-from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import GroupPlan, Settings
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from template_fakes import FakeViews, entry, pair
+from template_settings import settings_from_dict
 
 from pyconsul_client.queries import Queries
 from pyconsul_template import cli
@@ -17,7 +18,6 @@ from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import OutputError, RunError
 from pyconsul_template.output import dry_run as dry
 from pyconsul_template.output.files import stage
-from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import Target
 from pyconsul_template.status.page import TemplatePage
 from pyconsul_template.status.report import Status, explanation, overview, status_of

@@ -13,6 +13,7 @@ from typing import Any
 import anyio
 import pytest
 from template_fakes import FakeViews, pair
+from template_settings import settings_from_dict
 
 from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
@@ -21,7 +22,6 @@ from pyconsul_template.actions import commands
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import RunError, TemplateError
 from pyconsul_template.output import files
-from pyconsul_template.settings.build import settings_from_dict
 
 Q = Queries()
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from template_settings import settings_from_dict
 
 from pyconsul_template.actions.quiescence import Quiescence
 from pyconsul_template.data.result import Outcome, Output, Rendered
@@ -17,7 +18,6 @@ from pyconsul_template.output.directory_swap import FileContent
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.variables import Variables
 from pyconsul_template.settings import vault_agent
-from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import Settings, Target
 
 

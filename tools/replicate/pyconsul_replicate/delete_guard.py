@@ -16,6 +16,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from pyconsul_client.advice import is_unknown_token
 from pyconsul_client.errors import ApiError
 
 from .blocks import Block, MassDelete, block_of, covers
@@ -292,7 +293,7 @@ class DeleteGuard:
                 if not await self._source.exists(key):
                     confirmed.append(delete)
             except ApiError as error:
-                if error.status != 403 or "ACL not found" in error.text:
+                if error.status != 403 or is_unknown_token(error):
                     raise
                 hidden.append(key)
 

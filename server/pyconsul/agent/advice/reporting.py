@@ -25,7 +25,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.advice import UseReport
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ACL_NOT_FOUND, ConsulError
 from pyconsul.types.messages import Caller, Reply
 
 log = logging.getLogger("acl")
@@ -33,7 +33,7 @@ INTERVAL_MIN_S: Final = 2.0
 AGENTS_PER_S: Final = 10.0
 """The target number of agents that report per second, in the whole datacenter."""
 LAST_REPORT_S: Final = 2.0
-_PERMANENT: Final = ("ACL not found", "Invalid advice report", "Request too large")
+_PERMANENT: Final = (ACL_NOT_FOUND, "Invalid advice report", "Request too large")
 
 
 class UseReporter:

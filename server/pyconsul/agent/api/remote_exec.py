@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from pyconsul.calls.watch import await_call
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import ConsulError, PermissionDeniedError, is_invalid_session
 from pyconsul.types.messages import Caller, KeyRequest, KVSRequest
 from pyconsul.types.records import DirEntry, UserEvent
 from pyconsul_client.process import Child, StartError
@@ -201,7 +201,7 @@ class _RetryingCaller:
                 return (await await_call(self._caller, method, request)).value
             except ConsulError as error:
                 is_denied = isinstance(error, PermissionDeniedError) and not is_started
-                is_gone = "invalid session" in str(error)
+                is_gone = is_invalid_session(error)
                 if is_denied or is_gone or loop.time() > deadline:
                     raise
             await asyncio.sleep(RETRY_S)

@@ -25,7 +25,7 @@ from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.streaming.grpc_server import StatusError
 from pyconsul.types import errors
 from pyconsul.types.acl import ACLLoginParams, ACLLoginRequest, ACLLogoutRequest
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import ConsulError, PermissionDeniedError, is_acl_not_found
 from pyconsul.types.intentions import NAMESPACE
 from pyconsul.types.internal import CatalogProxy, CatalogProxyRequest
 from pyconsul.types.mesh import CARoots, CASignRequest
@@ -87,8 +87,7 @@ class Method(NamedTuple):
 
 
 def _is_unknown_token(error: ConsulError) -> bool:
-    # An error from another server keeps its text, but not its subclass.
-    return isinstance(error, PermissionDeniedError) and "ACL not found" in str(error)
+    return isinstance(error, PermissionDeniedError) and is_acl_not_found(error)
 
 
 async def _while_token_is_valid(

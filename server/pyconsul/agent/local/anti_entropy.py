@@ -31,6 +31,7 @@ from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
+    is_acl_not_found,
 )
 from pyconsul.types.messages import (
     Caller,
@@ -506,7 +507,7 @@ class Pusher:
     def _log_blocked(self, step: Step, error: PermissionDeniedError) -> None:
         word = "Der" if step.method == "Catalog.Deregister" else "R"
         reason = "(its token was deleted, has expired or does not exist yet)"
-        if "ACL not found" not in str(error):
+        if not is_acl_not_found(error):
             right = step.permission(self._local.options.node)
             reason = f"missing={right}; {explain_hint(right)}"
             if step.service_seen and envoy_overrides(step.service_seen.proxy):

@@ -11,6 +11,7 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, query_of, require_arguments, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import print_json, table
+from pyconsul.types.errors import is_unknown_method
 from pyconsul_client.commandline import SERVICE, Flag, Flags
 
 _FAILING = "Error reading the changes"
@@ -98,7 +99,7 @@ def _get(client: AgentClient, name: str, query: dict[str, str | list[str]]) -> R
             f"/v1/internal/ui/{name}", query, failing=_FAILING, absent_ok=True
         )
     except CommandError as error:
-        if "rpc: can't find " in str(error):
+        if is_unknown_method(error):
             raise CommandError(unsupported.format("servers run")) from None
         raise
     if response.status == 404:

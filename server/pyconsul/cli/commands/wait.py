@@ -113,7 +113,7 @@ class _Readiness:
         try:
             about = self._client.get("/v1/agent/self", failing=failing).record() or {}
         except CommandError as error:
-            if "Permission denied" in error.message:
+            if error.lacks_permission:
                 return
             raise
         name = cast("dict[str, str]", about.get("Config") or {}).get("NodeName")

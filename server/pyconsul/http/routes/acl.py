@@ -66,6 +66,7 @@ from pyconsul.types.errors import (
     AclNotFoundError,
     BadRequestError,
     ConsulError,
+    is_acl_not_found,
 )
 from pyconsul.types.gotime import time_text
 from pyconsul.types.messages import DCSpecificRequest, Reply
@@ -543,7 +544,7 @@ def own_token(request: Request) -> HandlerResult:
 
     def reword(error: BaseException) -> BaseException:
         # An unknown secret fails before the read, when the request is authorized.
-        is_unknown = "ACL not found" in str(error)
+        is_unknown = is_acl_not_found(error)
         return AclNotFoundError(NO_SUCH_TOKEN) if is_unknown else error
 
     try:

@@ -12,6 +12,7 @@ import errno
 
 from pyconsul.lib.lengths import TOO_LONG
 from pyconsul.types.errors import (
+    ACL_NOT_FOUND,
     INVALID_GROUP,
     NO_SERVICE,
     RELAY_PREFIX,
@@ -41,7 +42,7 @@ STREAM_CLOSING_ERRORS = (UNKNOWN_METHOD_PREFIX, NO_SERVICE, ILL_FORMED, UNREADAB
 # Matched as substrings, as Consul's clients do. The first match wins.
 _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("Permission denied", PermissionDeniedError),
-    ("ACL not found", PermissionDeniedError),
+    (ACL_NOT_FOUND, PermissionDeniedError),
     ("invalid peering establishment secret", PermissionDeniedError),
     ("ACL support disabled", AclDisabledError),
     ("Connect must be enabled in order to use this endpoint", ConnectDisabledError),

@@ -31,7 +31,6 @@ from pyconsul_template.settings.commands import (
     parse_check,
 )
 from pyconsul_template.settings.directories import expand, is_directory
-from pyconsul_template.settings.files import KEYS
 from pyconsul_template.settings.nomad import nomad_settings
 from pyconsul_template.settings.output_checks import OutputRules, check_encoding
 from pyconsul_template.settings.plans import (
@@ -61,14 +60,6 @@ from pyconsul_toolkit import common
 
 if TYPE_CHECKING:
     from pyconsul_support.settings.schema import Values
-
-
-def settings_from_dict(content: Mapping[str, Any], **options: Any) -> Settings:
-    """Build settings from a dict that has the structure of a configuration file.
-
-    Raises ``ConfigError`` if the configuration is invalid.
-    """
-    return build(schema.check(dict(content), KEYS, "configuration"), **options)
 
 
 def build(

@@ -12,9 +12,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from pyconsul_client.advice import is_invalid_session
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.caller import Read
-from pyconsul_client.errors import ApiError, ClientError
+from pyconsul_client.errors import ClientError
 from pyconsul_client.lock_keys import SEMAPHORE_FLAGS
 from pyconsul_toolkit.rollout.shared.records import (
     SESSION_NAME,
@@ -415,7 +416,7 @@ class Rollout(Generic[T]):
                 else:
                     await wait_for(self._record_changed, renew_at - self._now())
             except ClientError as error:
-                if isinstance(error, ApiError) and "invalid session" in error.text:
+                if is_invalid_session(error):
                     renew_at = 0.0
                 permission = f'session:write and key:write on "{self.prefix}/"'
                 self._link.failed(f"join the rollout {self.prefix}", error, permission)

@@ -19,7 +19,12 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 import anyio
 import msgspec
 
-from pyconsul_client.advice import OmissionWarnings, is_denied, read_permission
+from pyconsul_client.advice import (
+    OmissionWarnings,
+    is_denied,
+    is_unknown_token,
+    read_permission,
+)
 from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for
 from pyconsul_client.errors import ClientError, ends_single_read
 from pyconsul_client.queries import Kind, Query
@@ -454,7 +459,7 @@ class Watcher:
             self._reports.wrong(f"Error saving the IDs of handled events: {error}")
 
     def _report(self, query: Query, error: ClientError, delay: float) -> None:
-        lacks_rule = is_denied(error) and "ACL not found" not in str(error)
+        lacks_rule = is_denied(error) and not is_unknown_token(error)
         if lacks_rule and not self._has_named_permission:
             self._has_named_permission = True
             self._reports.wrong(f"The ACL token needs {read_permission(query.path)}")

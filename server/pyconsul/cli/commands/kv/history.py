@@ -308,7 +308,7 @@ def _rollback(flags: Flags) -> int:
             f"{_ROOT}/rollback/{key}", query, b"", failing=failing
         ).record()
     except CommandError as error:
-        if "response code: 4" in str(error) or "connection refused" in str(error):
+        if 400 <= (error.status or 0) < 500 or error.is_connection_refused:
             raise
         raise CommandError(
             f"{error}\nSome keys may have changed. To complete the rollback, repeat it "

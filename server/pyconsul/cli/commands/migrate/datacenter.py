@@ -180,7 +180,7 @@ def _health_problems(client: AgentClient) -> list[str]:
     try:
         client.get("/v1/operator/autopilot/health", failing="autopilot")
     except CommandError as error:
-        if f"response code: {_UNHEALTHY}" in str(error):
+        if error.status == _UNHEALTHY:
             return ["autopilot reports an unhealthy server"]
         return [str(error)]
     return []

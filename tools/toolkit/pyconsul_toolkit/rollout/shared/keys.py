@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
+from pyconsul_client.advice import is_unknown_method
 from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found, Read
 from pyconsul_client.client import Client
@@ -142,4 +143,4 @@ def _how(source: KeySource) -> Read:
 
 def _lacks_history(error: ApiError) -> bool:
     # Consul has no such route, and Consul servers behind an agent have no such method.
-    return error.status in (400, 404, 501) or "rpc: can't find " in error.text
+    return error.status in (400, 404, 501) or is_unknown_method(error)

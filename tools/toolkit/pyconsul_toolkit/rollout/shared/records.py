@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import LOCK_KEY, SEMAPHORE_FLAGS, KVPair
 
-from .stamps import Mark, key_source
+from .stamps import Mark
 
 SESSION_NAME = "rollout "
 """The start of the name of a host's session; the rollout's KV prefix follows."""
@@ -195,17 +195,6 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
         """A phrase such as ``waits for a slot``, or ``""``."""
         verb = "waits to start, for" if self.is_starting else "waits for"
         return f"{verb} {_REASONS[self.waits_for]}" if self.waits_for else ""
-
-    def sources_of(self, keys: Iterable[str]) -> set[str]:
-        """Return the host's sources that include any of ``keys``, in its datacenter."""
-        written = set(keys)
-        return {
-            name
-            for name in self.sources.keys() | self.next_sources.keys()
-            if (source := key_source(name)) and not source.datacenter
-            if source.path in written
-            or (source.is_prefix and any(map(source.covers, written)))
-        }
 
 
 def state_key(prefix: str) -> str:
