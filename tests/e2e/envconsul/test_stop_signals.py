@@ -230,3 +230,37 @@ def test_a_failed_job_of_lock_finishes_its_log(scene):
     assert scene.lock("bash job.sh").wait(60) == 2
     assert {"draining", "failed"} <= {*(scene.folder / "log").read_text().split()}
     assert scene.events == ["started", "drained"]
+
+
+UPLOAD = "trap 'echo stopped >> events; exit' TERM; : > ready; cat; sleep 4 & wait"
+READY = "until test -e ready; do sleep .02; done"
+PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PIPE)"
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        f"exec >> log 2>&1; sh -c '{READY}; exit 1' > >(sh upload.sh)",
+        f"exec > >(cat) 2>&1; exec 3> >(sh upload.sh); {READY}; exit 1",
+        f"python -c \"{PIPING}; call('{READY}', shell=True); exit(1)\"",
+    ],
+    ids=["substitution", "with a log filter", "python"],
+)
+def test_a_failed_job_of_lock_uploads_nothing(scene, job):
+    (scene.folder / "upload.sh").write_text(f"{UPLOAD}; echo uploaded >> events")
+    (scene.folder / "job.sh").write_text(job)
+    assert scene.lock("bash job.sh").wait(60) == 2
+    assert scene.events == ["stopped"]
+
+
+@pytest.mark.parametrize(
+    "redirection",
+    ["exec 2> >(sh filter.sh)", "mkfifo p; sh filter.sh < p & exec > p 2>&1"],
+)
+def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
+    (scene.folder / "filter.sh").write_text("sleep .3; cat > log")
+    (scene.folder / "bin").mkdir()
+    (scene.folder / "bin/logging").write_text(redirection)
+    (scene.folder / "bin/job").write_text('. "${0%/*}/logging"; echo full >&2; exit 1')
+    assert scene.lock("env bash bin/job").wait(60) == 2
+    assert (scene.folder / "log").read_text() == "full\n"

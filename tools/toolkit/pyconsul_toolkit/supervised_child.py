@@ -195,7 +195,7 @@ class ChildProcess:
     async def stop_leftovers(self, number: int, grace_s: float) -> None:
         """Send those processes a stop signal, and kill any that do not exit."""
         self._stop_signal = number
-        await self._final_stop().ask_leftovers(grace_s)
+        await self._final_stop().ask_leftovers(self._program.argv, grace_s)
         self.on_late_signal = lambda: None  # No setting changes this order.
         await self.end()
 

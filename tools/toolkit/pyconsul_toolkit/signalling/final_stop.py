@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 
-from pyconsul_support.platform.process_tree import Member, find, pipe_readers
+from pyconsul_support.platform.process_tree import pipe_readers
 
+from .log_filters import log_filters
 from .process_group import FLUSH_S, ProcessGroup
 
 EXTRA_S = 5.0
@@ -24,13 +24,13 @@ class FinalStop:
     ) -> None:
         self._group, self._number, self._can_wait = group, number, can_wait
 
-    async def ask_leftovers(self, grace_s: float) -> None:
+    async def ask_leftovers(self, command: list[str], grace_s: float) -> None:
         """Stop what a child has left after its own exit, and let its log be written."""
         group = self._group
         members = group.members()
-        others = set(group.unasked(self._number)) - _log_filters(members)
+        others = set(group.unasked(self._number)) - log_filters(members, command)
         # A pipeline's reader must not take truncated input for a complete result.
-        readers = others & pipe_readers(members)
+        readers = {each for each in others if each.pipe(0)}
         group.ask(readers, self._number)
         group.ask(others - readers, self._number)
         await self._wait(min(grace_s, EXTRA_S), lambda: not group.members())
@@ -64,23 +64,3 @@ class FinalStop:
         deadline = time.monotonic() + limit_s
         while self._can_wait() and time.monotonic() < deadline and not is_done():  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-
-
-def _log_filters(members: list[Member]) -> set[Member]:
-    """Return the readers of the exited child's output, with the processes behind them.
-
-    A log filter is older than the processes that still write to it, whereas the reader
-    in a pipeline is newer.
-    """
-    found: set[Member] = set()
-    pids: set[int] = set()
-    # A pipe that the child has inherited, as from ssh or cron, is not its output.
-    written = {own.pipe(0) if (own := find(os.getpid())) else None}
-    for each in sorted(members, key=lambda each: each.start_order):
-        source = each.pipe(0)
-        if each.parent_pid in pids or (source and source not in written):
-            found.add(each)
-            pids.add(each.pid)
-        else:
-            written |= {each.pipe(1), each.pipe(2)}
-    return found
