@@ -17,7 +17,7 @@ from .background import Background
 from .caller import encode
 from .delayed_stop import DelayedStop
 from .errors import ApiError, ArgumentError, ClientError, TransportError
-from .shared_registration import Share, is_replaceable_worker, master_listeners
+from .shared_registration import Share, Worker
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -72,7 +72,7 @@ class Registration:
         self._token: str | None = None
         options = client.options
         self._share = Share(options.socket_path, options.url, self.id)
-        self._listeners: dict[str, str] = {}
+        self._worker: Worker | None = None
         self._has_left = self._was_accepted = False
         self._background: Background | None = None
         self._stop: DelayedStop | None = None
@@ -120,7 +120,7 @@ class Registration:
         if self._background is not None:
             raise RuntimeError("this Registration is already in use")
         self._token, self._has_left, self._was_accepted = None, False, False
-        self._listeners = master_listeners()
+        self._worker = Worker()
         self._stopping = anyio.Event()
         self._loop = anyio.lowlevel.current_token().native_token
         try:
@@ -244,7 +244,7 @@ class Registration:
 
     async def _keeps_maintenance(self) -> bool:
         """Return whether a successor needs the mode that a deregistration would end."""
-        if self._ttl is None or not is_replaceable_worker(self._listeners):
+        if self._ttl is None or not (self._worker and self._worker.is_replaced()):
             return False
         return self._maintenance_id in await self._client.agent.checks()
 

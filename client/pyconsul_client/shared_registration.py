@@ -25,47 +25,52 @@ JOIN_S = 10.0
 """Seconds for which a process waits while the last one deregisters the service."""
 
 
-def _gunicorn_worker() -> Any:
-    """Return gunicorn's object for this process, or ``None`` outside a worker."""
-    if workers := sys.modules.get("gunicorn.workers.base"):
-        # Only the signal handlers tell a gunicorn worker from its master.
-        handlers = map(signal.getsignal, signal.valid_signals())
-        owners = (getattr(handler, "__self__", None) for handler in handlers)
-        return next((each for each in owners if isinstance(each, workers.Worker)), None)
-    return None
-
-
 def _link(path: str) -> str:
     with suppress(OSError):
         return os.readlink(path)
     return ""
 
 
-def master_listeners() -> dict[str, str]:
-    """Return the sockets of gunicorn's master by path, if they are visible."""
-    found: dict[str, str] = {}
-    worker = _gunicorn_worker()
-    for socket in getattr(worker, "sockets", ()):
-        with suppress(OSError, AttributeError):  # The worker has closed the socket.
-            path = f"/proc/{worker.ppid}/fd/{socket.fileno()}"
-            if os.readlink(path) == _link(f"/proc/self/fd/{socket.fileno()}"):
-                found[path] = _link(path)
-    return found
+class Worker:
+    """This process as a worker of an application server. Create it before a stop."""
 
+    def __init__(self) -> None:
+        self._owners: list[Any] = []
+        self._gunicorn: Any = None
+        self._listeners: dict[str, str] = {}
+        """The sockets of gunicorn's master by path, if they are visible."""
+        self._find_gunicorn()
 
-def is_replaceable_worker(listeners: dict[str, str] | None = None) -> bool:
-    """Return whether a parent, such as gunicorn or uWSGI, can replace this process.
+    def _find_gunicorn(self) -> None:
+        if base := sys.modules.get("gunicorn.workers.base"):
+            # Only the signal handlers tell a gunicorn worker from its master.
+            handlers = map(signal.getsignal, signal.valid_signals())
+            self._owners = [getattr(handler, "__self__", None) for handler in handlers]
+            workers = (each for each in self._owners if isinstance(each, base.Worker))
+            self._gunicorn = next(workers, None)
+        for socket in getattr(self._gunicorn, "sockets", ()):
+            with suppress(OSError, AttributeError):  # The worker has closed the socket.
+                path = f"/proc/{self._gunicorn.ppid}/fd/{socket.fileno()}"
+                if os.readlink(path) == _link(f"/proc/self/fd/{socket.fileno()}"):
+                    self._listeners[path] = _link(path)
 
-    ``listeners`` is an earlier result of ``master_listeners``.
-    """
-    uwsgi: Any = sys.modules.get("uwsgi")
-    if hasattr(uwsgi, "masterpid"):
-        return uwsgi.masterpid() not in (0, os.getpid())
-    if _gunicorn_worker() is not None:
-        # A master that is shutting down closes its sockets before it stops its workers.
-        return not listeners or any(_link(p) == s for p, s in listeners.items())
-    multiprocessing: Any = sys.modules.get("multiprocessing")
-    return multiprocessing is not None and multiprocessing.parent_process() is not None
+    def is_replaced(self) -> bool:
+        """Return whether a parent, such as uWSGI, is likely to start a successor."""
+        uwsgi: Any = sys.modules.get("uwsgi")
+        if hasattr(uwsgi, "masterpid"):
+            return uwsgi.masterpid() not in (0, os.getpid())
+        if self._gunicorn is None:
+            self._find_gunicorn()  # A post_fork hook runs before the handlers are set.
+        if self._listeners:
+            # A master that shuts down closes its sockets before it stops its workers.
+            return any(_link(path) == link for path, link in self._listeners.items())
+        if self._gunicorn is not None:
+            # Any other exit might be a shutdown. uvicorn counts its own requests.
+            states = (getattr(each, "server_state", None) for each in self._owners)
+            counts = (getattr(state, "total_requests", 0) for state in states)
+            return max(self._gunicorn.nr, *counts) >= self._gunicorn.max_requests
+        library: Any = sys.modules.get("multiprocessing")
+        return library is not None and library.parent_process() is not None
 
 
 class Share:

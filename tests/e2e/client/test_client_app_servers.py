@@ -127,3 +127,35 @@ def test_the_application_works(secured, name, tmp_path, capfd):
             # A shutdown still deregisters the service, so a restart ends this mode.
             secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
     assert "Traceback" not in "".join(capfd.readouterr())
+
+
+@pytest.mark.parametrize(
+    "app",
+    [
+        "wsgi",
+        pytest.param("asgi -k uvicorn.workers.UvicornWorker", marks=soak_only()),
+    ],
+)
+def test_only_recycling_keeps_maintenance_if_the_master_is_hidden(
+    secured, app, tmp_path, monkeypatch
+):
+    # Like a worker of another user, this one cannot see the descriptors of its master.
+    (tmp_path / "gunicorn.conf.py").write_text(
+        "import os\n"
+        "readlink, master = os.readlink, f'/proc/{os.getpid()}/'\n"
+        "os.readlink = lambda path: readlink(str(path).replace(master, '/hidden/'))\n"
+    )
+    name, port = "hidden", free_port()
+    line = f"gunicorn matrix_app:{app} --max-requests 4 --bind 127.0.0.1:PORT"
+    monkeypatch.setitem(SERVERS, name, line)
+
+    def pid():
+        url = f"http://127.0.0.1:{port}/loop"
+        with build_opener(ProxyHandler({})).open(url, timeout=60) as response:
+            return json.load(response)[0]
+
+    with running(name, port, tmp_path, secured):
+        first = eventually(pid)
+        secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
+        eventually(lambda: pid() != first)
+        assert f"_service_maintenance:{name}" in secured.get("/v1/agent/checks")
