@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import tempfile
+import time
 from contextlib import suppress
 
 import pytest
@@ -12,7 +13,6 @@ from template_process import run, starter, until
 
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
-from pyconsul_support.platform.mounts import is_temporary
 
 MARKERS = ".local/state/pyconsul/pending-commands/*"
 
@@ -99,20 +99,20 @@ def test_a_failed_command_needs_no_lasting_home(
     assert os.listdir(tmp_path / "d") == ["out"]
 
 
-def test_a_command_sees_only_outputs_if_the_home_lasts(start, configure, tmp_path):
+@pytest.mark.parametrize("has_times", [True, False])
+def test_a_command_sees_only_outputs(start, configure, tmp_path, has_times):
     (tmp_path / "d").mkdir()
     fill_attributes(tmp_path / "d")
-    # A test's home can be temporary, so the tool is told that it is on a disk.
-    (tmp_path / "sitecustomize.py").write_text(
-        "from pyconsul_support.platform import mounts\n"
-        "mounts.is_temporary = lambda _: False\n"
-    )
-    variables = {"PYTHONPATH": str(tmp_path)} if is_temporary(tmp_path) else {}
-    configure("ls -A d >> runs; test $(wc -l < runs) -ge 3")
-    assert start("-once", "-config=c.json", **variables).process.wait(60) == 14
-    start("-config=c.json", **variables)
-    until("the retry", lambda: (tmp_path / "runs").read_text().count("\n") >= 3)
-    assert (tmp_path / "runs").read_text() == "out\n" * 3
+    # Without access times, this is a file system that is mounted with strictatime.
+    (tmp_path / "sitecustomize.py").write_text("import os; os.utime = lambda *_, ns: 0")
+    variables = {} if has_times else {"PYTHONPATH": str(tmp_path)}
+    configure("ls -A d >> runs; test $(wc -l < runs) -ge 2")
+    for code in (14, 0):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as home:
+            tool = start("-once", "-config=c.json", HOME=home, **variables)
+            assert tool.process.wait(60) == code
+    assert (tmp_path / "runs").read_text() == "out\n" * 2
+    assert (tmp_path / "d/out").stat().st_atime <= time.time()
 
 
 def test_an_interrupted_command_needs_no_lasting_home(start, configure, tmp_path):

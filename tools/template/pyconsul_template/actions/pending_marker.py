@@ -5,9 +5,9 @@ must last as long as that file, but a service might load every file next to it. 
 therefore stored in two places, either of which can be missing or temporary:
 
 - The state directory has an empty file.
-- The output's directory has an extended attribute. If its file system rejects that, it
-  has a hidden, empty subdirectory. Some programs also try to load that, so it is absent
-  during the command if the state directory is likely to last.
+- The output's directory has an extended attribute. If its file system rejects that, the
+  output has a special access time. The last resort is a hidden, empty subdirectory.
+  Some programs also try to load that, so it exists only between a failure and a retry.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from pyconsul_support.platform import attributes, mounts
+from pyconsul_support.platform import access_time, attributes, mounts
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
 from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
 
@@ -28,8 +28,8 @@ log = logging.getLogger("pyconsul_template")
 class _Marker:
     """The places in which one destination's marker can be."""
 
-    def __init__(self, directory: Path, name: str) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, name: str, output: Path) -> None:
+        self.directory, self.output = directory, output
         self.attribute = f"pyconsul-pending-{_digest(name)[:12]}"
         self.subdirectory = directory / f".{self.attribute}.d"
         self.legacy_file = directory / f".{self.attribute}"
@@ -64,8 +64,10 @@ def _marker(plan: TemplatePlan) -> _Marker | None:
     if plan.command is None or plan.target is None:
         return None
     if plan.source.pattern and not plan.atomic_dir:
-        return _Marker(fixed_directory(plan.source.pattern), plan.source.pattern)
-    return _Marker(plan.target.path.parent, plan.target.path.name)
+        directory = fixed_directory(plan.source.pattern)
+        return _Marker(directory, plan.source.pattern, directory)
+    path = plan.target.path
+    return _Marker(path.parent, path.name, path)
 
 
 def create(
@@ -82,6 +84,8 @@ def create(
         return
     if not has_failed and marker.has_lasting_state_file():
         return
+    if access_time.mark(marker.output, marker.attribute) or not has_failed:
+        return
     try:
         marker.subdirectory.mkdir(exist_ok=True)
     except OSError as error:
@@ -91,8 +95,8 @@ def create(
 
 
 def hide(plan: TemplatePlan) -> None:
-    """Remove the subdirectory before a retry, if the state directory is enough."""
-    if (marker := _marker(plan)) and marker.has_lasting_state_file():
+    """Remove the subdirectory before a retry."""
+    if marker := _marker(plan):
         with suppress(OSError):
             marker.subdirectory.rmdir()
 
@@ -109,6 +113,7 @@ def resume(plan: TemplatePlan) -> bool:
     return (
         os.path.lexists(marker.state_file or "")
         or attributes.has(marker.directory, marker.attribute)
+        or access_time.is_marked(marker.output, marker.attribute)
         or os.path.lexists(marker.subdirectory)
     )
 
@@ -118,6 +123,7 @@ def remove(plan: TemplatePlan) -> None:
     if (marker := _marker(plan)) is None:
         return
     attributes.remove(marker.directory, marker.attribute)
+    access_time.unmark(marker.output, marker.attribute)
     with suppress(OSError):
         marker.subdirectory.rmdir()
     if marker.state_file:
