@@ -49,6 +49,9 @@ def test_the_purpose_of_a_command(command, expected):
         ("echo 1 >flag\nsystemctl reload haproxy", "more"),
         ("systemctl reload haproxy postfix", "more"),
         ("./script", "more"),
+        ('echo "$(date) reload" >>/var/log/lb\nsv reload lb', "unknown"),
+        ('logger "$(./sync-peers)"\nsystemctl reload haproxy', "more"),
+        ("echo a.pem >>/var/spool/sync\nsystemctl reload haproxy", "more"),
         ("echo >>log", "more"),
     ],
 )

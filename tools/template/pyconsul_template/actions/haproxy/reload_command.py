@@ -15,7 +15,13 @@ from typing import Literal
 from pyconsul_support.platform import shell
 from pyconsul_template.settings.plans import Command
 
-_SUBSTITUTION = re.compile(r"\$\([^()]*\)|`[^`]*`|\d*>&\d+")
+_SUBSTITUTION = re.compile(r"\$\([^()]*\)|`[^`]*`")
+_DUPLICATION = re.compile(r"\d*>&\d+")
+_READS = re.compile(
+    r"(?:\S*/)?(?:<.*|(?:cat|head|tail|tr|cut|awk|grep|ps|pidof|pgrep|date|hostname"
+    r"|basename|dirname|test|\[|echo|true|systemctl show|docker ps)(?: .*)?)"
+).fullmatch
+"""Commands whose substitution only produces a word."""
 _PROGRAM = r"(?:(?:exec|sudo)(?: -n)? )?(?:\S*/)?"
 _NO_EFFECT = re.compile(
     rf"{_PROGRAM}(?:true|haproxy[\d.-]*(?: \S+)* -c(?: .*)?)"
@@ -32,7 +38,8 @@ _ONE_SERVICE = re.compile(
     r"(?: -s \S+| --signal \S+| -\S+)* (?!all\b)[^\s<>-][^\s<>]*(?: \d*>.*)?"
 ).fullmatch
 _SCRIPT_SYNTAX = re.compile(
-    r"(?:set|exit|sleep|test|\[|logger)(?: .*)?|echo(?: [^>]*)?(?: ?>>.*)?"
+    r"(?:set|exit|sleep|test|\[|logger)(?: .*)?|echo(?: [^>]*)?"
+    r"(?: ?>>(?: ?(?:\S*(?:log|reload)[^\s/]*|/var/log/\S+|/dev/\S+))(?: x)?)?"
 ).fullmatch
 """Steps with which a script only decides, waits or logs."""
 _SCRIPT_BYTES_MAX = 4096
@@ -61,10 +68,17 @@ def purpose(command: Command) -> Literal["reload", "more", "unknown"]:
 
 
 def _steps(text: str) -> list[str]:
-    while _SUBSTITUTION.search(text):
+    nested: list[str] = []
+    text = _DUPLICATION.sub("x", text)
+    while found := _SUBSTITUTION.findall(text):
+        nested += [step for each in found for step in _split(each.strip("$()`"))]
         text = _SUBSTITUTION.sub("x", text)
-    steps = [" ".join(s.split()) for s in re.split(r"[;&|\n]", text) if s.strip()]
+    steps = _split(text) + [step for step in nested if not _READS(step)]
     return [step for step in steps if not _NO_EFFECT(step)]
+
+
+def _split(text: str) -> list[str]:
+    return [" ".join(s.split()) for s in re.split(r"[;&|\n]", text) if s.strip()]
 
 
 def _script(step: str) -> str:
