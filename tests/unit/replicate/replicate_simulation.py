@@ -7,6 +7,7 @@ replicator has the manual's policy.
 import asyncio
 import json
 import math
+import os
 import time
 import uuid
 from random import Random
@@ -237,7 +238,9 @@ class World:
     async def __aenter__(self):
         clock = asyncio.get_running_loop().time
         self._context = self._patch.context()
-        patch = self._context.__enter__().setattr
+        patches = self._context.__enter__()
+        patches.setenv("STATE_DIRECTORY", f"{os.devnull}/unwritable")
+        patch = patches.setattr
         patch(time, "time", clock)
         patch(locks, "boot_time_clock", clock)
         patch(

@@ -11,9 +11,11 @@ import pytest
 from jumping_time import run
 from replicate_simulation import World
 
+from pyconsul_replicate.agent_client import Agent
 from pyconsul_replicate.blocks import BLOCK_BYTES, block_of
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import load
+from pyconsul_support.runtime.daemon import cancel
 
 STATUSES = "kv/service/consul-replicate/statuses/"
 both_modes = pytest.mark.parametrize("mode", ["-once=false", "-conflict=refuse"])
@@ -226,6 +228,35 @@ def test_a_restore_without_ids_is_detected_soon_after_a_pass(scenario, idle_s):
         for _ in range(2):
             assert (await world.run("-once"), world.deleted) == (14, set())
             await asyncio.sleep(3600)
+
+
+@pytest.mark.parametrize(
+    ("is_daemon", "has_state"), [(True, False), (True, True), (False, True)]
+)
+def test_an_idle_source_without_ids_causes_no_writes(
+    scenario, monkeypatch, tmp_path, is_daemon, has_state
+):
+    @scenario(is_pyconsul=False)
+    async def _(world, source, destination):
+        if has_state:
+            monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
+            # Each simulated process has another port.
+            monkeypatch.setattr(Agent, "name", "agent")
+        source.cluster.server.tombstones.start()
+        source.save()
+        await source.put("new")
+        assert await world.run("-once") == 0
+        before = await destination.call(f"GET {STATUSES}?recurse")
+        daemon = is_daemon and world.daemon()
+        for _ in range(3):
+            await asyncio.sleep(400)
+            assert daemon or await world.run("-once") == 0
+        assert await destination.call(f"GET {STATUSES}?recurse") == before
+        if daemon:
+            await cancel(daemon.task)
+        source.restore()
+        await source.call("PUT kv/unrelated", 1)
+        assert (await world.run("-once"), world.deleted) == (14, set())
 
 
 @pytest.mark.parametrize("is_cut", [False, True])

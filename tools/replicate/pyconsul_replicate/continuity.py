@@ -19,7 +19,7 @@ from .store import Identity, Status, Store
 TOMBSTONE_S = 15 * 60.0
 """A server keeps the index of a deleted key for at least this long (observed)."""
 REFRESH_S = 60.0
-"""A pass without changes rewrites ``Status.seen_at`` if it is older than this."""
+"""A stopping job does not rewrite a ``Status.seen_at`` that is newer than this."""
 
 
 class Position(msgspec.Struct, frozen=True):

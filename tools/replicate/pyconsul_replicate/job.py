@@ -42,6 +42,7 @@ from .errors import (
     is_unwritable,
     write_error,
 )
+from .last_pass import LastPass
 from .model import DestinationKey, Entry, is_directory
 from .origin import Origin
 from .plan import Delete, Plan, Write, plan, plan_changes
@@ -86,6 +87,7 @@ class Job(BaseJob):
             self.destination,
             f"{self.settings.status_dir.strip('/')}/{self.pair.status_name}",
         )
+        self._last_pass = LastPass(self.destination.agent.name, self._stored.key)
         self._decision = Decision()
         self._warn = Warner(self.logger, self.rules)
         self._filtered_out: set[str] = set()
@@ -230,16 +232,27 @@ class Job(BaseJob):
         elif not planned.changes and old.source_index:
             # Writes to other prefixes are no reason to rewrite the status key.
             unchanged = replace(status, source_index=old.source_index)
-            if abs((status.seen_at or 0) - (old.seen_at or 0)) < REFRESH_S:
+            if status.seen_at and old.seen_at:
                 unchanged = replace(unchanged, seen_at=old.seen_at)
             status = old if unchanged == old else status
         self._unwritable = {}
         if not await self._execute(planned.writes, decision.allowed, status):
             return False
+        if status.newest:
+            self._last_pass.save(status.newest, started_at)
         counters.waiting_deletes = self.guard.waiting
         counters.caught_up(index)
         self._report([decision])
         return True
+
+    async def hand_over(self, *, has_standby: bool) -> None:
+        """Store the time of the last pass for a successor that cannot find it here."""
+        status, last = self._stored.status, self._last_pass
+        is_outdated = status.seen_at and last.at >= status.seen_at + REFRESH_S
+        if is_outdated and (has_standby or not last.is_stored):
+            # The check-and-set suffices after the leader lock has been released.
+            write = self._stored.write(replace(status, seen_at=last.at))
+            await self.destination.write_large(write)
 
     def _with_newest(self, status: Status, read_at: float) -> Status:
         """Add what shows the restore of a source without IDs to a later pass."""
@@ -366,6 +379,8 @@ class Job(BaseJob):
         doubt = discontinuity(replace(status, identity=identity), position)
         # Version 0.4 stored no time, and took every fall for a restore.
         seen_at = time.time() if status.seen_at is None else status.seen_at
+        if here.prefix_index < status.newest:
+            seen_at = max(seen_at, self._last_pass.load(status.newest))
         age_s = time.time() - max(seen_at, self.watched_until)
         doubt = doubt or missing_tombstone(status, here.prefix_index, age_s)
         if not (status.identity or doubt):

@@ -7,6 +7,7 @@ import math
 import os
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,8 @@ CONNECTIONS = 144
 
 By default, a server allows 200 connections per client address.
 """
+HAND_OVER_S = 1.0
+"""Seconds for which an unreachable destination can delay the exit."""
 PROGRESS_S = 0.1
 DIFFERENT = 2
 """The exit status if a comparison finds that source and destination differ."""
@@ -127,7 +130,16 @@ class Runner:
             runs = (self._run_destination(side, jobs) for side, jobs in self._sides)
             return max(await asyncio.gather(*runs))
         finally:
-            await self._close()
+            try:
+                await asyncio.gather(*map(self._hand_over, self.jobs))
+            finally:
+                await self._close()
+
+    async def _hand_over(self, job: Job | TwoWayJob) -> None:
+        if isinstance(job, Job):
+            with suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(HAND_OVER_S):
+                    await job.hand_over(has_standby=self._config.election is not None)
 
     async def accept_deletes(self, *, is_confirmed: bool) -> int:
         """Show the blocked deletes and apply them; return the exit status."""
