@@ -337,8 +337,8 @@ def read_nested_cas(folder: str) -> list[str]:
         paths = (os.path.join(directory, name) for name in sorted(names))
         for path in filter(os.path.isfile, paths):
             try:
-                found = _certificates_in(path)
-                tls_context("\n".join(found), host_cas=False)
+                if found := _certificates_in(path):  # A context is slow to create.
+                    tls_context("\n".join(found), host_cas=False)
             except (OSError, ValueError):
                 continue
             pems += found

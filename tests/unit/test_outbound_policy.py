@@ -21,7 +21,7 @@ from pyconsul.agent.join_providers.rest import connect
 from pyconsul.endpoints.authmethod.http_client import fetch
 from pyconsul_client.http.responses import Response, redirect_target
 from pyconsul_client.oneshot import request
-from pyconsul_client.options import resolve
+from pyconsul_client.options import read_nested_cas, resolve
 from pyconsul_support import outbound
 from pyconsul_toolkit.probes import get_url
 from pyconsul_toolkit.vault import connection
@@ -330,6 +330,13 @@ def test_a_plain_file_in_the_default_directory_adds_to_the_hosts_cas(
     (tmp_path / "company.pem").write_bytes((files / "store/ca.pem").read_bytes())
     asyncio.run(check(serve("https").url))
     assert outbound.tls_context().cert_store_stats()["x509"] == before + 1
+
+
+def test_other_files_below_a_ca_path_cost_no_tls_context(monkeypatch, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/entry").write_text("This file has no certificate.")
+    monkeypatch.delattr("ssl.SSLContext")
+    assert read_nested_cas(str(tmp_path)) == []
 
 
 def test_a_ca_path_includes_its_subdirectories(serve, files, monkeypatch, tmp_path):
