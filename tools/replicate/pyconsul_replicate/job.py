@@ -42,13 +42,12 @@ from .errors import (
     is_unwritable,
     write_error,
 )
-from .last_pass import LastPass
 from .model import DestinationKey, Entry, is_directory
 from .origin import Origin
 from .plan import Delete, Plan, Write, plan, plan_changes
 from .preflight import check_loop, check_sides
 from .report import Warner, differences, size
-from .status_key import StatusKey
+from .status_key import LastPass, StatusKey
 from .store import Listing, Status
 
 FEW_DELETES = 16

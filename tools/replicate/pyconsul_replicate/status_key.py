@@ -1,9 +1,16 @@
-"""The status key of a one-way job, at the destination.
+"""The status key of a one-way job, at the destination, and its local part.
 
-It is written with check-and-set, so one process cannot erase another's block.
+The key is written with check-and-set, so one process cannot erase another's block.
 """
 
 from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+
+from pyconsul_support.platform import mounts
+from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
 
 from .plan import Write
 from .store import Status, Store, status_of, status_value
@@ -38,3 +45,36 @@ class StatusKey:
     def written(self, status: Status, index: int) -> None:
         """Record that the operation was committed at ``index``."""
         self.status, self._index = status, index
+
+
+class LastPass:
+    """The time of a job's last pass over a source without IDs, in the state directory.
+
+    The status key can hold that time, but each write wakes the destination's watches.
+    """
+
+    def __init__(self, *identity: str) -> None:
+        name = hashlib.sha256(ascii(identity).encode()).hexdigest()[:32]
+        self._path = state_path(os.environ, "replicate-passes", name)
+        self.at = 0.0
+        """The Unix time of this process's last pass."""
+        self.is_stored = False
+        """Whether the next process on this host is likely to find that time."""
+
+    def save(self, newest: int, at: float) -> None:
+        """Record that the source still had the key with the index ``newest``."""
+        self.at, self.is_stored = at, False
+        if (path := self._path) and not is_foreign(os.environ, path):
+            with suppress(OSError):
+                path.parent.mkdir(0o700, parents=True, exist_ok=True)
+                path.write_text(f"{newest} {at}\n")
+                is_lasting = not mounts.is_temporary(path)
+                self.is_stored = is_lasting or is_assigned(os.environ)
+
+    def load(self, newest: int) -> float:
+        """Return the last known time at which the source had that key, or 0."""
+        with suppress(OSError, ValueError):
+            index, at = (self._path.read_text() if self._path else "").split()
+            if int(index) == newest:
+                return max(self.at, float(at))
+        return self.at

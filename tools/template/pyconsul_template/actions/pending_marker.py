@@ -18,7 +18,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from pyconsul_support.platform import access_time, attributes, mounts
+from pyconsul_support.platform import attributes, mounts
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
 from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
 
@@ -84,7 +84,7 @@ def create(
         return
     if not has_failed and marker.has_lasting_state_file():
         return
-    if access_time.mark(marker.output, marker.attribute) or not has_failed:
+    if attributes.add_time_mark(marker.output, marker.attribute) or not has_failed:
         return
     try:
         marker.subdirectory.mkdir(exist_ok=True)
@@ -113,7 +113,7 @@ def resume(plan: TemplatePlan) -> bool:
     return (
         os.path.lexists(marker.state_file or "")
         or attributes.has(marker.directory, marker.attribute)
-        or access_time.is_marked(marker.output, marker.attribute)
+        or attributes.has_time_mark(marker.output, marker.attribute)
         or os.path.lexists(marker.subdirectory)
     )
 
@@ -123,7 +123,7 @@ def remove(plan: TemplatePlan) -> None:
     if (marker := _marker(plan)) is None:
         return
     attributes.remove(marker.directory, marker.attribute)
-    access_time.unmark(marker.output, marker.attribute)
+    attributes.remove_time_mark(marker.output, marker.attribute)
     with suppress(OSError):
         marker.subdirectory.rmdir()
     if marker.state_file:
