@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import shlex
 import sys
 
 from . import images
@@ -15,6 +16,12 @@ parser.add_argument(
 )
 parser.add_argument(
     "--no-build", action="store_true", help="use the existing builds in dist"
+)
+parser.add_argument(
+    "--networks",
+    type=int,
+    default=3,
+    help="how many files run at once, each with its own hosts and about 4 GB of memory",
 )
 options, arguments = parser.parse_known_args()
 os.umask(0o022)
@@ -33,6 +40,14 @@ if not options.short:
     images.previous_package()
     images.last_package()
     arguments.append("--scale=full")
+if not options.short and options.networks > 1:
+    script = str(images.ROOT / "tests/hosts/worker.sh")
+    worker = shlex.join(["unshare", "--net", "sh", script, sys.executable])
+    # A file can leave the shared cluster with other servers than earlier files expect.
+    arguments += ["--dist=loadfile", "--no-loadscope-reorder"]
+    # This plugin would connect from each worker's network to the main process.
+    arguments += ["-p", "no:rerunfailures"]
+    arguments.append(f"--tx={options.networks}*popen//python={worker}")
 pattern = "check_one_host.py" if options.short else "check_*.py"
 files = sorted((images.ROOT / "tests/hosts").glob(pattern))
 pytest = [sys.executable, "-m", "pytest", "-v", "--timeout=900"]

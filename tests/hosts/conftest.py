@@ -72,6 +72,9 @@ def dc(full_package):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
+    # The report takes the results from a worker to the process that prints them.
+    report.user_properties += [("procedure", str(each)) for each in traffic.results]
+    traffic.results.clear()
     if report.failed:
         hosts = _network.hosts
         report.sections += [(f"Journal of {h.name}", h.warnings()) for h in hosts]
@@ -81,7 +84,14 @@ def pytest_runtest_makereport():
 
 
 def pytest_terminal_summary(terminalreporter):
-    if traffic.results:
+    results = [
+        value
+        for outcome in ("passed", "failed")
+        for report in terminalreporter.stats.get(outcome, [])
+        for name, value in report.user_properties
+        if name == "procedure"
+    ]
+    if results:
         terminalreporter.section("procedures under traffic")
-        for result in traffic.results:
-            terminalreporter.line(str(result))
+        for result in sorted(results):
+            terminalreporter.line(result)

@@ -107,7 +107,11 @@ class Host:
         self.write(file.name, file.read_bytes())
 
     def warnings(self):
-        return self.run("journalctl -q -p warning -n 15") if self._is_up() else "down"
+        script = r"""
+            journalctl -q -p warning | grep -Ev ' (sshd|dbus-daemon)\[' | tail -n 15
+            journalctl -q -n 8 -u pyconsul -u consul -u envoy
+        """
+        return self.run(script) if self._is_up() else "down"
 
     def _is_up(self):
         init = self._init
