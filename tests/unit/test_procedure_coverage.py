@@ -7,8 +7,6 @@ from typed_docs import ROOT
 EXEMPT = {
     "operate/docker.md": "starts new containers; make test-image runs it",
     "operate/doctor.md": "only reads",
-    "operate/migrate-from-consul.md": "changes a Consul cluster, and has its own tests",
-    "operate/mirror.md": "replaces Consul; check_replace_consul.py runs it with writes",
     "operate/monitoring.md": "configures the programs that read metrics and logs",
     "operate/timeline.md": "only reads",
     "operate/troubleshooting.md": "inspects and repairs what has already failed",
