@@ -3,6 +3,7 @@
 from pyconsul import __version__
 
 from . import images
+from .manual import code
 
 PAGE = "operate/host-maintenance.md"
 VERSION = "journalctl -u pyconsul | grep -o 'pyconsul: version=[0-9.]*' | tail -n 1"
@@ -66,7 +67,7 @@ def test_roll_back_the_package_and_upgrade_again(dc):
     before = dc.node_ids()
     dc.use_package(images.last_package())
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
-        dc.run(loop)
+        dc.run(code("operate/upgrade-older.md", "Roll back to 0.5")[0] + loop)
     assert versions(dc) == {images.last_package().name.split("_")[1].removesuffix("-1")}
     dc.use_package()
     with dc.procedure(PAGE, "Upgrade the package") as (loop,):
