@@ -5,9 +5,9 @@ import itertools
 import os
 import subprocess
 import threading
-import time
 from dataclasses import dataclass, field
 
+import polling
 from cluster import Loopback
 
 from deployment.model import Model, Period
@@ -154,18 +154,13 @@ class Deployment(contextlib.ExitStack):
 
     def wait(self, what, function):
         """Return the first true result of a function, which may fail until then."""
-        deadline = time.monotonic() + self.settings.timeout
-        for attempt in itertools.count(1):
+        for _ in polling.attempts(self.settings.timeout, 0.1):
             try:
                 if result := function():
                     return result
             except (ClientError, OSError) as error:
                 result = error
-            if time.monotonic() > deadline:
-                raise Violation(
-                    {"operation": f"timed out waiting for {what}: {result}"}
-                )
-            time.sleep(min(0.1 * attempt, 1))
+        raise Violation({"operation": f"timed out waiting for {what}: {result}"})
 
     def api(self, method, path, body=None):
         """Send a request that is safe to repeat, with the management token."""

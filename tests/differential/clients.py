@@ -23,6 +23,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote
 
+import polling
 import programs
 from foreign import eventually
 from mesh_proxies.recorded_xds import differences
@@ -180,8 +181,7 @@ def _unrequested_checks(steps):
 
 def _settled_differences(control, subject, ignored_checks):
     time.sleep(1.5)  # Until the checks have run, both agents report them as critical.
-    deadline = time.monotonic() + SETTLE_S
-    while True:
+    for _ in polling.attempts(SETTLE_S, 0.5):
         expected, actual = views = control.view(), subject.view()
         for view, check_id in itertools.product(views, ignored_checks):
             view["checks"].pop(check_id, None)
@@ -189,9 +189,9 @@ def _settled_differences(control, subject, ignored_checks):
         found = [*differences(expected, actual, "")]
         if expected["services"].keys() != expected["catalog services"].keys():
             found.append("Consul has not synced its services")
-        if not found or time.monotonic() > deadline:
-            return found
-        time.sleep(0.5)
+        if not found:
+            break
+    return found
 
 
 def problems(control, subject, steps):

@@ -5,8 +5,10 @@ import json
 import os
 import subprocess
 import sys
-import time
 import uuid
+from functools import partial
+
+import polling
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 PROGRAMS = {
@@ -16,17 +18,7 @@ PROGRAMS = {
 _TIMEOUT_S = 120
 
 
-def until(condition, what):
-    """Wait for the first true result of ``condition``, and ignore network errors."""
-    deadline = time.monotonic() + _TIMEOUT_S
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except OSError:
-            pass
-        time.sleep(0.1)
-    raise TimeoutError(f"timed out waiting for {what}")
+until = partial(polling.until, seconds=_TIMEOUT_S, ignored=OSError, pause=0.1)
 
 
 class Server:
@@ -165,13 +157,15 @@ class MixedCluster:
     def sync(self):
         """Wait until the follower has applied every write so far."""
         self._syncs += 1
-        deadline = time.monotonic() + _TIMEOUT_S
         # The second write tells the follower that the first one is committed.
         for key in ("sync", "sync-commit"):
             self.leader.request("PUT", f"kv/{key}", self._syncs)
-        while self.follower.read("kv/sync?raw")[1] != self._syncs:
-            assert time.monotonic() < deadline, "the follower does not apply the log"
-            time.sleep(0.003)
+        polling.until(
+            lambda: self.follower.read("kv/sync?raw")[1] == self._syncs,
+            "the follower does not apply the log",
+            _TIMEOUT_S,
+            pause=0.003,
+        )
 
     def check_leader(self):
         """Fail if the other program has become the leader."""

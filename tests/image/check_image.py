@@ -15,9 +15,9 @@ import shutil
 import signal
 import ssl
 import subprocess
-import time
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Namespaces
 
@@ -128,12 +128,12 @@ class Container:
 
     def until(self, *words):
         """Repeat a command until it succeeds, and return its output."""
-        deadline = time.monotonic() + WAIT_S
-        while (done := self.exec(*words)).returncode:
-            running = time.monotonic() < deadline and not self._has_exited()
-            assert running, (words, done.stderr, self.log.read_text())
-            time.sleep(1)
-        return done.stdout.strip()
+        for _ in polling.attempts(WAIT_S, 1):
+            if not (done := self.exec(*words)).returncode:
+                return done.stdout.strip()
+            if self._has_exited():
+                break
+        raise AssertionError((words, done.stderr, self.log.read_text()))
 
     def _has_exited(self):
         return self.process is not None and self.process.poll() is not None

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import polling
 import pytest
 from dnslib import QTYPE, DNSRecord
 from real_consul import RealConsul, needs_consul
@@ -249,10 +250,7 @@ def test_intentions_of_the_client_are_kept_and_followed(pair: Pair) -> None:
 
     assert not authorized()
     pair.client.put(f"/v1/connect/intentions/{made}", web | {"Action": "allow"})
-    until = time.monotonic() + 10
-    while not authorized():
-        assert time.monotonic() < until
-        time.sleep(0.05)
+    polling.until(authorized, seconds=10)
     pair.client.request("DELETE", f"/v1/connect/intentions/{made}")
     assert pair.server.get("/v1/connect/intentions") == []
 

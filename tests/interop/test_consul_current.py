@@ -2,8 +2,8 @@
 
 import contextlib
 import json
-import time
 
+import polling
 import pytest
 from captured_consul import SNAPSHOT
 from certificates import server_files
@@ -254,10 +254,7 @@ def test_a_consul_server_joins_a_restored_cluster_and_stores_newer_fields(agents
 
 
 def wait_for_listener(port):
-    deadline = time.monotonic() + 60
-    while fetch(port, "/") == "ConnectionRefusedError":
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    polling.until(lambda: fetch(port, "/") != "ConnectionRefusedError")
 
 
 GATEWAYS = {

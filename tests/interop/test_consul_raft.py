@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from real_consul import RealConsul, needs_consul
 from running_agent import RunningAgent
@@ -36,11 +36,10 @@ def seen(agent: RunningAgent) -> dict[str, Any]:
 
 def agreed(leader: RunningAgent, follower: RunningAgent) -> dict[str, Any]:
     """Return what both know, once the follower has caught up."""
-    deadline = time.monotonic() + 20
-    while (told := seen(leader)) != (heard := seen(follower)):
-        assert time.monotonic() < deadline, (told, heard)
-        time.sleep(0.05)
-    return told
+    for _ in polling.attempts(20, 0.05):
+        if (told := seen(leader)) == (heard := seen(follower)):
+            return told
+    raise AssertionError((told, heard))
 
 
 @pytest.mark.parametrize(

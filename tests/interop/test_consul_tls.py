@@ -7,11 +7,11 @@ the first of them.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from certificates import server_files
 from real_consul import RealConsul, needs_consul, save_and_restore
@@ -66,10 +66,11 @@ def test_all_prove_who_they_are(
         node="follower",
         kind=following,
     )
-    deadline = time.monotonic() + 30
     # 404 until the follower has it, too.
-    while follower.request("GET", f"/v1/kv/{name}?raw&stale") != (200, "here"):
-        assert time.monotonic() < deadline, follower.output()
-        time.sleep(0.05)
+    polling.until(
+        lambda: follower.request("GET", f"/v1/kv/{name}?raw&stale") == (200, "here"),
+        lambda: follower.output(),
+        30,
+    )
     assert follower.put("/v1/kv/forwarded", b"x")
     save_and_restore(follower, leader, tmp_path / "follower.snap")

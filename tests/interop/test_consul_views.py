@@ -1,8 +1,10 @@
 """The client library's views against Consul and pyconsul, with ACLs enabled."""
 
 import json
+from functools import partial
 
 import anyio
+import polling
 import pytest
 from certificates import server_files
 from foreign import eventually
@@ -18,10 +20,7 @@ COUNT = 300
 TOKEN = "0b9a7c3e-5d1f-4e6a-8c2b-7f4d9e1a3b5c"
 
 
-async def until(condition):
-    with anyio.fail_after(60):
-        while not condition():  # noqa: ASYNC110
-            await anyio.sleep(0.01)
+until = partial(polling.until_async, seconds=60, pause=0.01)
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from manual_policies import policy
 from real_nomad import Nomad, needs_nomad
@@ -106,10 +106,7 @@ def test_jobs_are_found_checked_and_configured_by_our_agent(
 
     assert "colour=red\n" in page()
     agent.put("/v1/kv/shop/colour", b"green")
-    deadline = time.monotonic() + 60
-    while "colour=green\nweb=" not in page():
-        assert time.monotonic() < deadline, page()
-        time.sleep(0.05)
+    polling.until(lambda: "colour=green\nweb=" in page(), page)
 
     nomad.ask("DELETE", "job/web")
     agent.eventually("/v1/catalog/service/web", lambda listed: not listed, 60)

@@ -11,10 +11,12 @@ import json
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import polling
 import pytest
 from gossip_peers import LOCAL
 from running_agent import free_port
@@ -180,16 +182,7 @@ async def both(
             await agent.stop()
 
 
-async def until(true: Callable[[], Any], limit: float = 30.0) -> None:
-    """Wait for a condition, which may be a coroutine function."""
-    async with asyncio.timeout(limit):
-        while True:
-            value = true()
-            if asyncio.iscoroutine(value):
-                value = await value
-            if value:
-                return
-            await asyncio.sleep(0.05)
+until = partial(polling.until_async, seconds=30, pause=0.05)
 
 
 async def see_each_other(ours: Ours, agent: Agent) -> None:

@@ -3,8 +3,9 @@
 import contextlib
 import json
 import shutil
+from functools import partial
 
-import anyio
+import polling
 import pytest
 from certificates import server_files
 from foreign import eventually
@@ -57,7 +58,4 @@ def new_token(agent, rules):
     return agent.put("/v1/acl/token", {"Policies": [{"Name": name}]})
 
 
-async def until(condition):
-    with anyio.fail_after(90):
-        while not condition():  # noqa: ASYNC110
-            await anyio.sleep(0.01)
+until = partial(polling.until_async, seconds=90, pause=0.01)

@@ -1,6 +1,9 @@
-"""Wait for other processes without taking the CPU from them."""
+"""Wait for other processes and tasks without taking the CPU from them."""
 
+import inspect
 import time
+
+import anyio
 
 MAX_PAUSE_S = 1.0
 
@@ -21,7 +24,9 @@ def attempts(seconds, pause=0.02):
         time.sleep(min(pause + 2 * (now - began) + (now - started) / 50, MAX_PAUSE_S))
 
 
-def until(condition, what, seconds=60.0, ignored=(), pause=0.02, process=None):
+def until(
+    condition, what="waiting", seconds=60.0, ignored=(), pause=0.02, process=None
+):
     """Return the first true result. ``what`` is a failure's text, or returns it."""
     for _ in attempts(seconds, pause):
         has_exited = process and process.poll() is not None
@@ -33,3 +38,19 @@ def until(condition, what, seconds=60.0, ignored=(), pause=0.02, process=None):
         if has_exited:
             break
     raise AssertionError(f"gave up: {what() if callable(what) else what}: {last!r}")
+
+
+async def until_async(condition, seconds=None, pause=0.001):
+    """Return the first true result, or raise TimeoutError, under asyncio or trio.
+
+    ``condition`` can be a coroutine function. The times are those of the event loop,
+    and the pause is constant, because a test often has to act before a short timer.
+    """
+    with anyio.fail_after(seconds):
+        while True:
+            result = condition()
+            if inspect.iscoroutine(result):
+                result = await result
+            if result:
+                return result
+            await anyio.sleep(pause)

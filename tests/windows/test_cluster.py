@@ -10,12 +10,13 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import dnslib
 import httpx
+import polling
 import psutil
 import pytest
 import wine
@@ -56,14 +57,9 @@ assert kernel.AttachConsole(pid) and kernel.GenerateConsoleCtrlEvent(0, pid)
 """
 
 
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        with suppress(OSError, httpx.HTTPError):
-            if result := condition():
-                return result
-        time.sleep(0.2)
-    pytest.fail("the condition did not become true")
+eventually = partial(
+    polling.until, seconds=TIMEOUT_S, ignored=(OSError, httpx.HTTPError), pause=0.2
+)
 
 
 def lines(name):

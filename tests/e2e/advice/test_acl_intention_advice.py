@@ -4,12 +4,12 @@ import json
 import os
 import subprocess
 import sys
-import time
 import uuid
 from pathlib import Path
 
 import pytest
 from dnslib import DNSRecord
+from polling import until
 
 from pyconsul.testing import run_agent, run_cluster
 from pyconsul_client import ApiError
@@ -62,14 +62,6 @@ def run(agent, *command, token=ROOT, status=0):
     return done.stdout
 
 
-def eventually(get):
-    deadline = time.monotonic() + 60
-    while not (found := get()):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    return found
-
-
 def uses(agent, accessor):
     """Return the number of uses of each proposed rule."""
     try:
@@ -102,7 +94,7 @@ def test_the_tools_keep_working_with_the_advice_and_other_keys_are_refused(
         assert locked == "held\n"
         register = ("services", "register", "-name=web", f"-port={port}")
         run(client, "pyconsul", *register, token=secret)
-        eventually(
+        until(
             lambda: [
                 one
                 for one in client.request("GET", "/v1/catalog/service/web")
@@ -114,7 +106,7 @@ def test_the_tools_keep_working_with_the_advice_and_other_keys_are_refused(
     accessor = f"-accessor-id={token['AccessorID']}"
     run_everything(token["SecretID"], 81)
     # Wait for the agent's report of the requests that it served by itself.
-    eventually(lambda: uses(client, token["AccessorID"])[("service", "web")] > 1)
+    until(lambda: uses(client, token["AccessorID"])[("service", "web")] > 1)
     policy = tmp_path / "web.hcl"
     policy.write_text(run(client, "pyconsul", "acl", "advice", "read", accessor))
     assert "seen by 3 of 3 servers" in policy.read_text()
@@ -157,7 +149,7 @@ def test_requests_that_a_cache_answers_are_counted(cluster, where, path, rule):
     token = new_token(agent)
     for _ in range(40):
         agent.request("GET", f"/v1/{path}", token=token["SecretID"])
-    count = eventually(
+    count = until(
         lambda: (found := uses(agent, token["AccessorID"]).get(rule, 0)) >= 40 and found
     )
     assert count <= 45
@@ -169,15 +161,13 @@ def test_dns_queries_count_for_the_dns_token(client):
     question = DNSRecord.question("db.service.consul")
     for _ in range(40):
         assert DNSRecord.parse(question.send(*client.dns_address, timeout=30)).rr
-    eventually(
-        lambda: uses(client, token["AccessorID"]).get(("service", "db"), 0) >= 40
-    )
+    until(lambda: uses(client, token["AccessorID"]).get(("service", "db"), 0) >= 40)
 
 
 def test_refused_and_anonymous_requests_are_listed_by_node_but_not_advised(client):
     with pytest.raises(ApiError, match="Permission denied"):
         client.request("GET", "/v1/kv/payroll/secret", token="")
-    [row] = eventually(
+    [row] = until(
         lambda: [
             one
             for one in client.request("GET", "/v1/acl/advice")
@@ -199,7 +189,7 @@ def test_the_shadow_policy_logs_new_uses_that_it_would_refuse(cluster):
         leader.request("PUT", "/v1/kv/jobs/x", b"1", token=token["SecretID"])
         leader.request("GET", "/v1/kv/jobs/x", token=token["SecretID"])
     wanted = f'would be refused: accessor={token["AccessorID"]} key:write "jobs/x"'
-    eventually(lambda: wanted in leader.log)
+    until(lambda: wanted in leader.log)
     assert leader.log.count("would be") == 1
 
 
@@ -219,7 +209,7 @@ def test_intentions_are_proposed_from_upstreams_and_connections(client):
     asked = {"Target": "db", "ClientCertURI": uri}
     assert client.request("POST", "/v1/agent/connect/authorize", asked)["Authorized"]
 
-    eventually(lambda: len(client.request("GET", "/v1/connect/intentions/advice")) == 4)
+    until(lambda: len(client.request("GET", "/v1/connect/intentions/advice")) == 4)
     lines = run(client, "pyconsul", "intention", "advice", "-window=24h").splitlines()
     assert [line.split(", last seen")[0] for line in lines] == [
         "pyconsul intention create -allow reports db  # authorized",
@@ -266,7 +256,7 @@ def test_without_acls_tokens_are_listed_by_hash_and_survive_a_restart(tmp_path):
                 row["Node"] for row in rows if row["AccessorID"].startswith("token-")
             ]
 
-        eventually(lambda: tokens() == ["", server.name])
+        until(lambda: tokens() == ["", server.name])
         server.kill()
         server.start()
         assert tokens() == ["", server.name]
@@ -307,4 +297,4 @@ def test_anonymous_queries_that_a_view_answers_are_listed_by_node(client):
             )
         )
 
-    eventually(recorded)
+    until(recorded)

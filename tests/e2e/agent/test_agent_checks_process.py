@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from running_agent import RunningAgent
 
@@ -68,10 +68,7 @@ def test_scripts_that_misbehave_harm_nobody(agents: Agents, tmp_path: Path) -> N
     for name in scripts:
         agent.put(f"/v1/agent/check/deregister/{name}")
     hung = int(pid_file.read_text())
-    deadline = time.monotonic() + 60
-    while state(hung) not in ("", "Z"):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    polling.until(lambda: state(hung) in ("", "Z"))
 
 
 def test_network_checks_see_what_is_there(agents: Agents) -> None:

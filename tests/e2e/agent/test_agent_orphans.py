@@ -8,22 +8,15 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from polling import until
 
 from pyconsul_support.runtime.reaper import OrphanReaper
 
 NAMESPACES = ["unshare", "--user", "--map-root-user", "--pid", "--net", "--fork"]
-
-
-def until(right: Callable[[], bool], what: object) -> None:
-    deadline = time.monotonic() + 60
-    while not right():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 def state(pid: int) -> str:

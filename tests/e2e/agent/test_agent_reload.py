@@ -9,12 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-
-def _wait(right: Callable[[], bool], what: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not right():
-        assert time.monotonic() < deadline, what()
-        time.sleep(0.05)
+from polling import until
 
 
 def _lines(path: Path) -> list[str]:
@@ -85,7 +80,7 @@ def test_a_bad_file_changes_nothing(agents: Callable[..., Any], tmp_path: Path) 
         assert text in agent.output().rpartition("Reload config failed: error=")[2]
     said = agent.output().count("Reload config failed")
     agent.process.send_signal(signal.SIGHUP)
-    _wait(lambda: agent.output().count("Reload config failed") > said, agent.output)
+    until(lambda: agent.output().count("Reload config failed") > said, agent.output)
     assert agent.get("/v1/status/leader")
 
 
@@ -99,17 +94,17 @@ def test_a_watch_fires_on_changed_content_only(
     watch = {"type": "key", "key": "a", "args": ["/bin/sh", str(script)]}
     file.write_text(json.dumps({"watches": [watch]}))
     agent = agents("-dev", f"-config-file={file}")
-    _wait(lambda: len(_lines(seen)) == 1, agent.output)
+    until(lambda: len(_lines(seen)) == 1, agent.output)
     assert _lines(seen)[0].endswith(" null")
     agent.put("/v1/kv/a", b"1")
-    _wait(lambda: len(_lines(seen)) == 2, agent.output)
+    until(lambda: len(_lines(seen)) == 2, agent.output)
     assert json.loads(_lines(seen)[1].split(" ", 1)[1])["Value"] == "MQ=="
     # The same value again, other keys, and a reload are no news.
     agent.put("/v1/kv/a", b"1")
     agent.put("/v1/kv/b", b"1")
     agent.put("/v1/agent/reload")
     agent.put("/v1/kv/a", b"2")
-    _wait(lambda: len(_lines(seen)) >= 3, agent.output)
+    until(lambda: len(_lines(seen)) >= 3, agent.output)
     assert json.loads(_lines(seen)[2].split(" ", 1)[1])["Value"] == "Mg=="
     assert len(_lines(seen)) == 3
     # A watch that is gone from the files fires no more.
@@ -131,10 +126,10 @@ def test_entries_of_files_are_written_where_none_is(
     )
     agent = agents("-dev", f"-config-file={file}")
     path = "/v1/config/service-defaults/web"
-    _wait(lambda: agent.request("GET", path)[0] == 200, agent.output)
+    until(lambda: agent.request("GET", path)[0] == 200, agent.output)
     assert agent.get(path)["Protocol"] == "http"
     path = "/v1/config/service-router/web"
-    _wait(lambda: agent.request("GET", path)[0] == 200, agent.output)
+    until(lambda: agent.request("GET", path)[0] == 200, agent.output)
     match = agent.get(path)["Routes"][0]["Match"]
     assert match["HTTP"]["PathPrefix"] == "/a"
     # What was written by hand stays.
@@ -167,9 +162,9 @@ def test_servers_are_found_by_a_provider(
         "-retry-interval=100ms",
         node="n2",
     )
-    _wait(lambda: "No servers to join" in second.output(), second.output)
+    until(lambda: "No servers to join" in second.output(), second.output)
     servers.write_text(f"127.0.0.1:{first.ports['serf_lan']}\n")
-    _wait(lambda: len(second.get("/v1/agent/members")) == 2, second.output)
+    until(lambda: len(second.get("/v1/agent/members")) == 2, second.output)
 
 
 def test_other_networks_are_kept_out(

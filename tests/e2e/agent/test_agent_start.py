@@ -6,11 +6,11 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from running_agent import free_port
 
@@ -174,10 +174,7 @@ def test_signals_during_a_start(tmp_path: Path, number: int, name: str) -> None:
 
 
 def _until(right: Callable[[], bool], log: Path) -> None:
-    deadline = time.monotonic() + 60
-    while not right():
-        assert time.monotonic() < deadline, log.read_text()
-        time.sleep(0.05)
+    polling.until(right, log.read_text)
 
 
 @pytest.mark.parametrize("rejoin", [True, False])
@@ -205,7 +202,7 @@ def test_who_left_rejoins_only_if_told_to(
     second.put("/v1/agent/leave")
     assert second.process.wait(60) == 0
     second.start()
-    deadline = time.monotonic() + (10 if rejoin else 0.5)
-    while alive() != 2 and time.monotonic() < deadline:
-        time.sleep(0.05)
+    for _ in polling.attempts(10 if rejoin else 0.5, 0.05):
+        if alive() == 2:
+            break
     assert alive() == (2 if rejoin else 1)

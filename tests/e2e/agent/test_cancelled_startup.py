@@ -11,6 +11,7 @@ import socket
 import time
 from pathlib import Path
 
+import polling
 import pytest
 import uvloop
 from dnslib import DNSRecord
@@ -34,10 +35,7 @@ def descriptors():
 async def no_leaks():
     before = descriptors()
     yield
-    deadline = time.monotonic() + 5
-    while descriptors() - before:
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.005)
+    await polling.until_async(lambda: not descriptors() - before, 5, pause=0.005)
 
 
 async def iterations(count):

@@ -6,9 +6,9 @@ import http.client
 import json
 import signal
 import tarfile
-import time
 from pathlib import Path
 
+import polling
 import pytest
 
 ARCHIVES = Path(__file__).parents[2] / "data" / "upgrade"
@@ -33,10 +33,7 @@ def ids(agent, node):
 
 
 def wait_for_log(agent, text):
-    deadline = time.monotonic() + 30
-    while text not in agent.output():
-        assert time.monotonic() < deadline, agent.output()
-        time.sleep(0.05)
+    polling.until(lambda: text in agent.output(), lambda: agent.output(), 30)
 
 
 def save_snapshot(agent):
@@ -113,11 +110,12 @@ def test_records_dropped_by_a_restore_can_be_written_again(
 
     # The copies are written after the warnings.
     expected = new.output().count("saving a copy in")
-    deadline = time.monotonic() + 30
-    while len(copies := list(data.glob("dropped/*.json"))) < expected:
-        assert time.monotonic() < deadline, copies
-        time.sleep(0.02)
-    for path in copies:
+
+    def copies():
+        return list(data.glob("dropped/*.json"))
+
+    polling.until(lambda: len(copies()) >= expected, copies, 30)
+    for path in copies():
         text = path.read_text().replace("Shop-B", "saved").replace("Twin", "saved")
         is_entry = "Kind" in json.loads(text)
         new.put("/v1/config" if is_entry else "/v1/catalog/register", text.encode())

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import tarfile
-import time
 from collections.abc import Callable
 from hashlib import sha256
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from running_agent import RunningAgent
 from scale import sampled
@@ -113,12 +113,10 @@ def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -
     said = json.loads((stored / "said.json").read_text())
     server = start_server(stored, agents)
     assert (stored / "data/node-id").read_text() in str(server.get("/v1/agent/self"))
-    deadline = time.monotonic() + 30  # the agent tells the catalog of its services
-    while True:
+    for _ in polling.attempts(30, 0.1):  # The agent syncs its services to the catalog.
         found = {path: lasting(server.get(path)) for path in said}
-        if found == lasting(said) or time.monotonic() > deadline:
+        if found == lasting(said):
             break
-        time.sleep(0.1)
     for path, answer in found.items():
         assert answer == lasting(said[path]), path
 

@@ -11,6 +11,7 @@ import sys
 import time
 from datetime import datetime
 
+import polling
 import pytest
 
 from pyconsul.testing import KINDS, Agent, Cluster, run_agent, run_cluster
@@ -24,15 +25,12 @@ KEEP_SERVERS = {"autopilot": {"cleanup_dead_servers": False}}
 
 def put(cluster: Cluster, key: str, value: bytes) -> None:
     """Write through the leader, which a loaded machine can replace at any time."""
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            cluster.leader.request("PUT", f"/v1/kv/{key}", value)
-        except ApiError:
-            if time.monotonic() > deadline:
-                raise
-        else:
-            return
+
+    def write():
+        cluster.leader.request("PUT", f"/v1/kv/{key}", value)
+        return True
+
+    polling.until(write, f"writing {key}", ignored=ApiError)
 
 
 def sees(agent: Agent, other: Agent, *, alive: bool) -> None:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Cluster, Node, running
 
@@ -64,13 +65,11 @@ def table(rows: list[list[str]]) -> str:
 
 def eventually(node: Node, words: list[str], text: str, seconds: float = 30) -> str:
     """Repeat a command until its output has ``text``; return the output."""
-    deadline = time.monotonic() + seconds
-    while True:
+    for _ in polling.attempts(seconds, 0.2):
         _, out, err = cli(node, *words)
         if text in out:
             return out
-        assert time.monotonic() < deadline, (words, text, out, err)
-        time.sleep(0.2)
+    raise AssertionError((words, text, out, err))
 
 
 def follower(cluster: Cluster) -> Node:
@@ -157,12 +156,12 @@ def test_info(cluster: Cluster) -> None:
 
 def make_events(node: Node, logs: list[Path]) -> None:
     """Register something and take it back until each of ``logs`` tells of it."""
-    deadline = time.monotonic() + 60
-    while not all("watched" in log.read_text() for log in logs):
-        assert time.monotonic() < deadline, [log.read_text() for log in logs]
+    for _ in polling.attempts(60, 0.1):
+        if all("watched" in log.read_text() for log in logs):
+            return
         node.put("/v1/agent/service/register", {"Name": "watched", "Port": 1})
         node.put("/v1/agent/service/deregister/watched")
-        time.sleep(0.1)
+    raise AssertionError([log.read_text() for log in logs])
 
 
 @pytest.mark.parametrize("kind", ["server", "client"])
@@ -402,22 +401,21 @@ def test_a_monitor_tells_that_its_agent_has_ended(
 def test_force_leave(cluster: Cluster) -> None:
     node, gone = cluster.servers[0], cluster.clients[1]
     gone.kill()
-    deadline = time.monotonic() + 40
-    while status_of(node, gone.name) != "failed":
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
+    polling.until(lambda: status_of(node, gone.name) == "failed", seconds=40, pause=0.2)
     assert cli(node, "force-leave", gone.name) == (0, "", "")
-    deadline = time.monotonic() + 20
     # Who has not heard of it would prune with an older clock, and be ignored.
     others = [*cluster.servers, cluster.clients[0]]
-    while any(status_of(one, gone.name) != "left" for one in others):
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
+    polling.until(
+        lambda: not any(status_of(one, gone.name) != "left" for one in others),
+        seconds=20,
+        pause=0.2,
+    )
     assert cli(cluster.clients[0], "force-leave", "-prune", gone.name) == (0, "", "")
-    deadline = time.monotonic() + 20
-    while any(status_of(one, gone.name) for one in cluster.servers):
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
+    polling.until(
+        lambda: not any(status_of(one, gone.name) for one in cluster.servers),
+        seconds=20,
+        pause=0.2,
+    )
     node.eventually(
         "/v1/catalog/nodes", lambda found: gone.name not in {n["Node"] for n in found}
     )

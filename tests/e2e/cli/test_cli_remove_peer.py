@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 
+import polling
 import pytest
 
 from pyconsul.testing import Cluster, run_cluster
@@ -45,10 +45,11 @@ def test_servers_that_are_gone_are_removed(cluster: Cluster) -> None:
     assert set(rows) == {server.name for server in cluster.servers}
     for server in gone:
         server.kill()
-    deadline = time.monotonic() + 60
-    while cli(env, "members", "-status=failed")[1].count("\n") < 3:
-        assert time.monotonic() < deadline, cli(env, "members")
-        time.sleep(0.2)
+    polling.until(
+        lambda: cli(env, "members", "-status=failed")[1].count("\n") >= 3,
+        lambda: cli(env, "members"),
+        pause=0.2,
+    )
     first, second = (rows[server.name] for server in gone)
     by_id, by_address = f"-id={first[1]}", f"-address={second[2]}"
     assert cli(env, *raft, "remove-peer", by_id) == (

@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import anyio
+import polling
 import pytest
 from client_agents import new_token, until
 from scale import scaled
@@ -48,8 +49,11 @@ async def test_one_client_keeps_many_locks_and_serves_as_many_waiters(client):
     async with anyio.create_task_group() as group:
         for number in range(COUNT):
             group.start_soon(hold, number)
-        while len((await client.kv.keys("shards/")).value) < COUNT:  # noqa: ASYNC110
-            await anyio.sleep(0.2)
+
+        async def are_all_held():
+            return len((await client.kv.keys("shards/")).value) >= COUNT
+
+        await polling.until_async(are_all_held, pause=0.2)
         for number in range(COUNT):
             group.start_soon(wait, number)
         await until(lambda: len(kept) == COUNT)

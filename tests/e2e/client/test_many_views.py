@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
 import anyio
+import polling
 import pytest
 
 from pyconsul.testing import Agent, run_agent
@@ -19,10 +21,7 @@ SETTINGS = {"limits": {"http_max_conns_per_client": LIMIT}}
 RULES = Rules(poll_interval=3600.0, overflow_interval=3600.0)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    with anyio.fail_after(120):
-        while not condition():  # noqa: ASYNC110 - views say nothing of SAME answers
-            await anyio.sleep(0.01)
+until = partial(polling.until_async, seconds=120, pause=0.01)
 
 
 def followed(

@@ -8,8 +8,10 @@ import subprocess
 import sys
 import time
 import uuid
+from functools import partial
 from pathlib import Path
 
+import polling
 import pytest
 from running_agent import RunningAgent, free_port
 from scale import scaled
@@ -31,17 +33,10 @@ ACL = f"""acl {{
 }}"""
 
 
-def until(condition):
-    # In Consul, a policy change does not end a blocking query, which lasts a minute.
-    deadline = time.monotonic() + 100
-    while True:
-        try:
-            assert condition()
-            return
-        except (AssertionError, ClientError, OSError):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.05)
+# In Consul, a policy change does not end a blocking query, which lasts a minute.
+until = partial(
+    polling.until, seconds=100, ignored=(AssertionError, ClientError, OSError)
+)
 
 
 class Consul(RunningAgent):

@@ -6,7 +6,9 @@ import contextlib
 import random
 import time
 from collections.abc import Generator
+from functools import partial
 
+import polling
 from cluster import Cluster, Node
 from linearizability import check
 from polling import until
@@ -69,17 +71,17 @@ class Load:
 
     def resumes(self, nodes: list[Node], seconds: float) -> float:
         """Wait until each of ``nodes`` takes a write; return how long it took."""
+
+        def accepts_write(node: Node) -> bool:
+            path = f"/v1/kv/probe/{node.name}"
+            return node.request("PUT", path, b"x", timeout=5)[0] == 200
+
         begun = time.monotonic()
         for node in nodes:
-            while True:
-                with contextlib.suppress(Exception):
-                    status, _, _ = node.request(
-                        "PUT", f"/v1/kv/probe/{node.name}", b"x", timeout=5
-                    )
-                    if status == 200:
-                        break
-                assert time.monotonic() - begun < seconds, f"{node.name} is stuck"
-                time.sleep(0.02)
+            left = seconds - (time.monotonic() - begun)
+            polling.until(
+                partial(accepts_write, node), f"{node.name} is stuck", left, Exception
+            )
         return time.monotonic() - begun
 
     def judge(self, minimum: int) -> None:

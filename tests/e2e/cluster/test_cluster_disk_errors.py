@@ -6,9 +6,9 @@ import contextlib
 import resource
 import shutil
 import sys
-import time
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Cluster
 
@@ -39,10 +39,7 @@ def test_a_lack_of_descriptors_is_temporary_and_a_disk_error_is_fatal(
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
             assert "Too many open files" in first_error()
             resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
-            deadline = time.monotonic() + 60
-            while put() != "true":
-                assert time.monotonic() < deadline, server.tail()
-                time.sleep(0.05)
+            polling.until(lambda: put() == "true", lambda: server.tail())
 
             (log,) = tmp_path.glob("**/raft/log")
             shutil.rmtree(log)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+import polling
 import pytest
 from cluster import Cluster, Node, running
 
@@ -160,19 +161,18 @@ def test_an_interrupt_ends_everything(cluster: Cluster, tmp_path: Path) -> None:
             acks += line.endswith("acknowledged\n")
             if acks == len(NAMES):
                 break
-        deadline = time.monotonic() + 20
-        while len(list(tmp_path.iterdir())) < len(NAMES):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        polling.until(lambda: len(list(tmp_path.iterdir())) >= len(NAMES), seconds=20)
         process.send_signal(signal.SIGINT)
         process.stdout.read()
     assert process.returncode == 1
     nothing_is_left(cluster)
     pids = [int(path.name) for path in tmp_path.iterdir()]
-    deadline = time.monotonic() + 20
-    while any(Path(f"/proc/{pid}").exists() for pid in pids):
-        assert time.monotonic() < deadline, "commands go on though nobody listens"
-        time.sleep(0.1)
+    polling.until(
+        lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids),
+        "commands go on though nobody listens",
+        20,
+        pause=0.1,
+    )
     nothing_is_left(cluster)
 
 
@@ -184,10 +184,11 @@ def test_a_flood_ends_when_nobody_reads_it(cluster: Cluster) -> None:
         process.stdout.close()
         process.wait(30)
     nothing_is_left(cluster)
-    deadline = time.monotonic() + 20
-    while Path(f"/proc/{pid}").exists():
-        assert time.monotonic() < deadline, "it goes on though nobody listens"
-        time.sleep(0.05)
+    polling.until(
+        lambda: not Path(f"/proc/{pid}").exists(),
+        "it goes on though nobody listens",
+        20,
+    )
 
 
 def test_a_leader_that_dies_costs_nothing(cluster: Cluster) -> None:

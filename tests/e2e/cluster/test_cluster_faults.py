@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from cluster import Namespaces, running
 from cluster_load import STAY, under_load
@@ -195,9 +196,11 @@ def test_sessions_outlive_a_leader_change_and_then_end(tmp_path: Path) -> None:
                 new.put(f"/v1/session/renew/{kept}")
             assert new.get(f"/v1/session/info/{left}")
             time.sleep(0.5)
-        while new.get(f"/v1/session/info/{left}"):
+        for _ in polling.attempts(30 - (time.monotonic() - begun), 0.5):
+            if not new.get(f"/v1/session/info/{left}"):
+                break
             new.put(f"/v1/session/renew/{kept}")
-            assert time.monotonic() - begun < 30
-            time.sleep(0.5)
+        else:
+            raise AssertionError("the session that is not renewed does not expire")
         assert new.get(f"/v1/session/info/{kept}")
         assert "Session" not in new.get("/v1/kv/held")[0]

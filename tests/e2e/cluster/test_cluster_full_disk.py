@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import signal
-import time
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Cluster, Node
 from full_disk import TinyDisk, TinyDisks
@@ -57,10 +57,10 @@ class Writer:
 
     def until_accepted(self, node: Node, seconds: float = 100.0) -> None:
         """Write until it works again."""
-        end = time.monotonic() + seconds
-        while (answer := self.write(node))[0] != 200:
-            assert time.monotonic() < end, (answer, node.tail())
-            time.sleep(0.05)
+        for _ in polling.attempts(seconds, 0.05):
+            if (answer := self.write(node))[0] == 200:
+                return
+        raise AssertionError((answer, node.tail()))
 
     def check(self, node: Node, query: str = "") -> None:
         """Every acknowledged value is there."""

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
+import polling
 import pytest
 from cluster import Cluster, Node, running
 
@@ -63,10 +64,11 @@ def kernel_lock(path: Path) -> Iterator[None]:
 
 
 def until(path: Path, text: str, seconds: float = 90.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not path.exists() or text not in path.read_text():
-        assert time.monotonic() < deadline, (path, text)
-        time.sleep(0.05)
+    polling.until(
+        lambda: path.exists() and text in path.read_text(),
+        lambda: (path, text),
+        seconds,
+    )
 
 
 def test_one_holder_through_leader_kills(cluster: Cluster, tmp_path: Path) -> None:
@@ -198,8 +200,7 @@ def test_holders_that_sleep(cluster: Cluster, tmp_path: Path) -> None:
 
 def guard_of(keeper: int) -> int:
     """Return the process id of the guard that a keeper started."""
-    deadline = time.monotonic() + 60
-    while time.monotonic() < deadline:
+    for _ in polling.attempts(60, 0.05):
         for path in Path("/proc").glob("[0-9]*/stat"):
             try:
                 told = path.read_text().rpartition(")")[2].split()
@@ -208,7 +209,6 @@ def guard_of(keeper: int) -> int:
                 continue
             if int(told[1]) == keeper and b"watchdog.py" in line:
                 return int(path.parent.name)
-        time.sleep(0.05)
     raise AssertionError("the keeper has no guard")
 
 
@@ -270,11 +270,11 @@ def test_the_keeper_killed_takes_its_child_along(
     guard_of(keeper.pid)  # begins after the child
     keeper.kill()
     keeper.wait()
-    deadline = time.monotonic() + 60
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It was reaped.
-        while "zombie" not in (child / "status").read_text():
-            assert time.monotonic() < deadline, "the child outlives the lock"
-            time.sleep(0.05)
+        polling.until(
+            lambda: "zombie" in (child / "status").read_text(),
+            "the child outlives the lock",
+        )
     assert keeper.stdout is not None
     keeper.stdout.close()
 

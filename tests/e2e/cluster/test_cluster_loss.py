@@ -6,9 +6,9 @@ is gone. Answers come back whole, so that each side sees another network.
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Namespaces, running
 from cluster_load import STAY, under_load
@@ -32,13 +32,11 @@ pytestmark = [
 
 def wait_for_traffic(link: LossyLink, seconds: float = 150) -> dict[str, list[int]]:
     """Wait until enough has crossed; return the counts."""
-    deadline = time.monotonic() + seconds
-    while True:
+    for _ in polling.attempts(seconds, 0.1):
         counts = link.counts()
         if all(counts[kind][0] >= least for kind, least in PACKETS.items()):
             return counts
-        assert time.monotonic() < deadline, f"only {counts} crossed the link"
-        time.sleep(0.1)
+    raise AssertionError(f"only {counts} crossed the link")
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import shutil
-import time
 from pathlib import Path
 from typing import Any
 
+import polling
 from cluster import Cluster, Node, running
 
 
@@ -17,10 +17,11 @@ def alive(node: Node) -> set[str]:
 
 
 def wait_for_log(node: Node, text: str, seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
-    while text not in node.log.read_text(errors="replace"):
-        assert time.monotonic() < deadline, (text, node.tail())
-        time.sleep(0.05)
+    polling.until(
+        lambda: text in node.log.read_text(errors="replace"),
+        lambda: (text, node.tail()),
+        seconds,
+    )
 
 
 def refuse_a_copied_id(cluster: Cluster) -> None:

@@ -1,8 +1,8 @@
 """Locality and named ports through a client agent, with ACLs and TLS."""
 
 import json
-import time
 
+import polling
 import pytest
 from certificates import server_files
 from dnslib import RCODE, DNSRecord
@@ -57,10 +57,7 @@ def test_dns_selects_a_port_by_name(client):
         answer = DNSRecord.parse(query.send(*client.dns_address, timeout=30))
         return [one.rdata.port for one in answer.rr] or RCODE[answer.header.rcode]
 
-    deadline = time.monotonic() + 60
-    while ports("") != [80]:
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    polling.until(lambda: ports("") == [80])
     assert ports("admin.port.") == ports("admin.port.dc1.") == [81]
     assert ports("http.port.") == [80]
     assert ports("other.port.") == "NXDOMAIN"

@@ -16,8 +16,10 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Loopback
 from dnslib import RCODE, DNSRecord
@@ -58,14 +60,9 @@ service {
 """
 
 
-def wait_for(condition, seconds=90):
-    deadline = time.monotonic() + seconds
-    while True:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            if result := condition():
-                return result
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+wait_for = partial(
+    polling.until, seconds=90, ignored=(OSError, http.client.HTTPException)
+)
 
 
 class SecuredCluster:

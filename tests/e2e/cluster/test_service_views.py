@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import http.client
 import json
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+import polling
 import pytest
 from certificates import server_files
 from dnslib import DNSRecord
@@ -46,11 +46,10 @@ def get(agent, path, token=ROOT, **headers):
 
 
 def until(read, condition):
-    deadline = time.monotonic() + 60
-    while not condition(found := read()):
-        assert time.monotonic() < deadline, found
-        time.sleep(0.02)
-    return found
+    for _ in polling.attempts(60):
+        if condition(found := read()):
+            return found
+    raise AssertionError(found)
 
 
 def streamed(agent, path, token=ROOT):

@@ -9,11 +9,11 @@ import contextlib
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from cluster import Cluster, Node, running
 
@@ -104,10 +104,11 @@ def begin(tmp_path: Path) -> Iterator[Callable[..., Path]]:
 
 def until_in(text: str, path: Path) -> None:
     """Wait until a file has a text."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not path.exists() or text not in path.read_text():
-        assert time.monotonic() < deadline, path.exists() and path.read_text()
-        time.sleep(0.02)
+    polling.until(
+        lambda: path.exists() and text in path.read_text(),
+        lambda: path.exists() and path.read_text(),
+        DEADLINE_S,
+    )
 
 
 def test_keys_are_copied_in_both_directions(

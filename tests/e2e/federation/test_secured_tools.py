@@ -11,9 +11,10 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
+from functools import partial
 from pathlib import Path
 
+import polling
 import pytest
 from cluster import Loopback
 from manual_policies import policies
@@ -30,17 +31,9 @@ UNKNOWN_TOKEN = "11111111-2222-3333-4444-555555555555"
 pytestmark = pytest.mark.timeout(300)
 
 
-def until(condition):
-    deadline = time.monotonic() + DEADLINE_S
-    while True:
-        try:
-            found = condition()
-            assert found
-            return found
-        except (AssertionError, ClientError, OSError):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.05)
+until = partial(
+    polling.until, seconds=DEADLINE_S, ignored=(AssertionError, ClientError, OSError)
+)
 
 
 class Secured:

@@ -11,6 +11,7 @@ import contextlib
 import json
 import time
 
+import polling
 import pytest
 from mesh_proxies.real_envoy import (
     ENVOY,
@@ -113,13 +114,11 @@ class Datacenter:
         self._envoy(self._stack, f"-sidecar-for={name}")
 
     def wait(self, path, is_right=bool):
-        deadline = time.monotonic() + 90
-        while True:
+        for _ in polling.attempts(90, 0.1):
             status, body = self.agent.request("GET", path)
             if status == 200 and is_right(body):
                 return body
-            assert time.monotonic() < deadline, (self.name, path, status, body)
-            time.sleep(0.1)
+        raise AssertionError((self.name, path, status, body))
 
     def findings(self):
         output = self.agent.run("doctor").stdout
@@ -193,10 +192,12 @@ def test_federation(agents, tmp_path, primary_kind, secondary_kind):
         wait_for_response(port, "/", "db", "dc2 db /")
         for side, kind in ((one, primary_kind), (two, secondary_kind)):
             # A datacenter publishes its gateways at most every 5 seconds.
-            deadline = time.monotonic() + 60
-            while kind is RunningAgent and "mesh gateway" in (found := side.findings()):
-                assert time.monotonic() < deadline, found
-                time.sleep(0.5)
+            if kind is RunningAgent:
+                polling.until(
+                    lambda side=side: "mesh gateway" not in side.findings(),
+                    side.findings,
+                    pause=0.5,
+                )
 
         if primary_kind is secondary_kind:
             replace_all_gateways(one, two)

@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
 
+import polling
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
@@ -80,8 +81,7 @@ def is_transient(error: Exception) -> bool:
 
 def eventually(attempt):
     """Return the first true result, and retry while the cluster is unavailable."""
-    deadline, last = time.monotonic() + PATIENCE_S, None
-    while time.monotonic() < deadline:
+    for _ in polling.attempts(PATIENCE_S, 0.03):
         try:
             if last := attempt():
                 return last
@@ -89,7 +89,6 @@ def eventually(attempt):
             if not is_transient(error):
                 raise
             last = error
-        time.sleep(0.03)
     raise AssertionError(f"still {last!r} after {PATIENCE_S} s")
 
 

@@ -4,8 +4,10 @@ import asyncio
 import ssl
 from collections import Counter
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
+import polling
 import public_grpc as api
 from agentless_cluster import GRPC_PORT, agentless_cluster
 from mesh_proxies.light_dataplane import LightDataplane
@@ -15,10 +17,7 @@ PROXIES, SHARE = 6, 3
 RESOURCE_EXHAUSTED = 8
 
 
-async def until(condition):
-    async with asyncio.timeout(api.TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+until = partial(polling.until_async, seconds=api.TIMEOUT_S, pause=0.05)
 
 
 def addresses_in(message):

@@ -8,10 +8,11 @@ import json
 import socket
 import subprocess
 import sys
-import time
 import urllib.request
+from functools import partial
 from pathlib import Path
 
+import polling
 import pytest
 from running_agent import RunningAgent, free_port
 
@@ -47,12 +48,7 @@ def ask(port):
         return urllib.request.urlopen(url, timeout=5).read()
 
 
-def until(right, seconds=30.0):
-    deadline = time.monotonic() + seconds
-    while not (found := right()):
-        assert time.monotonic() < deadline, "not in time"
-        time.sleep(0.05)
-    return found
+until = partial(polling.until, seconds=30)
 
 
 def test_an_intention_ends_what_is_open_and_refuses_what_is_new(agent, tmp_path):
@@ -118,7 +114,7 @@ def test_a_failing_watch_is_in_the_metrics_until_it_recovers(agent, tmp_path):
         url = f"http://127.0.0.1:{agent.ports['http']}/v1/agent/service/register"
         body = json.dumps(service).encode()
         urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
-        until(lambda: 'failures{operation="watch"} 0\n' in metrics(), 90)
+        until(lambda: 'failures{operation="watch"} 0\n' in metrics(), seconds=90)
 
 
 def test_a_proxy_told_by_flags_registers_itself(agent, tmp_path):

@@ -12,6 +12,7 @@ import socket
 import ssl
 import time
 
+import polling
 import pytest
 from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, fetch, wait_for_response
@@ -64,10 +65,10 @@ def expect(ports, cluster, *, allowed):
 
 
 def wait_for_denial(port):
-    deadline = time.monotonic() + 60
-    while fetch(port, "/") not in ("ConnectionResetError", "RemoteDisconnected"):
-        assert time.monotonic() < deadline, "the TCP connection is still allowed"
-        time.sleep(0.05)
+    polling.until(
+        lambda: fetch(port, "/") in ("ConnectionResetError", "RemoteDisconnected"),
+        "the TCP connection is still allowed",
+    )
 
 
 def consul(*clusters):

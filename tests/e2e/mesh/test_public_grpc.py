@@ -6,9 +6,11 @@ import json
 import re
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
 import dnslib
+import polling
 import public_grpc as api
 import pytest
 from cryptography import x509
@@ -79,10 +81,7 @@ def server():
             yield running
 
 
-async def until(condition):
-    async with asyncio.timeout(api.TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+until = partial(polling.until_async, seconds=api.TIMEOUT_S, pause=0.01)
 
 
 def health(envoy):

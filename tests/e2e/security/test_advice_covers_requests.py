@@ -1,8 +1,8 @@
 """The advice from any one request is enough to make that request again."""
 
-import time
 from contextlib import ExitStack, closing
 
+import polling
 from permission_agent import ROOT, Variables, seeded_agent, unique_name
 from test_declared_permissions import Http, Rpc
 
@@ -54,10 +54,8 @@ def wait_for_reports(seeded):
     """Wait until the agent has reported the uses of its own API."""
     token = new_manager(seeded)
     seeded.http("GET", "/v1/agent/self", None, token["SecretID"])
-    path, deadline = f"/v1/acl/advice/{token['AccessorID']}", time.monotonic() + 60
-    while not seeded.http("GET", path, None, ROOT).succeeded:
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    path = f"/v1/acl/advice/{token['AccessorID']}"
+    polling.until(lambda: seeded.http("GET", path, None, ROOT).succeeded, pause=0.1)
 
 
 def problems(interface, case, token, request, body, shows):

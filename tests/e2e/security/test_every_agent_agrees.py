@@ -11,13 +11,13 @@ import itertools
 import json
 import re
 import ssl
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from fnmatch import fnmatchcase
 from http.client import HTTPSConnection
 from typing import NamedTuple
 
+import polling
 import pytest
 from certificates import server_files
 from permission_agent import GOSSIP_KEY, ROOT, SeededAgent, Variables
@@ -218,17 +218,15 @@ def difference(world, agents, path):
 def assert_same(world, all_paths):
     """Fail for the differences that outlast replication and the pages' refresh."""
     found = {path: "" for path in all_paths if not matches(path, DIFFERENT)}
-    deadline = time.monotonic() + WAIT_S
-    for attempt in itertools.count():
+    # One comparison can take longer than WAIT_S, so three are not timed.
+    for _ in itertools.chain(range(3), polling.attempts(WAIT_S, 0.3)):
         agents = {kind: world.cluster.agent(kind) for kind in KINDS}
         found = {
             path: text for path in found if (text := difference(world, agents, path))
         }
         if not found:
             return
-        if attempt >= 3 and time.monotonic() > deadline:
-            pytest.fail("\n".join(found.values()), pytrace=False)
-        time.sleep(0.3)
+    pytest.fail("\n".join(found.values()), pytrace=False)
 
 
 def test_read_routes(world):

@@ -9,8 +9,10 @@ import socket
 import ssl
 import tracemalloc
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from types import SimpleNamespace
 
+import polling
 import pytest
 from mesh_proxies.light_envoy import PATH as XDS
 from mesh_proxies.light_envoy import TYPES, LightEnvoy, discovery
@@ -180,10 +182,7 @@ def one_long_call(path, token):
     return [call(path, token, 0, first_message(path, token, 0) + b"".join(more))]
 
 
-async def until(condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+until = partial(polling.until_async, seconds=TIMEOUT_S, pause=0.005)
 
 
 async def start_envoy(server, proxy, kind=LightEnvoy, **options):

@@ -9,8 +9,10 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from functools import partial
 
 import httpx
+import polling
 import pytest
 from dnslib import DNSRecord
 
@@ -78,11 +80,7 @@ def dig(agent):
     return str(DNSRecord.parse(question.send(*agent.dns_address, timeout=30)))
 
 
-def until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+until = partial(polling.until, seconds=30)
 
 
 @pytest.mark.parametrize("change", ["delete", "narrow"])

@@ -20,6 +20,7 @@ from http.client import HTTPException
 from pathlib import Path
 from types import ModuleType
 
+import polling
 import pytest
 
 DEMO = Path(__file__).parents[3] / "demo" / "run.py"
@@ -71,10 +72,12 @@ class Traffic(threading.Thread):
         return [answer for sent, answer in self.answers if sent > moment]
 
     def wait_for(self, count: int, moment: float) -> list[str]:
-        deadline = time.monotonic() + 20
-        while len(self.since(moment)) < count:
-            assert time.monotonic() < deadline, "the traffic has stopped"
-            self._end.wait(0.01)
+        polling.until(
+            lambda: len(self.since(moment)) >= count,
+            "the traffic has stopped",
+            20,
+            pause=0.01,
+        )
         return self.since(moment)
 
 

@@ -8,12 +8,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import polling
 import pytest
 from running_agent import RunningAgent, free_port
 
@@ -22,15 +22,8 @@ NGINX = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 
 
 def until(what: str, right: Callable[[], object], seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if right():
-                return
-        except OSError:
-            pass  # A file or a server that is not there yet.
-        assert time.monotonic() < deadline, what
-        time.sleep(0.02)
+    # An OSError means that a file or a server is not there yet.
+    polling.until(right, what, seconds, OSError)
 
 
 class Template:

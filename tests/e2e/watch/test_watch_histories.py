@@ -2,9 +2,9 @@
 
 import base64
 import json
-import time
 from itertools import zip_longest
 
+import polling
 import pytest
 from differential.watches import RECORDINGS, WatchedCluster, generate
 from running_agent import RunningAgent
@@ -66,13 +66,11 @@ def test_a_history_causes_the_same_calls_as_in_consul(file, tmp_path):
                 earlier += [c for c in calls if not is_omitted(step, watch, c, earlier)]
             cluster.apply(step)
             # A surplus call that arrives late fails the comparison of a later step.
-            deadline = time.monotonic() + 90
-            while time.monotonic() < deadline:
+            for _ in polling.attempts(90, 0.05):
                 for watch, calls in cluster.take_calls().items():
                     actual.setdefault(watch, []).extend(calls)
                 if all(len(actual.get(w, ())) >= len(expected[w]) for w in expected):
                     break
-                time.sleep(0.05)
             for watch in expected | actual:
                 pairs = zip_longest(actual.get(watch, ()), expected.get(watch, ()))
                 for ours, recorded in pairs:

@@ -10,9 +10,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+import polling
 import pytest
 from recorded_cases import run_recorded
 
@@ -24,13 +26,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 pytestmark = pytest.mark.grants("key:read", "event:read")
 
 
-def until(holds: Callable[[], Any], why: Callable[[], object] = str) -> Any:
-    """Wait until something is true; return it."""
-    end = time.monotonic() + DEADLINE_S
-    while not (found := holds()):
-        assert time.monotonic() < end, why()
-        time.sleep(0.05)
-    return found
+until = partial(polling.until, seconds=DEADLINE_S)
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import idle_time
+import polling
 import pytest
 from system_features import is_gone
 
@@ -33,12 +34,8 @@ def ignore(status: str, output: str) -> None:
     """Take a result nobody looks at."""
 
 
-async def eventually_gone(pid: int) -> bool:
-    for _ in range(6000):
-        if is_gone(pid):
-            return True
-        await asyncio.sleep(0.01)
-    return False
+async def until_gone(pid: int) -> None:
+    await polling.until_async(lambda: is_gone(pid), 60, pause=0.01)
 
 
 def test_what_a_script_leaves_behind_is_killed(tmp_path: Path) -> None:
@@ -47,7 +44,7 @@ def test_what_a_script_leaves_behind_is_killed(tmp_path: Path) -> None:
 
     async def run() -> tuple[str, str]:
         result = await ScriptProbe([path], 20, 100).run()
-        assert await eventually_gone(int(pid_file.read_text()))
+        await until_gone(int(pid_file.read_text()))
         return result
 
     assert asyncio.run(run()) == ("passing", "done\n")
@@ -61,7 +58,7 @@ def test_a_timeout_kills_the_whole_group_and_shows_the_output(tmp_path: Path) ->
         with pytest.raises(CommandTimeoutError) as raised:
             await ScriptProbe([path], 0.1, 100).run()
         assert str(raised.value) == "Timed out (100ms) running check\n\nhi\n"
-        assert await eventually_gone(int(pid_file.read_text()))
+        await until_gone(int(pid_file.read_text()))
 
     idle_time.run(run(), start_when=ready.exists)
 
@@ -76,12 +73,11 @@ def test_stopping_a_check_kills_its_script(tmp_path: Path) -> None:
             "s", probe, 0.001, Thresholds(), ignore, ProbeLimiter(), Random(1)
         )
         runner.start()
-        for _ in range(6000):
-            if pid_file.exists() and pid_file.read_text().strip():
-                break
-            await asyncio.sleep(0.01)
+        await polling.until_async(
+            lambda: pid_file.exists() and pid_file.read_text().strip(), 60, pause=0.01
+        )
         runner.stop()
-        assert await eventually_gone(int(pid_file.read_text()))
+        await until_gone(int(pid_file.read_text()))
 
     asyncio.run(run())
 

@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from certificates import server_files
 from mesh_proxies.envoy_validation import inlined
@@ -120,9 +121,10 @@ def steered(
         _, envoy = await loop.create_connection(
             lambda: LightEnvoy(proxy, **how), "127.0.0.1", port, ssl=tls
         )
-        deadline = loop.time() + PATIENCE_S
-        while not (found := until(envoy)) and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+        try:
+            found = await polling.until_async(lambda: until(envoy), PATIENCE_S, 0.02)
+        except TimeoutError:
+            found = until(envoy)
         envoy.close()
         await asyncio.sleep(0)  # it closes then
         return found

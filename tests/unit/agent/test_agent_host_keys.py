@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
+import polling
 import psutil
 import pytest
 from system_features import needs_proc
@@ -42,9 +43,7 @@ def test_the_file_is_written_while_the_server_runs(tmp_path: Path) -> None:
     async def run() -> None:
         age = RejoinAge(server(tmp_path), lambda: 7.0)
         task = asyncio.create_task(age.run())
-        async with asyncio.timeout(30):
-            while not (tmp_path / FILE).exists():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await polling.until_async(lambda: (tmp_path / FILE).exists(), 30, pause=0.01)
         task.cancel()
 
     asyncio.run(run())

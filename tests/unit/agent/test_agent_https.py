@@ -6,12 +6,12 @@ import contextlib
 import http.client
 import shutil
 import ssl
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from certificates import server_files
+from polling import until
 from running_agent import free_port
 
 from pyconsul.net.tls import TlsFiles
@@ -69,18 +69,11 @@ def test_new_certificates_end_no_connection(tmp_path: Path) -> None:
         before = serial(port, context)
         shutil.copy(second.cert_file, first.cert_file)
         refuses_the_pair(agent)
-        waits_for(lambda: "keeping the current ones" in agent.log)
+        until(lambda: "keeping the current ones" in agent.log)
         assert serial(port, context) == before
         shutil.copy(second.key_file, first.key_file)
-        waits_for(lambda: serial(port, context) != before)
+        until(lambda: serial(port, context) != before)
         ask(old)
-
-
-def waits_for(wanted: Callable[[], bool]) -> None:
-    until = time.monotonic() + 60
-    while not wanted():
-        assert time.monotonic() < until
-        time.sleep(0.1)
 
 
 def refuses_the_pair(agent: Agent) -> None:
@@ -98,10 +91,10 @@ def test_who_may_come_in(tmp_path: Path) -> None:
         context = trusting(files)
         with pytest.raises(OSError, match=r"(?i)certificate.required|reset|closed"):
             serial(port, context)
-        waits_for(lambda: "rejected: it presented no certificate" in agent.log)
+        until(lambda: "rejected: it presented no certificate" in agent.log)
         with pytest.raises(OSError, match=r"unable to get local issuer|self.signed"):
             serial(port, ssl.create_default_context())
-        waits_for(lambda: "rejected by the client: it does not trust the" in agent.log)
+        until(lambda: "rejected by the client: it does not trust the" in agent.log)
         context.load_cert_chain(files.cert_file, files.key_file)
         assert serial(port, context)
         plain = http.client.HTTPConnection("127.0.0.1", port, timeout=10)

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from typing import Any
 
+import polling
 import pytest
 
 from pyconsul.agent.metrics.registry import KEPT, Metrics
@@ -141,10 +142,12 @@ def test_a_sink_that_is_not_there_is_said_once(
             probe.bind(("127.0.0.1", 0))
             address = f"127.0.0.1:{probe.getsockname()[1]}"
             telemetry = started(statsite_address=address)
-            async with asyncio.timeout(20):
-                while "failed to send metrics" not in caplog.text:
-                    telemetry.tick()
-                    await asyncio.sleep(0.005)
+
+            def has_failed() -> bool:
+                telemetry.tick()
+                return "failed to send metrics" in caplog.text
+
+            await polling.until_async(has_failed, 20, pause=0.005)
             for _ in range(3):
                 telemetry.tick()
                 await asyncio.sleep(0.005)

@@ -7,11 +7,11 @@ import base64
 import json
 import logging
 import os
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from msgspec.structs import replace
 
@@ -63,9 +63,7 @@ def answers(store: Store, event: UserEvent = EVENT) -> dict[str, bytes]:
     async def main() -> None:
         agent = RemoteExec("n1", store, lambda: "token")
         agent.receive(event)
-        async with asyncio.timeout(20):
-            while agent.running:  # noqa: ASYNC110 - tasks, not an event
-                await asyncio.sleep(0.005)
+        await polling.until_async(lambda: not agent.running, 20, pause=0.005)
 
     asyncio.run(main())
     return store.keys
@@ -142,10 +140,7 @@ def test_a_background_application_can_print_after_the_job(tmp_path: Path) -> Non
         assert answers(Store({"Command": f"cd {tmp_path}; ({app}) &"}))["exit"] == b"0"
     finally:
         (tmp_path / "go").touch()
-    deadline = time.monotonic() + 60
-    while not (tmp_path / "alive").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    polling.until(lambda: (tmp_path / "alive").exists())
 
 
 def test_the_leader_is_asked_for_what_is_not_here_yet() -> None:
@@ -222,16 +217,14 @@ def test_stopping_lets_commands_finish_and_jobs_are_limited(tmp_path: Path) -> N
         command = f"echo $$ > {pid}; {wait}; seq 99999 && touch {pid}"
         agent = RemoteExec("n1", Store({"Command": command}), lambda: "")
         agent.receive(EVENT)
-        async with asyncio.timeout(20):
-            while not pid.exists() or not pid.read_text():  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+        await polling.until_async(
+            lambda: pid.exists() and pid.read_text(), 20, pause=0.005
+        )
         agent.stop()
         async with asyncio.timeout(20):
-            while agent.running:  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+            await polling.until_async(lambda: not agent.running, pause=0.005)
             pid.unlink()
-            while not pid.exists():  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+            await polling.until_async(lambda: pid.exists(), pause=0.005)
 
         idle = RemoteExec("n1", Store(None), lambda: "")
         idle.receive(EVENT)
@@ -261,9 +254,9 @@ def test_an_agent_obeys_only_when_it_is_told_to(
         agent.receive_event(event)
         assert agent.events("_rexec") == ([event] if disabled else [])
         assert agent.remote_exec.running == (0 if disabled else 1)
-        async with asyncio.timeout(20):
-            while agent.remote_exec.running:  # noqa: ASYNC110 - tasks, not an event
-                await asyncio.sleep(0.005)
+        await polling.until_async(
+            lambda: not agent.remote_exec.running, 20, pause=0.005
+        )
 
     with caplog.at_level(logging.INFO):
         asyncio.run(main())

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import socket
-import time
 from functools import partial
 from pathlib import Path
 
+import polling
 from certificates import server_files
 from polling import until
 
@@ -57,8 +57,4 @@ def refuses_what_is_plain(agent: Agent) -> None:
         plain.sendall(b"\x02")
         assert plain.recv(1) == b""
     said = "Non-TLS connection attempted with VerifyIncoming set: conn=from=127.0.0.1:"
-    for _ in range(600):
-        if said in agent.log:
-            return
-        time.sleep(0.1)
-    raise AssertionError(agent.log[-2000:])
+    polling.until(lambda: said in agent.log, lambda: agent.log[-2000:], pause=0.1)

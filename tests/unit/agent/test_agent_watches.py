@@ -6,13 +6,13 @@ import asyncio
 import functools
 import json
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
+from polling import until
 from system_features import is_gone
 
 from pyconsul.agent.watches.configured import ConfiguredWatches
@@ -200,14 +200,6 @@ class _NoCaller:
         raise AssertionError(method)
 
 
-def wait(condition: Callable[[], object]) -> None:
-    """Return once a condition holds."""
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 def _line(path: Path) -> str:
     return path.read_text().strip() if path.exists() else ""
 
@@ -247,7 +239,7 @@ async def test_a_handler_is_called_for_changed_content_only(tmp_path: Path) -> N
     store.give(pair("MQ=="), Index=9)
     asked = [await store.asked.get() for _ in range(3)]
     assert asked[-1] == "a agent-token index=9&wait=300s"
-    await asyncio.to_thread(wait, lambda: len(seen.lines()) == 4)
+    await asyncio.to_thread(until, lambda: len(seen.lines()) == 4)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     first, null, second, text = seen.lines()
@@ -264,7 +256,7 @@ async def test_a_service_of_the_agent_is_waited_for_by_its_hash(tmp_path: Path) 
     store.give({"ID": "w", "Extra": {}}, ContentHash="h1")
     asked = [await store.asked.get() for _ in range(2)]
     assert asked == ["w  ", "w  hash=h1&wait=300s"]
-    await asyncio.to_thread(wait, lambda: len(seen.lines()) == 2)
+    await asyncio.to_thread(until, lambda: len(seen.lines()) == 2)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert seen.lines()[1] == '{"ID":"w","Extra":{}}'
@@ -299,7 +291,7 @@ async def test_what_fails_is_in_the_log(caplog: pytest.LogCaptureFixture) -> Non
     running = asyncio.ensure_future(watches.run())
     store.give("no", 500)
     store.give(None, 404, Index=3)
-    await asyncio.to_thread(wait, lambda: "watch handler output" in caplog.text)
+    await asyncio.to_thread(until, lambda: "watch handler output" in caplog.text)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert "Watch errored: type=key error=" in caplog.text
@@ -317,7 +309,7 @@ async def test_the_end_of_a_watch_ends_its_program(tmp_path: Path) -> None:
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
     store.give(None, 404, Index=3)
-    await asyncio.to_thread(wait, lambda: _line(started))
+    await asyncio.to_thread(until, lambda: _line(started))
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert not _runs(_line(started))
@@ -382,8 +374,8 @@ async def test_a_started_application_survives_and_can_write(tmp_path: Path, capl
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
     store.give(None, 404, Index=3)
-    await asyncio.to_thread(wait, lambda: "watch handler output" in caplog.text)
+    await asyncio.to_thread(until, lambda: "watch handler output" in caplog.text)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     (tmp_path / "go").touch()
-    await asyncio.to_thread(wait, (tmp_path / "alive").exists)
+    await asyncio.to_thread(until, (tmp_path / "alive").exists)

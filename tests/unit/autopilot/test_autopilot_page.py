@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-
+import polling
 import pytest
 from http_fakes import FakeCaller, make_face, opened
 
@@ -50,7 +49,8 @@ async def test_the_cluster_page_follows_an_upgrade(monkeypatch) -> None:
     assert not dict(caller.calls)["Operator.ServerHealth"].allow_stale
     # No watched data changes, so only the page's maximum age can refresh it.
     caller.answers["Operator.ServerHealth"] = Reply(upgrade("await-server-removal"))
-    async with asyncio.timeout(30):
-        while b"await-server-removal" not in page:
-            await asyncio.sleep(0.01)
-            page = await cluster_page(app)
+
+    async def is_refreshed():
+        return b"await-server-removal" in await cluster_page(app)
+
+    await polling.until_async(is_refreshed, 30, pause=0.01)

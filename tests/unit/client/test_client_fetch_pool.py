@@ -6,6 +6,7 @@ from functools import partial
 
 import anyio
 import anyio.lowlevel
+import polling
 import pytest
 from client_stub import StubAgent
 from trio.testing import MockClock
@@ -79,9 +80,7 @@ def polls(agent: StubAgent) -> int:
 
 
 async def reached(agent: StubAgent, count: int) -> None:
-    with anyio.fail_after(60):
-        while polls(agent) < count:  # noqa: ASYNC110
-            await anyio.sleep(0.01)
+    await polling.until_async(lambda: polls(agent) >= count, 60, pause=0.01)
 
 
 def test_patient_views_poll_only_after_the_beginning() -> None:

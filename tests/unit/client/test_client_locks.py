@@ -5,6 +5,7 @@ from functools import partial
 
 import anyio
 import idle_time
+import polling
 import pytest
 from client_keys import Store
 
@@ -61,9 +62,7 @@ def run(main):
     idle_time.run(within())
 
 
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - what is looked at has no events
-        await anyio.sleep(0.002)
+until = partial(polling.until_async, pause=0.002)
 
 
 def test_a_lease_is_over_once_for_all():

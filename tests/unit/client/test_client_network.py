@@ -9,10 +9,12 @@ import ssl
 import subprocess
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 import anyio
 import idle_time
+import polling
 import psutil
 import pytest
 from client_stub import StubAgent
@@ -45,10 +47,7 @@ def noting(client, errors):
     )
 
 
-async def until(condition):
-    with anyio.fail_after(20):
-        while not condition():  # noqa: ASYNC110 - the stub runs in another thread
-            await anyio.sleep(0.005)
+until = partial(polling.until_async, seconds=20, pause=0.005)
 
 
 def test_views_follow_changes_and_leave_nothing_behind():

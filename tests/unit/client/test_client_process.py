@@ -7,10 +7,11 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import anyio
+import polling
 import pytest
 from system_features import is_gone, needs
 
@@ -25,12 +26,7 @@ def written(path: Path) -> int:
     return int(text) if text.endswith("\n") else 0
 
 
-async def until(right: Callable[[], bool]) -> None:
-    for _ in range(3000):
-        if right():
-            return
-        await anyio.sleep(0.01)
-    raise AssertionError("it does not come")
+until = partial(polling.until_async, seconds=30, pause=0.01)
 
 
 async def gone(pid: int) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from urllib.parse import quote
 
+import polling
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster
@@ -37,9 +38,9 @@ def with_ca(scenario):
         cluster = Cluster(connect=options)
         cluster.log.lead(True)
         try:
-            async with asyncio.timeout(60):
-                while not cluster.server.ca.roots():  # noqa: ASYNC110 - it has no event
-                    await asyncio.sleep(0.005)
+            await polling.until_async(
+                lambda: cluster.server.ca.roots(), 60, pause=0.005
+            )
             await cluster.ask("ConnectCA.Roots", DCSpecificRequest())
             await scenario(cluster)
         finally:

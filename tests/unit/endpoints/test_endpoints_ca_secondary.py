@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import idle_time
+import polling
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster, settle
@@ -49,12 +51,12 @@ async def federated() -> tuple[Cluster, Cluster]:
 
 async def roots(cluster: Cluster, active: str = "") -> dict[str, Any]:
     """Return the roots once there are some, and the active one is this."""
-    async with asyncio.timeout(10):
-        while True:
-            status, found = await ask(cluster, "GET roots")
-            if status == 200 and active in ("", found["ActiveRootID"]):
-                return found
-            await asyncio.sleep(0.01)
+
+    async def current():
+        status, found = await ask(cluster, "GET roots")
+        return status == 200 and active in ("", found["ActiveRootID"]) and found
+
+    return await polling.until_async(current, 10, pause=0.01)
 
 
 async def issued(cluster: Cluster) -> list[x509.Certificate]:
@@ -222,7 +224,4 @@ def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
     idle_time.run(main())
 
 
-async def eventually(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+eventually = partial(polling.until_async, seconds=30)

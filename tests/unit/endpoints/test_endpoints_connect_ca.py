@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import idle_time
+import polling
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster, settle
@@ -153,9 +154,9 @@ def test_a_lack_of_descriptors_only_delays_the_first_root(monkeypatch) -> None:
     async def main() -> None:
         cluster = Cluster(connect=ON)
         cluster.log.lead(True)
-        async with asyncio.timeout(30):
-            while not cluster.state.table(CA_ROOTS).all():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await polling.until_async(
+            lambda: cluster.state.table(CA_ROOTS).all(), 30, pause=0.01
+        )
         cluster.log.lead(False)
 
     monkeypatch.setattr(ca_manager, "_RETRY_S", 0.01)

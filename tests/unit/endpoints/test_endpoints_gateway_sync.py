@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import jumping_time
+import polling
 from endpoints_fakes import Cluster
 
 from pyconsul.endpoints.connect.ca_manager import CAManager
@@ -60,10 +62,7 @@ async def settled(cluster, method, args):
         await reply
 
 
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+until = partial(polling.until_async, seconds=10)
 
 
 def test_changes_within_the_sync_interval_are_published_together(monkeypatch):

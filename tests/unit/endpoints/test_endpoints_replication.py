@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import idle_time
+import polling
 
 from pyconsul.endpoints.federation import replication
 from pyconsul.endpoints.federation.federation_state import FederationStateReplicator
@@ -63,9 +64,9 @@ def test_a_stuck_round_is_not_up_to_date(monkeypatch):
         running.start()
 
         async def until(up_to_date):
-            async with asyncio.timeout(30):
-                while running.is_up_to_date("x") != up_to_date:  # noqa: ASYNC110
-                    await asyncio.sleep(0.001)
+            await polling.until_async(
+                lambda: running.is_up_to_date("x") == up_to_date, 30
+            )
 
         replies.put_nowait(Reply(None, 1))
         applied.put_nowait([])

@@ -7,11 +7,13 @@ import json
 import os
 import threading
 import time
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import pairwise
 from math import inf
 from typing import ClassVar
 
+import polling
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster
@@ -259,10 +261,7 @@ def test_the_token_is_renewed_from_the_start_and_soon_after_a_failure(
             raise ValueError("Vault is sealed")
         return inf
 
-    async def until(condition):
-        async with asyncio.timeout(60):
-            while not condition():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+    until = partial(polling.until_async, seconds=60, pause=0.01)
 
     async def main():
         given = {"Address": address, "Token": "right", "RootPKIPath": "pki"}

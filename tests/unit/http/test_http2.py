@@ -23,6 +23,7 @@ from h2.events import (
     StreamReset,
 )
 from http_fakes import FakeCaller
+from polling import until_async
 from slice_clock import limit_slices
 
 from pyconsul.http.options import HttpOptions
@@ -287,11 +288,6 @@ def test_begun_bodies_are_bounded(
     run(files, work)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
-
-
 def test_the_http_port_accepts_prior_knowledge_and_counts_one_connection(files):
     async def work(room):
         room.caller.put("a", b"1")
@@ -305,7 +301,7 @@ def test_the_http_port_accepts_prior_knowledge_and_counts_one_connection(files):
         client.writer.write(bytes(9))  # DATA on stream 0
         ended = await client.until(ConnectionTerminated)
         assert ended.error_code == ErrorCodes.PROTOCOL_ERROR
-        await until(lambda: room.server.most_connections == 0)
+        await until_async(lambda: room.server.most_connections == 0)
 
     run(files, work)
 
@@ -353,7 +349,7 @@ def test_identical_blocking_queries_share_one_read_with_http_1(files):
         reader, writer = await asyncio.open_connection("127.0.0.1", room.plain_port)
         room.writers.append(writer)
         writer.write(f"GET {target} HTTP/1.1\r\nhost: localhost\r\n\r\n".encode())
-        await until(lambda: room.server.coalescer.subscribers == 5)
+        await until_async(lambda: room.server.coalescer.subscribers == 5)
         # A subscriber takes over when the request that runs the read is cancelled.
         client.http.reset_stream(second)
         client.http.reset_stream(first)
@@ -378,9 +374,9 @@ def test_a_disconnect_ends_all_coalesced_queries_of_the_connection(files):
         await client.connect_plain(room)
         for _ in range(5):
             client.ask("/v1/kv/a?index=1")
-        await until(lambda: room.server.coalescer.subscribers == 4)
+        await until_async(lambda: room.server.coalescer.subscribers == 4)
         client.writer.close()
-        await until(lambda: room.server.connections == 0)
+        await until_async(lambda: room.server.connections == 0)
         assert [held.cancelled() for held in room.caller.held] == [True]
         assert room.server.coalescer.subscribers == 0
 
@@ -393,12 +389,12 @@ def test_a_client_that_does_not_read_counts_as_slow_and_can_catch_up(files):
         client = Streams()
         await client.connect_plain(room)
         client.ask("/v1/kv/a?raw")
-        await until(lambda: room.server.write_backlog.size == 400_000 - 65_535)
+        await until_async(lambda: room.server.write_backlog.size == 400_000 - 65_535)
         client.http.increment_flow_control_window(1 << 20)
         client.http.increment_flow_control_window(1 << 20, 1)
         client.flush()
         assert (await client.response())[2] == bytes(400_000)
-        await until(lambda: room.server.write_backlog.size == 0)
+        await until_async(lambda: room.server.write_backlog.size == 0)
 
     run(files, work)
 
@@ -413,10 +409,10 @@ def test_unfinished_headers_time_out(files):
         budget = input_budget(asyncio.get_running_loop())
         assert not budget.expire(1.0)
         client.writer.write(bytes.fromhex("000000 01 00 00000003"))
-        await until(lambda: connection.core.is_reading_headers)
+        await until_async(lambda: connection.core.is_reading_headers)
         assert budget.expire(1000.0)
         assert not budget.expire(1061.0)
-        await until(lambda: not room.server.connections)
+        await until_async(lambda: not room.server.connections)
 
     run(files, work)
 

@@ -12,6 +12,7 @@ from collections import Counter
 import httpx
 import pytest
 from http_fakes import FakeCaller
+from polling import until_async
 
 from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.config.audit import AuditSink, audit_config
@@ -93,11 +94,6 @@ class Agent:
         return [one["response"]["status"] for one in await self.results()]
 
 
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
-
-
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr(sink, "BATCH_S", 0)
@@ -154,7 +150,7 @@ def test_every_client_of_a_shared_response_is_logged(run, http2, blocks):
         path = "/v1/kv/a?index=1" if blocks else "/v1/kv/a"
         agent.server.coalescer.release_slow = lambda now: None
         waiting = [asyncio.ensure_future(client.get(path)) for _ in range(4)]
-        await until(lambda: agent.disk.data.count(b"OperationStart") == 4)
+        await until_async(lambda: agent.disk.data.count(b"OperationStart") == 4)
         assert len(agent.caller.held) == 1
         while not all(one.done() for one in waiting):
             while agent.caller.held:
@@ -173,10 +169,10 @@ def test_disconnected_clients_complete_with_499(run, http2):
     async def work(agent, client):
         path = "/v1/kv/a?index=1"
         waiting = [asyncio.ensure_future(client.get(path)) for _ in range(3)]
-        await until(lambda: agent.disk.data.count(b"OperationStart") == 3)
+        await until_async(lambda: agent.disk.data.count(b"OperationStart") == 3)
         await agent.server.stop()
         await asyncio.gather(*waiting, return_exceptions=True)
-        await until(lambda: agent.disk.data.count(b"OperationComplete") == 3)
+        await until_async(lambda: agent.disk.data.count(b"OperationComplete") == 3)
         assert await agent.statuses() == ["499"] * 3
 
     run(work, http2)
@@ -190,7 +186,7 @@ def test_events_wait_for_the_token_lookup_but_the_request_does_not(run):
         assert await agent.events() == []
         agent.resolver.lookup = None
         lookup.set_result(None)
-        await until(lambda: not agent.audit.unresolved)
+        await until_async(lambda: not agent.audit.unresolved)
         assert [one["auth"]["description"] for one in await agent.results()] == [
             "Alice"
         ] * 3
@@ -275,7 +271,7 @@ def test_enforced_delivery_writes_the_event_before_the_handler_runs(run, http2):
         await agent.events()
         agent.disk.responds.clear()
         read = asyncio.ensure_future(client.get("/v1/kv/a"))
-        await until(lambda: agent.audit.sinks[0].queued_bytes)
+        await until_async(lambda: agent.audit.sinks[0].queued_bytes)
         assert len(agent.caller.calls) == 3
         assert not read.done()
         agent.disk.responds.set()
@@ -294,7 +290,7 @@ def test_enforced_delivery_rejects_requests_until_the_disk_recovers(run, http2, 
         assert not agent.caller.calls
         assert (await client.get("/v1/kv/a")).status_code == 200  # It is filtered.
         agent.disk.is_full = False
-        await until(lambda: agent.audit.sinks[0].is_available)
+        await until_async(lambda: agent.audit.sinks[0].is_available)
         assert (await client.put("/v1/kv/b", content=b"1")).status_code == 200
         assert await agent.statuses() == ["503", "503", "200"]
 

@@ -10,6 +10,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes, Settings
+from polling import until_async
 
 from pyconsul_client.errors import (
     ConnectionRefusedByLimitError,
@@ -107,13 +108,8 @@ async def connected(max_streams=100, **options):
                 yield server, transport
             finally:
                 await transport.aclose()
-            await until(lambda: server.open == 0)
+            await until_async(lambda: server.open == 0)
             group.cancel_scope.cancel()
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await anyio.sleep(0.001)
 
 
 async def hold(lane, errors):
@@ -140,11 +136,11 @@ async def test_blocking_queries_fill_few_connections_and_leave_room_for_fetches(
         async with anyio.create_task_group() as group:
             for _ in range(20):
                 group.start_soon(hold, transport.lane(), [])
-            await until(lambda: len(server.requests) == 21)
+            await until_async(lambda: len(server.requests) == 21)
             assert (await transport.fetch("/", 30)).status == 200
             assert server.accepted == 4
             group.cancel_scope.cancel()
-        await until(lambda: server.resets == 20)
+        await until_async(lambda: server.resets == 20)
 
 
 async def test_the_connection_limit_of_the_server_lowers_the_capacity():
@@ -155,7 +151,7 @@ async def test_the_connection_limit_of_the_server_lowers_the_capacity():
         async with anyio.create_task_group() as group:
             for _ in range(20):
                 group.start_soon(hold, transport.lane(), errors)
-            await until(lambda: len(errors) == 10 and len(server.requests) == 11)
+            await until_async(lambda: len(errors) == 10 and len(server.requests) == 11)
             assert {type(error) for error in errors} == {ConnectionRefusedByLimitError}
             assert await transport.extra_lane() is None
             assert "http_max_conns_per_client" in warnings[0]
@@ -190,7 +186,7 @@ async def test_a_timeout_ends_only_its_request():
         await transport.fetch("/", 30)
         with pytest.raises(TransportError, match=r"within 0\.01 s"):
             await transport.fetch("/hold", 0.01)
-        await until(lambda: server.pings == server.resets == 1)
+        await until_async(lambda: server.pings == server.resets == 1)
         await transport.fetch("/", 30)
         assert server.accepted == 1
 
@@ -202,7 +198,7 @@ async def test_a_connection_that_ignores_a_ping_is_closed(monkeypatch):
         server.is_frozen = True
         with pytest.raises(TransportError):
             await transport.fetch("/", 0.01)
-        await until(lambda: server.open == 0)
+        await until_async(lambda: server.open == 0)
 
 
 async def test_http_1_is_used_until_the_server_is_replaced():
@@ -216,7 +212,7 @@ async def test_http_1_is_used_until_the_server_is_replaced():
         server.is_frozen = True
         with pytest.raises(TransportError):
             await transport.fetch("/", 0.05)
-        await until(lambda: server.open == 0)
+        await until_async(lambda: server.open == 0)
         server.is_frozen = False
         assert (await transport.fetch("/", 30)).body == b"/"
 

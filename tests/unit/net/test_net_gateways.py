@@ -7,6 +7,7 @@ import contextlib
 import json
 from types import SimpleNamespace
 
+import polling
 import pytest
 from msgspec.structs import replace
 from net_rpc_fakes import METHODS, loopback, run
@@ -176,8 +177,7 @@ def test_members_with_the_same_address_gossip_by_name(issue):
                 await pools[-1].start()
                 stack.push_async_callback(pools[-1].stop)
             assert await pools[1].join_one(JoinTarget(*gateways[0][0], "*.dc1")) == ""
-            while len(pools[0].members()) < 2:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await polling.until_async(lambda: len(pools[0].members()) >= 2, pause=0.01)
             for pool in pools:
                 assert (await pool.key_operation("list")).num_responses == 2
 

@@ -8,11 +8,13 @@ import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import idle_time
 import msgspec
+import polling
 import pytest
 from gossip_peers import LOCAL
 
@@ -85,10 +87,7 @@ async def running(*boxes: Box) -> AsyncIterator[None]:
     assert not [task for task in rest if "gossip" in repr(task)]
 
 
-async def until(true: Callable[[], Any], limit: float = 10.0) -> None:
-    async with asyncio.timeout(limit):
-        while not true():  # noqa: ASYNC110 - many small conditions
-            await asyncio.sleep(0.01)
+until = partial(polling.until_async, seconds=10, pause=0.01)
 
 
 def run(scenario: Callable[[], Awaitable[None]]) -> None:

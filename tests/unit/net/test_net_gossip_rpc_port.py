@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 import idle_time
 import msgspec
+import polling
 import pytest
 import uvloop
 from gossip_peers import LOCAL
@@ -112,10 +113,12 @@ def test_a_pool_gossips_without_udp():
             assert first.sees("s.dc2")
             assert second.sees("s.dc1")
             # Coordinates come by pings, so packets go both ways.
-            while not first.pool.coordinate_of("s.dc2"):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            while not second.pool.coordinate_of("s.dc1"):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await polling.until_async(
+                lambda: first.pool.coordinate_of("s.dc2"), pause=0.01
+            )
+            await polling.until_async(
+                lambda: second.pool.coordinate_of("s.dc1"), pause=0.01
+            )
             assert first.port.outgoing == second.port.outgoing == 1
 
     idle_time.run(main())
@@ -125,12 +128,10 @@ def test_a_broken_connection_is_replaced():
     async def main() -> None:
         async with two() as (first, second):
             await first.pool.join([second.address])
-            while not second.packets:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await polling.until_async(lambda: second.packets, pause=0.01)
             for writer in list(second.writers):
                 writer.transport.abort()
-            while second.packets < 2:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await polling.until_async(lambda: second.packets >= 2, pause=0.01)
             assert first.sees("s.dc2")
 
     idle_time.run(main())
@@ -204,9 +205,12 @@ def test_a_flood_of_large_messages_is_bounded_and_a_member_still_joins(is_comple
                 _, writer = await first.port.connect("127.0.0.1", second.port.bind())
                 writers.append(writer)
                 writer.write(message)
-            while INBOUND_BYTES_MAX.times < refused + 7 or streams.incoming > 5:
+
+            def are_refused() -> bool:
                 assert streams.budget.size <= INBOUND_BYTES_MAX
-                await asyncio.sleep(0.01)
+                return INBOUND_BYTES_MAX.times >= refused + 7 and streams.incoming <= 5
+
+            await polling.until_async(are_refused, pause=0.01)
             assert await first.pool.join([second.address]) == 1
             for writer in writers:
                 writer.transport.abort()

@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 
 import idle_time
+import polling
 import pytest
 from pool_fakes import lone_pools
 from system_features import needs
@@ -343,8 +344,7 @@ async def test_a_failed_write_does_not_reach_a_failed_server_later(cluster) -> N
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         write = cluster.pool.call(address, "KVS.Apply", put("k" * 9000), timeout_s=60)
         link = cluster.pool._by_address[address]
-        while not link.is_backing_off():  # noqa: ASYNC110 - the kernel changes it
-            await asyncio.sleep(0.02)
+        await polling.until_async(lambda: link.is_backing_off(), pause=0.02)
         cluster.pool.retire_connection(address)
         assert write.exception().sent
         await link.lost

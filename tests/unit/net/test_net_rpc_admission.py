@@ -8,6 +8,7 @@ import threading
 import pytest
 from certificates import server_files
 from net_rpc_fakes import METHODS, PlainMethod, loopback, run
+from polling import until_async
 from system_features import needs_loopback_range
 
 from pyconsul.agent.main import loop_factory
@@ -47,11 +48,6 @@ class Gate:
         self._open.set()
 
 
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
-
-
 async def dial(there, count, data=PARTIAL_HELLO):
     return [(await there.dial(data))[1] for _ in range(count)]
 
@@ -86,7 +82,7 @@ def test_the_newest_handshake_is_admitted_first():
             queue = HandshakeQueue(group.create_task)
             for number in range(67):
                 queue.add(Handshake(number))
-            await until(lambda: len(admitted) == 67)
+            await until_async(lambda: len(admitted) == 67)
         queue.close()
 
     asyncio.run(main())
@@ -106,7 +102,7 @@ def test_the_threads_share_the_slots_and_run_in_parallel():
             for _ in range(66):
                 queue.add(Handshake())
             assert len(queue) == 2
-            await until(lambda: len(finished) == 66)
+            await until_async(lambda: len(finished) == 66)
         queue.close()
 
     asyncio.run(main())
@@ -118,9 +114,9 @@ def test_a_client_that_gives_up_leaves_the_queue(files):
             gate = Gate(there)
             stalled = await dial(there, HANDSHAKES_MAX)
             waiting = await dial(there, 3)
-            await until(lambda: there.server.waiting_handshakes == 3)
+            await until_async(lambda: there.server.waiting_handshakes == 3)
             close(waiting)
-            await until(lambda: there.server.connections == HANDSHAKES_MAX)
+            await until_async(lambda: there.server.connections == HANDSHAKES_MAX)
             assert there.server.waiting_handshakes == 0
             gate.open()
             close(stalled)
@@ -136,7 +132,7 @@ def test_servers_do_not_wait_behind_client_agents(files):
             there.server.is_server = "127.0.0.2".__eq__
             gate = Gate(there)
             stalled = await dial(there, HANDSHAKES_MAX + 1)
-            await until(lambda: there.server.waiting_handshakes == 1)
+            await until_async(lambda: there.server.waiting_handshakes == 1)
             assert await call_over_tls(there, files, "127.0.0.2") == 1
             assert there.server.waiting_handshakes == 1
             gate.open()
@@ -167,10 +163,10 @@ def test_the_handshake_timeout_does_not_run_in_the_queue(files):
             with pytest.raises(ssl.SSLWantReadError):
                 files.client_context().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
             reader, writer = await there.dial(b"\x03" + sent.read())
-            await until(lambda: there.server.waiting_handshakes == 1)
+            await until_async(lambda: there.server.waiting_handshakes == 1)
             now = loop.time
             loop.time = lambda: now() + 601  # The running handshakes time out.
-            await until(lambda: there.server.connections == 1)
+            await until_async(lambda: there.server.connections == 1)
             gate.open()
             assert await reader.read(1) == b"\x16"
             close([writer, *stalled])

@@ -8,6 +8,7 @@ import socket
 from functools import partial
 from pathlib import Path
 
+import polling
 import pytest
 from certificates import server_files
 from msgspec.structs import replace
@@ -108,8 +109,7 @@ def test_who_sends_no_handshake_is_let_go(files: list[TlsFiles]) -> None:
                 writer.write_eof()
                 await reader.read()
                 writer.close()
-            while there.server.connections:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await polling.until_async(lambda: not there.server.connections, pause=0.01)
 
     run(scenario)
 

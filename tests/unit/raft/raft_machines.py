@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import idle_time
 import msgspec
+from polling import until_async
 
 from pyconsul.net.disk.store import LogStore, MemoryStore
 from pyconsul.net.disk.writer import DiskStore
@@ -129,16 +130,11 @@ class Machine:
         self.listener.close()
         for writer in list(self.open):
             writer.transport.abort()
-        await until(lambda: not self.open)
+        await until_async(lambda: not self.open)
 
 
 def go(main: Coroutine[Any, Any, None]) -> None:
     idle_time.run(asyncio.wait_for(main, 90))
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 (the code under test has no event)
-        await asyncio.sleep(0.001)
 
 
 def leader(machines: Iterable[Machine]) -> RaftDriver | None:
@@ -157,7 +153,7 @@ async def cluster(
         assert not machine.driver.has_state
         machine.driver.bootstrap(Configuration(servers=servers))
         assert machine.driver.has_state
-    await until(lambda: leader(machines.values()) is not None)
+    await until_async(lambda: leader(machines.values()) is not None)
     return machines
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from polling import until_async
 
 from pyconsul.net.disk import snapshots
 from pyconsul.net.disk.store import LogStore, MemoryStore
@@ -75,15 +76,10 @@ def go(main: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(main, 20))
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 (the code under test has no event)
-        await asyncio.sleep(0.001)
-
-
 async def lone(store: LogStore, fsm: Rows, **options: Any) -> RaftDriver:
     driver = RaftDriver(store, fsm, "a", "127.0.0.1:8300", **options)
     await driver.start()
-    await until(lambda: driver.is_leader)
+    await until_async(lambda: driver.is_leader)
     return driver
 
 
@@ -131,7 +127,7 @@ def test_a_command_of_a_later_version_ends_the_part_that_a_server_takes(
         store = DiskStore(tmp_path)
         again = RaftDriver(store, fresh := Rows(), "a", "127.0.0.1:8300")
         await again.start()
-        await until(lambda: again.stats()["state"] == "Shutdown")
+        await until_async(lambda: again.stats()["state"] == "Shutdown")
         assert list(fresh.rows) == ["before"]
         await again.stop()
 
@@ -468,7 +464,7 @@ def test_a_broken_leader_callback_stops_nothing() -> None:
         with pytest.raises(NoLeaderError):
             driver.transfer_leadership()
         await driver.start()
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         assert seen == [True]
         assert await driver.propose(b"x")
         await driver.stop()

@@ -6,10 +6,11 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
+from polling import until_async
 
 from pyconsul.net.disk import hard_state
 from pyconsul.net.disk import writer as disk_store
@@ -262,18 +263,13 @@ class Rows:
         self.rows = {}
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 (the code under test has no event)
-        await asyncio.sleep(0.001)
-
-
 def test_a_lone_leader_says_why_and_goes_on(tmp_path: Path, disk: Disk) -> None:
     async def main() -> None:
         fsm = Rows()
         store = DiskStore(tmp_path, segment_bytes=SEGMENT)
         driver = RaftDriver(store, fsm, "a", "127.0.0.1:8300")
         await driver.start()
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         await driver.propose(b"before")
         disk.room = 0
         under_way = [driver.propose(b"first"), driver.propose(b"second")]
@@ -290,7 +286,7 @@ def test_a_lone_leader_says_why_and_goes_on(tmp_path: Path, disk: Disk) -> None:
         await driver.verify_leader()
         assert fsm.rows == {"before": 1}
         disk.room = None
-        await until(lambda: len(fsm.rows) == 3)
+        await until_async(lambda: len(fsm.rows) == 3)
         await driver.propose(b"after")
         expected = {"before": 1, "first": 1, "second": 1, "after": 1}
         assert fsm.rows == expected
@@ -299,7 +295,7 @@ def test_a_lone_leader_says_why_and_goes_on(tmp_path: Path, disk: Disk) -> None:
         again = DiskStore(tmp_path, segment_bytes=SEGMENT)
         driver = RaftDriver(again, fsm, "a", "127.0.0.1:8300")
         await driver.start()
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         assert fsm.rows == expected
         await driver.stop()
 
@@ -314,7 +310,7 @@ def test_an_unrecoverable_error_is_reported_once(
         store = DiskStore(tmp_path, segment_bytes=SEGMENT)
         driver = RaftDriver(store, Rows(), "a", "127.0.0.1:8300")
         await driver.start()
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         await driver.propose(b"before")
         await driver.stop()
 
@@ -330,7 +326,7 @@ def test_an_unrecoverable_error_is_reported_once(
         else:
             monkeypatch.setattr(os, "pwrite", None)
         await driver.start()
-        await until(lambda: bool(failures))
+        await until_async(lambda: bool(failures))
         with pytest.raises(ConsulError, match="the log cannot be"):
             await driver.propose(b"after")
         await driver.stop()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from polling import until_async
 from raft_machines import (
     Machine,
     Silent,
     go,
-    until,
 )
 
 from pyconsul.net.raft.transport import RaftTransport
@@ -89,7 +89,7 @@ class OldPeer:
         self.server.close()
         for writer in list(self.open):
             writer.transport.abort()
-        await until(lambda: not self.open)
+        await until_async(lambda: not self.open)
 
 
 @pytest.mark.parametrize("says_so", [False, True])
@@ -107,7 +107,7 @@ def test_a_peer_without_pre_votes_is_only_asked_for_votes(says_so: bool) -> None
                 )
             )
         )
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         assert wire.PRE_VOTE in peer.asked
         assert wire.VOTE in peer.asked
         assert not machine.transport.pre_voters
@@ -131,7 +131,7 @@ def test_a_server_that_hangs_up_after_pre_votes_gave_no_consent() -> None:
                 sender="me", target="you", term=9, last_index=0, last_term=0, pre=True
             )
             transport.send(address, vote)
-            await until(lambda n=asked: len(peer.asked) == n and not peer.open)
+            await until_async(lambda n=asked: len(peer.asked) == n and not peer.open)
         assert receiver.got == []
         await transport.close()
         await peer.stop()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft_machines import PATIENT, Machine, cluster, go, leader, stop, until
+from polling import until_async
+from raft_machines import PATIENT, Machine, cluster, go, leader, stop
 from raft_membership import add_nonvoter
 
 from pyconsul.raft.core import Raft
@@ -128,16 +129,16 @@ def test_servers_report_lag_and_recovery_over_the_wire():
         driver.on_lag_change.append(lambda: changes.append(driver.is_lagging))
         driver.pause_applying()
         await add_nonvoter(leader(machines.values()), "d", slow.address)
-        await until(lambda: driver.leader_address)
+        await until_async(lambda: driver.leader_address)
         assert not driver.has_leader_contact
         driver.resume_applying()
-        await until(lambda: driver.has_leader_contact)
+        await until_async(lambda: driver.has_leader_contact)
         driver.pause_applying()
         await leader(machines.values()).propose(b"unseen")
-        await until(lambda: driver.is_lagging)
+        await until_async(lambda: driver.is_lagging)
         assert driver.staleness_ms() >= 600
         driver.resume_applying()
-        await until(lambda: "unseen" in slow.fsm.rows and not driver.is_lagging)
+        await until_async(lambda: "unseen" in slow.fsm.rows and not driver.is_lagging)
         assert changes[-2:] == [True, False]
         await stop(machines)
 

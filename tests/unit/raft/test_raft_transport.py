@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from polling import until_async
 from raft_machines import (
     FAST,
     PATIENT,
@@ -18,7 +19,6 @@ from raft_machines import (
     go,
     leader,
     stop,
-    until,
 )
 from raft_membership import add_nonvoter, demote, promote, remove_server
 
@@ -56,7 +56,7 @@ def test_elect_replicate_fail_over_catch_up(tmp_path: Path, durable: bool) -> No
         assert first.has_lease()
         others = [m for m in machines.values() if m.driver is not first]
         for machine in others:
-            await until(lambda m=machine: len(m.fsm.rows) == 300)
+            await until_async(lambda m=machine: len(m.fsm.rows) == 300)
             assert machine.known[-1] == first.address
             assert machine.driver.leader_address == first.address
             assert machine.driver.has_leader_contact
@@ -70,16 +70,16 @@ def test_elect_replicate_fail_over_catch_up(tmp_path: Path, durable: bool) -> No
 
         gone = machines[first.node_id]
         await gone.stop()
-        await until(lambda: leader(others) is not None)
+        await until_async(lambda: leader(others) is not None)
         second = leader(others)
         assert second is not None
         await asyncio.gather(*(second.propose(b"two%d" % i) for i in range(300)))
         await second.snapshot()
         await gone.start()
-        await until(lambda: len(gone.fsm.rows) == 600)
+        await until_async(lambda: len(gone.fsm.rows) == 600)
         assert gone.fsm.restored, "it came by snapshot"
         await second.propose(b"three")
-        await until(lambda: all("three" in m.fsm.rows for m in machines.values()))
+        await until_async(lambda: all("three" in m.fsm.rows for m in machines.values()))
         rows = [m.fsm.rows for m in machines.values()]
         assert rows[0] == rows[1] == rows[2]
         await stop(machines)
@@ -96,7 +96,7 @@ def test_leadership_is_handed_over_by_timeout_now() -> None:
             if now.node_id == target:
                 continue
             now.transfer_leadership(target)
-            await until(lambda t=target: machines[t].driver.is_leader)
+            await until_async(lambda t=target: machines[t].driver.is_leader)
             await machines[target].driver.propose(target.encode())
         await stop(machines)
 
@@ -119,7 +119,7 @@ def test_a_leader_alone_steps_down_and_what_waited_fails() -> None:
         assert not first.has_lease()
         assert first.leader_address == ""
         assert first.has_leader_contact, "it led until just now"
-        await until(lambda: first.last_contact_ms() > 0)
+        await until_async(lambda: first.last_contact_ms() > 0)
         await machines[first.node_id].stop()
 
     go(main())
@@ -129,7 +129,7 @@ def test_membership_changes_one_at_a_time(tmp_path: Path) -> None:
     async def main() -> None:
         first = Machine("a", tmp_path)
         driver = await first.start(bootstrap=True)
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         await asyncio.gather(*(driver.propose(b"k%d" % i) for i in range(50)))
         await driver.snapshot()
         machines = {"a": first, "b": Machine("b", tmp_path), "c": Machine("c", None)}
@@ -138,7 +138,7 @@ def test_membership_changes_one_at_a_time(tmp_path: Path) -> None:
             await other.start()
             assert not other.driver.has_leader_contact
             await add_nonvoter(driver, name, other.address)
-            await until(lambda m=other: len(m.fsm.rows) == 50)
+            await until_async(lambda m=other: len(m.fsm.rows) == 50)
         assert driver.configuration.voters() == {"a"}
         # The second change waits until the first one is committed.
         await asyncio.gather(promote(driver, "b"), promote(driver, "c"))
@@ -150,7 +150,7 @@ def test_membership_changes_one_at_a_time(tmp_path: Path) -> None:
         await remove_server(driver, "c")
         assert driver.peers() == [first.address, machines["b"].address]
         await remove_server(driver, "a")
-        await until(lambda: machines["b"].driver.is_leader)
+        await until_async(lambda: machines["b"].driver.is_leader)
         assert await machines["b"].driver.propose(b"on") is not None
         await stop(machines)
 
@@ -166,7 +166,9 @@ def test_restart_of_all(tmp_path: Path) -> None:
         await stop(machines)
         for machine in machines.values():
             await machine.start()
-        await until(lambda: all(len(m.fsm.rows) == 100 for m in machines.values()))
+        await until_async(
+            lambda: all(len(m.fsm.rows) == 100 for m in machines.values())
+        )
         await stop(machines)
 
     go(main())
@@ -187,7 +189,7 @@ def test_servers_that_all_have_moved_find_each_other(tmp_path: Path) -> None:
         assert not old & set(now.values())
         for machine in machines.values():
             machine.driver.addresses.update(now)  # as gossip tells
-        await until(lambda: leader(machines.values()) is not None)
+        await until_async(lambda: leader(machines.values()) is not None)
         new = leader(machines.values())
         assert new is not None
         assert new.leader_address == now[new.node_id]
@@ -195,7 +197,7 @@ def test_servers_that_all_have_moved_find_each_other(tmp_path: Path) -> None:
         await add_nonvoter(new, "b", now["b"])
         await new.propose(b"again")
         assert now["b"] in new.peers()
-        await until(lambda: all("again" in m.fsm.rows for m in machines.values()))
+        await until_async(lambda: all("again" in m.fsm.rows for m in machines.values()))
         assert all("kept" in m.fsm.rows for m in machines.values())
         await stop(machines)
 
@@ -209,11 +211,11 @@ def test_a_server_that_lost_its_disk_is_filled_again(tmp_path: Path) -> None:
         assert first is not None
         await asyncio.gather(*(first.propose(b"k%d" % i) for i in range(20)))
         victim = next(m for m in machines.values() if m.driver is not first)
-        await until(lambda: len(victim.fsm.rows) == 20)
+        await until_async(lambda: len(victim.fsm.rows) == 20)
         await victim.stop()
         victim.memory = MemoryStore()
         await victim.start()
-        await until(lambda: len(victim.fsm.rows) == 20)
+        await until_async(lambda: len(victim.fsm.rows) == 20)
         await stop(machines)
 
     go(main())
@@ -234,7 +236,7 @@ def test_an_archive_restored_on_the_leader_reaches_all(tmp_path: Path) -> None:
         await first.user_restore([data], 5000)
         assert await first.propose(b"after") is not None
         for machine in machines.values():
-            await until(lambda m=machine: len(m.fsm.rows) == 8001)
+            await until_async(lambda m=machine: len(m.fsm.rows) == 8001)
             assert machine.driver.last_log_index > 5000
         assert sorted(told) == sorted(machines)
         await stop(machines)
@@ -289,7 +291,7 @@ def test_peers_json_recovers_a_lost_quorum(tmp_path: Path, entry: str) -> None:
         path = folder / "peers.json"
         path.write_text(f"[{entry.format(alone)}]\r\n", encoding="utf-8-sig")
         driver = await alone.start(peers_file=path)
-        await until(lambda: driver.is_leader)
+        await until_async(lambda: driver.is_leader)
         assert "kept" in alone.fsm.rows
         assert driver.peers() == [alone.address]
         assert not path.exists()
@@ -366,7 +368,7 @@ def test_answers_keep_the_order_of_requests() -> None:
         for term in (1, 2, 3):
             beat = HeartbeatRequest(sender="", target="me", term=term)
             client.writer.write(encoder.request(beat))
-        await until(lambda: len(got) == 3)
+        await until_async(lambda: len(got) == 3)
         assert {m.sender for m in got} == {"known"}
         for request in (got[2], got[0], got[1]):
             client.transport.send(
@@ -397,7 +399,7 @@ def test_refusals_and_bad_requests_are_answered() -> None:
         encoder = wire.Encoder("x", "9.9.9.9:1")
         vote = VoteRequest(sender="x", target="me", term=1, last_index=0, last_term=0)
         client.writer.write(encoder.request(vote))
-        await until(lambda: len(client.receiver.got) == 1)
+        await until_async(lambda: len(client.receiver.got) == 1)
         client.transport.reject_pending("the disk is full")
         assert (await client.answer())[0] == "the disk is full"
         client.writer.write(b"\x03\x81\xafProtocolVersion\x09")
@@ -405,7 +407,7 @@ def test_refusals_and_bad_requests_are_answered() -> None:
         client.writer.write(
             encoder.request(TimeoutNow(sender="x", target="me", term=0))
         )
-        await until(lambda: len(client.receiver.got) == 2)
+        await until_async(lambda: len(client.receiver.got) == 2)
         client.writer.write(b"\x09")
         assert await client.reader.read() == b"", "not a Raft connection"
         await client.close()
@@ -444,9 +446,9 @@ def test_a_dead_server_is_told_to_the_core() -> None:
             sender="me", target="you", term=1, prev_index=1, prev_term=1
         )
         transport.send("127.0.0.1:1", append)
-        await until(lambda: len(receiver.lost) == 1)
+        await until_async(lambda: len(receiver.lost) == 1)
         transport.send("127.0.0.1:1", append)
-        await until(lambda: len(receiver.lost) == 2)
+        await until_async(lambda: len(receiver.lost) == 2)
         assert receiver.lost == [("you", False)] * 2
         await transport.close()
 
@@ -461,7 +463,7 @@ def test_restarted_servers_allow_no_stale_read_before_they_apply_their_log(
         first = leader(machines.values())
         assert first is not None
         await first.propose(b"token")
-        await until(lambda: all(one.fsm.rows for one in machines.values()))
+        await until_async(lambda: all(one.fsm.rows for one in machines.values()))
         await stop(machines)
         for machine in machines.values():
             await machine.start()

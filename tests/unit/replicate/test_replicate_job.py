@@ -6,9 +6,11 @@ import asyncio
 import json
 import random
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import idle_time
+import polling
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -30,9 +32,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     idle_time.run(limited())
 
 
-async def until(ready: Callable[[], bool]) -> None:
-    while not ready():  # noqa: ASYNC110
-        await asyncio.sleep(0.002)
+until = partial(polling.until_async, pause=0.002)
 
 
 async def with_follower(

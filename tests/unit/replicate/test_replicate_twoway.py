@@ -8,6 +8,7 @@ from typing import Any
 
 import idle_time
 import pytest
+from polling import until_async
 from replicate_fakes import FakeAgent, make_job, make_two_way, two
 
 from pyconsul_client.errors import ClientError
@@ -28,17 +29,12 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     idle_time.run(limited())
 
 
-async def until(ready: Callable[[], bool]) -> None:
-    while not ready():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
-
-
 async def with_following(job: TwoWayJob, work: Callable[[], Awaitable[None]]) -> None:
     await job.check()
     await job.sync()
     task = asyncio.create_task(job.follow())
     try:
-        await until(lambda: job.counters.following)
+        await until_async(lambda: job.counters.following)
         await work()
         assert not task.done()
     finally:
@@ -502,14 +498,16 @@ def test_following_both_sides() -> None:
                 side = (here, there)[number % 2]
                 before = len(here.writes) + len(there.writes)
                 side.set("app/a", str(number))
-                await until(lambda: same(here, there) and not job.counters.lag_seconds)
+                await until_async(
+                    lambda: same(here, there) and not job.counters.lag_seconds
+                )
                 # The key and the status key, in one transaction.
                 assert len(here.writes) + len(there.writes) == before + 2
                 assert here.values("app/") == {"app/a": str(number)}
             here.set("app/b", "1")
-            await until(lambda: same(here, there))
+            await until_async(lambda: same(here, there))
             there.drop("app/b")
-            await until(lambda: same(here, there))
+            await until_async(lambda: same(here, there))
             assert job.counters.decided_conflicts == 0
 
         await with_following(job, changes)
@@ -526,13 +524,13 @@ def test_a_follower_that_leaves_conflicts_alone_goes_on() -> None:
         async def changes() -> None:
             here.set("app/a", "left")
             there.set("app/a", "right")
-            await until(lambda: job.counters.open_conflicts == 1)
+            await until_async(lambda: job.counters.open_conflicts == 1)
             here.set("app/b", "1")
-            await until(lambda: "app/b" in there.rows)
+            await until_async(lambda: "app/b" in there.rows)
             assert there.values("app/a") == {"app/a": "right"}
             assert "1 keys changed at both sides" in job.counters.last_error
             there.set("app/a", "left")
-            await until(lambda: job.counters.open_conflicts == 0)
+            await until_async(lambda: job.counters.open_conflicts == 0)
 
         await with_following(job, changes)
 
@@ -560,10 +558,12 @@ def test_what_was_written_here_is_no_conflict_before_it_is_heard_of(
         async def changes() -> None:
             for number in range(1, 4):
                 here.set("app/a", str(number))
-                await until(lambda n=number: there.values("app/a") == {"app/a": str(n)})
+                await until_async(
+                    lambda n=number: there.values("app/a") == {"app/a": str(n)}
+                )
                 # Another key's news come while the old version is still held.
                 here.set(f"app/b{number}", "1")
-                await until(lambda n=number: f"app/b{n}" in there.rows)
+                await until_async(lambda n=number: f"app/b{n}" in there.rows)
             assert here.values("app/a") == {"app/a": "3"}
             assert job.counters.decided_conflicts == 0
 
@@ -580,7 +580,7 @@ def test_a_follower_looks_again_now_and_then() -> None:
         await job.check()
         await job.sync()
         task = asyncio.create_task(job.follow())
-        await until(lambda: job.counters.passes > 5)
+        await until_async(lambda: job.counters.passes > 5)
         # Something else begins to copy, in one direction.
         other = make_job(here, there, allow_loop=True)
         await other.check()

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import polling
 import pytest
 from http_fakes import FakeCaller, make_face
 
@@ -17,9 +18,11 @@ async def test_page_views_share_runs_and_tokens_take_turns(monkeypatch):
     )
     runs, loop = [], asyncio.get_running_loop()
     app, results = make_face(FakeCaller()), diagnoses.Diagnoses()
-    async with asyncio.timeout(30):
-        while not all([(await results.get(app, token)).latest for token in "ab"]):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+
+    async def have_results():
+        return all([(await results.get(app, token)).latest for token in "ab"])
+
+    await polling.until_async(have_results, 30)
     assert [(await results.get(app, token)).task for token in "ab"] == [None, None]
     first, second = runs
     assert second - first >= 0.19

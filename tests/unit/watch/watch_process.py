@@ -10,9 +10,10 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import polling
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -33,13 +34,7 @@ KEY = ("-type=key", "-key=w")
 WATCH = (sys.executable, "-m", "pyconsul.cli.main", "watch")
 
 
-def until(holds, why=lambda: ""):
-    """Wait until ``holds()`` is true; return what it returned."""
-    end = time.monotonic() + DEADLINE_S
-    while not (found := holds()):
-        assert time.monotonic() < end, why()
-        time.sleep(0.02)
-    return found
+until = partial(polling.until, seconds=DEADLINE_S)
 
 
 def put(agent, flags, index, key="w"):

@@ -8,9 +8,9 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from threading import Timer
 
+import polling
 import psutil
 import pytest
 
@@ -43,10 +43,10 @@ def output_of(argv, **options):
 
 
 def wait_until_gone(pids):
-    deadline = time.monotonic() + 30
-    while alive := [pid for pid in pids if psutil.pid_exists(pid)]:
-        assert time.monotonic() < deadline, alive
-        time.sleep(0.1)
+    def alive():
+        return [pid for pid in pids if psutil.pid_exists(pid)]
+
+    polling.until(lambda: not alive(), alive, 30, pause=0.1)
 
 
 async def start_family(seconds):

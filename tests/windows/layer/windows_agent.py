@@ -7,7 +7,9 @@ import subprocess
 import sys
 import time
 import urllib.request
+from functools import partial
 
+import polling
 import win32service
 
 PYCONSUL = (sys.executable, "-m", "pyconsul.cli.main")
@@ -22,17 +24,7 @@ def free_ports(count):
         return [sock.getsockname()[1] for sock in sockets]
 
 
-def until(condition, within=90):
-    """Return the first true result of `condition`; an OSError counts as false."""
-    deadline = time.monotonic() + within
-    while True:
-        try:
-            if result := condition():
-                return result
-        except OSError as error:
-            result = error
-        assert time.monotonic() < deadline, f"timed out with {result!r}"
-        time.sleep(0.1)
+until = partial(polling.until, seconds=90, ignored=OSError, pause=0.1)
 
 
 def run(*arguments):
