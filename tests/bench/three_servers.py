@@ -23,6 +23,7 @@ from pathlib import Path
 
 from cluster import Cluster, Node
 from harness import cpu_s, rss_mb
+from run import say
 
 ROUNDS = 5
 KILLS = 20
@@ -37,12 +38,6 @@ request = function()
   return wrk.format(nil, "/v1/kv/put/" .. math.random(0, 999))
 end
 """
-
-
-def say(text: str) -> None:
-    """Print a line of the report."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
 
 
 @contextlib.contextmanager

@@ -14,7 +14,8 @@ import pytest
 from manual_policies import policy
 from real_nomad import Nomad, needs_nomad
 from running_agent import free_port
-from secured_agent import SecuredAgent, tool_rules
+from secured_agent import tool_rules
+from shared_fixtures import secured_dev_agent  # noqa: F401
 
 pytestmark = needs_nomad
 
@@ -22,11 +23,6 @@ TEMPLATE = """\
 colour={{ key "shop/colour" }}
 {{ range service "web" }}web={{ .Port }}{{ end }}
 """
-
-
-@pytest.fixture
-def agent(agents):
-    return agents("-dev", kind=SecuredAgent)
 
 
 @pytest.fixture

@@ -72,10 +72,10 @@ def simulate(name: str, seed: int) -> Run | None:
 
 def run_gossip(seed: int) -> None:
     """Run a gossip pool in chaos."""
-    import test_simulation_gossip as gossip
+    import gossip_chaos
 
     try:
-        gossip.chaos(seed)
+        gossip_chaos.chaos(seed)
     except BaseException:
         print(repeat_line("gossip", seed), flush=True)
         raise

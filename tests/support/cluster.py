@@ -363,3 +363,8 @@ def running(
         raise
     finally:
         cluster.close()
+
+
+def follower(cluster: Cluster) -> Node:
+    leader = cluster.leader()
+    return next(node for node in cluster.servers if node is not leader)

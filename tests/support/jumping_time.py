@@ -39,3 +39,7 @@ def run(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a test's coroutine in jumping time."""
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         return runner.run(main())
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()

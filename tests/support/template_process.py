@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import polling
 from secured_agent import inherited
@@ -102,3 +104,9 @@ def starter(folder: Path, port: int = 0) -> Iterator[Start]:
             except subprocess.TimeoutExpired:
                 one.process.kill()
                 one.process.wait()
+
+
+def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
+    """Write a configuration; return the flag that names it."""
+    (folder / "c.json").write_text(json.dumps({"template": templates, **more}))
+    return "-config=c.json"

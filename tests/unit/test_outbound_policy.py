@@ -14,11 +14,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from outbound_requests import auto_join, check, login
 from system_features import needs_linux_calls
 
-from pyconsul.agent.checks.http import HttpProbe
-from pyconsul.agent.join_providers.rest import connect
-from pyconsul.endpoints.authmethod.http_client import fetch
 from pyconsul_client.http.responses import Response, redirect_target
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import read_nested_cas, resolve
@@ -181,25 +179,12 @@ async def webhook(url, **rules):
         raise ValueError(result.reason)
 
 
-async def check(url):
-    assert (await HttpProbe(url, 60, 100).run())[0] == "passing"
-
-
 async def command(url):
     request("GET", "/", options=resolve({}, address=url))
 
 
 async def probe(url):
     await get_url(url, 60)
-
-
-async def login(url):
-    await fetch(url, "", {})
-
-
-async def auto_join(url):
-    async with connect("k8s") as api:
-        await api.fetch_bytes(url)
 
 
 async def vault(url):

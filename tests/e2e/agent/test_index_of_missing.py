@@ -5,17 +5,11 @@ from __future__ import annotations
 import json
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
 
 import pytest
+from shared_fixtures import agent_per_module  # noqa: F401
 
-from pyconsul.testing import Agent, run_agent
-
-
-@pytest.fixture(scope="module")
-def agent() -> Iterator[Agent]:
-    with run_agent() as agent:
-        yield agent
+from pyconsul.testing import Agent
 
 
 def index(agent: Agent, path: str) -> int:

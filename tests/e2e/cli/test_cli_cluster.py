@@ -16,7 +16,7 @@ from pathlib import Path
 
 import polling
 import pytest
-from cluster import Cluster, Node, running
+from cluster import Cluster, Node, follower, running
 
 KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 OTHER_KEY = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
@@ -70,11 +70,6 @@ def eventually(node: Node, words: list[str], text: str, seconds: float = 30) -> 
         if text in out:
             return out
     raise AssertionError((words, text, out, err))
-
-
-def follower(cluster: Cluster) -> Node:
-    leader = cluster.leader()
-    return next(node for node in cluster.servers if node is not leader)
 
 
 def status_of(node: Node, name: str) -> str:

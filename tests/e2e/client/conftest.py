@@ -1,5 +1,6 @@
 import pytest
 from client_agents import KINDS, ROOT_TOKEN, default_deny
+from shared_fixtures import asyncio_and_trio  # noqa: F401
 
 from pyconsul_client import Client, SyncClient
 
@@ -8,11 +9,6 @@ from pyconsul_client import Client, SyncClient
 def server(request, tmp_path_factory):
     with default_deny(request.param, tmp_path_factory.mktemp("agent")) as agent:
         yield agent
-
-
-@pytest.fixture(params=["asyncio", "trio"])
-def anyio_backend(request):
-    return request.param
 
 
 @pytest.fixture

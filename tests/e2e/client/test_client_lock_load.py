@@ -8,17 +8,13 @@ import polling
 import pytest
 from client_agents import new_token, until
 from scale import scaled
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul_client import Client, LockLostError, LockRules
 
 pytestmark = pytest.mark.anyio
 COUNT = scaled(220, 1000)
 """More than the agent accepts connections."""
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 async def renewed(lock):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, running
+from cluster import Cluster, Node, follower, running
 
 REAL = Path(__file__).parents[2] / "data" / "state" / "snapshot.json"
 
@@ -41,11 +41,6 @@ def cli(node: Node, *words: str) -> tuple[int, str, str]:
 def everywhere(cluster: Cluster, path: str, right: Any) -> None:
     for node in cluster.nodes:
         node.eventually(f"{path}?stale", right)
-
-
-def follower(cluster: Cluster) -> Node:
-    leader = cluster.leader()
-    return next(node for node in cluster.servers if node is not leader)
 
 
 def value_is(value: bytes) -> Any:

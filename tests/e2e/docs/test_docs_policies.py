@@ -3,9 +3,8 @@
 import re
 from pathlib import Path
 
-import pytest
 from manual_policies import policies, policy
-from secured_agent import SecuredAgent
+from shared_fixtures import secured_dev_agent  # noqa: F401
 from typed_docs import ROOT
 
 TOOLS = "e2e/federation/test_secured_tools.py"
@@ -48,11 +47,6 @@ def test_every_policy_has_a_test():
     for page, tests in TESTS.items():
         for test in tests:
             assert Path(page).name in (ROOT / "tests" / test).read_text(), (page, test)
-
-
-@pytest.fixture
-def agent(agents):
-    return agents("-dev", kind=SecuredAgent)
 
 
 def test_the_example_of_the_rule_reference(agent):

@@ -10,12 +10,12 @@ import shutil
 import signal
 import stat
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from envconsul_process import ENVCONSUL, Start, put, starter
+from envconsul_process import ENVCONSUL, Start, put
 from recorded_cases import run_recorded
 from template_process import until
 
@@ -23,12 +23,6 @@ SHOW = 'echo "start A=$A B=$B N=$((${N:-0}))"; '
 LOOP = "trap 'echo INT; exit 3' INT; trap 'echo TERM; exit 4' TERM; "
 LOOP += "trap 'echo HUP' HUP; " + SHOW + "while kill -0 $PPID; do sleep 0.02; done"
 STATUS = "-http-addr=unix:s.sock"
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: Any) -> Iterator[Start]:
-    """Start envconsul against the agent; it is stopped afterwards."""
-    yield from starter(tmp_path, agent)
 
 
 def alive(pid: int) -> bool:

@@ -8,13 +8,12 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from agent_stub import Stub, certificates, serving
-from envconsul_process import ENVCONSUL, Start, put, shown, starter, write
+from envconsul_process import ENVCONSUL, Start, put, shown, write
 from template_process import until
 
 LOOP = "while kill -0 $PPID; do sleep 0.02; done"
@@ -23,12 +22,6 @@ SAYS = (
     f"trap 'echo HUP' HUP; echo start A=$A; {LOOP}"
 )
 DEAF = f"trap '' INT; echo start A=$A; {LOOP}"
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: Any) -> Iterator[Start]:
-    """Start envconsul against the agent; it is stopped afterwards."""
-    yield from starter(tmp_path, agent)
 
 
 @pytest.mark.grants("service:read", "node:read")

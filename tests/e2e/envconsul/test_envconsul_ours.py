@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from agent_stub import Stub, certificates, serving
-from envconsul_process import Start, put, shown, starter, write
+from envconsul_process import Start, put, shown, write
 from foreign import eventually
 
 LOOP = (
@@ -26,12 +26,6 @@ LOOP = (
 )
 ENV = "/usr/bin/env"
 NO_RETRY = "-consul-retry=false"
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: Any) -> Iterator[Start]:
-    """Start envconsul against the agent; it is stopped afterwards."""
-    yield from starter(tmp_path, agent)
 
 
 def test_a_start_without_consul_and_without_a_cache(

@@ -14,7 +14,8 @@ import pytest
 from certificates import server_files
 from real_nomad import Nomad, needs_nomad
 from running_agent import free_port
-from template_process import PROGRAM, run, starter, until
+from shared_fixtures import start_template_without_agent  # noqa: F401
+from template_process import PROGRAM, run, until
 
 pytestmark = needs_nomad
 
@@ -89,11 +90,6 @@ def nomad(tmp_path_factory):
         server.ask("DELETE", "job/shop")
     finally:
         server.stop()
-
-
-@pytest.fixture
-def start(tmp_path):
-    yield from starter(tmp_path)
 
 
 def once(folder, text, *argv, name="t.ctmpl", **env):

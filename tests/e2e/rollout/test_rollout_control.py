@@ -14,6 +14,7 @@ from rollouts.commands import run_pyconsul, start_pyconsul
 from rollouts.hosts import (
     PREFIX,
     app,
+    modes,
     rollout,
     until_statuses,
 )
@@ -67,10 +68,6 @@ def sync(tmp_path, pyconsul):
 
 def values(agent):
     return {k[4:]: agent.get(f"/v1/kv/{k}?raw") for k in agent.get("/v1/kv/app/?keys")}
-
-
-def modes(tool):
-    return [line.split()[1] for line in tool.text().splitlines() if line != "stop"]
 
 
 def test_a_pipeline_gets_the_result_of_its_own_change(agent, start, sync, pyconsul):

@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 from envconsul_process import Tool, put, write
-from rollouts.hosts import PREFIX, app, rollout, until_statuses
+from rollouts.hosts import PREFIX, app, modes, rollout, until_statuses
 from running_agent import free_port
 from secured_agent import inherited
 from template_process import until
@@ -41,10 +41,6 @@ def start(tmp_path, agent):
     for tool in tools:
         tool.process.kill()
         tool.wait()
-
-
-def modes(tool):
-    return [line.split()[1] for line in tool.text().splitlines() if line != "stop"]
 
 
 def register_db(agent, port):

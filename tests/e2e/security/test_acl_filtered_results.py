@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from rule_tokens import token_with
 
 from pyconsul.agent.secrets import redact_arguments
 from pyconsul.testing import run_agent, run_cluster
@@ -14,13 +15,6 @@ from pyconsul_client.options import resolve
 
 HEADER = "x-consul-results-filtered-by-acls"
 NODES = 'node_prefix "" { policy = "read" }'
-
-
-def token_with(agent, rules: str) -> str:
-    name = f"p{len(agent.request('GET', '/v1/acl/policies'))}"
-    agent.request("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
-    linked = {"Policies": [{"Name": name}]}
-    return agent.request("PUT", "/v1/acl/token", linked)["SecretID"]
 
 
 def is_filtered(agent, path: str, token: str, body: object = None) -> bool:

@@ -4,7 +4,7 @@ from contextlib import ExitStack, closing
 
 import polling
 from permission_agent import ROOT, Variables, seeded_agent, unique_name
-from test_declared_permissions import Http, Rpc
+from permission_interfaces import Http, Rpc
 
 from pyconsul.acl.permissions import parse_accesses
 from pyconsul.acl.rules import Level

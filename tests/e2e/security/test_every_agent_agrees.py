@@ -23,9 +23,9 @@ from certificates import server_files
 from permission_agent import GOSSIP_KEY, ROOT, SeededAgent, Variables
 from permission_cases_http import HTTP_CASES
 from permission_cases_ui import UI_CASES
+from permission_interfaces import split
 from running_agent import free_ports
 from scale import is_thorough
-from test_declared_permissions import split
 
 from pyconsul.testing import KINDS, Agent, Cluster, run_agent, run_cluster
 from pyconsul.ui.diagnoses import REFRESH_S

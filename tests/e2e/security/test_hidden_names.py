@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from rule_tokens import token_with
 
 from pyconsul.agent.checks.alias import HIDDEN_OUTPUT
 from pyconsul.testing import run_cluster
@@ -15,13 +16,6 @@ def cluster():
     config = {"acl": {"advice": {"enabled": True}}}
     with run_cluster(servers=1, clients=1, token="root", settings=config) as running:
         yield running
-
-
-def token_with(agent, rules: str) -> str:
-    name = f"p{len(agent.request('GET', '/v1/acl/policies'))}"
-    agent.request("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
-    linked = {"Policies": [{"Name": name}]}
-    return agent.request("PUT", "/v1/acl/token", linked)["SecretID"]
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["server", "client"])

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from certificates import server_files
 from secure_site import SecureSite
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.agent.cluster import auto_encrypt
 from pyconsul.agent.tls_files import AgentTls
@@ -34,11 +35,6 @@ def test_a_client_recovers_after_its_server_gets_a_new_mesh_root(tmp_path):
             "rejected the agent certificate"
             in (client.process.directory / "log").read_text()
         )
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 @pytest.fixture(scope="module")

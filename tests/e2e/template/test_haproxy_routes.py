@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from running_agent import free_port
-from template_process import run, starter, until
+from template_process import run, until
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 pytestmark = [
@@ -114,11 +114,6 @@ class Site:
     def deploy(self, route):
         with self.deploying(route):
             pass
-
-
-@pytest.fixture
-def start(tmp_path, agent):
-    yield from starter(tmp_path, agent.ports["http"])
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from haproxy_process import GLOBAL, HAPROXY, NGINX, VERSIONS
 from running_agent import free_port
 from scale import scaled
-from template_process import run, starter, until
+from template_process import run, until
 
 pytestmark = [
     pytest.mark.interop,
@@ -97,11 +97,6 @@ def test_the_proxies_accept_generated_registrations(seed, tmp_path):
         f"pid p; events {{}} http {{ access_log off; {nginx} }}"
     )
     subprocess.run([NGINX, "-t", "-e", "stderr", "-p", tmp_path, "-c", "n"], check=True)
-
-
-@pytest.fixture
-def start(tmp_path, agent):
-    yield from starter(tmp_path, agent.ports["http"])
 
 
 def test_an_unusable_instance_is_logged_once_and_shown(agent, start, tmp_path):

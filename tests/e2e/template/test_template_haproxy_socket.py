@@ -21,7 +21,7 @@ from urllib.request import urlopen
 import pytest
 from running_agent import RunningAgent, free_port
 from scale import sampled, scaled
-from template_process import Start, run, starter, until
+from template_process import Start, run, until
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin:/usr/bin") or ""
 pytestmark = [
@@ -167,11 +167,6 @@ def make(tmp_path: Path, agent: RunningAgent) -> Iterator[Make]:
         for server in scene.servers.values():
             server.shutdown()
             server.server_close()
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    yield from starter(tmp_path, agent.ports["http"])
 
 
 def write(scene: Scene, **more: Any) -> str:

@@ -12,7 +12,7 @@ import pytest
 from envconsul_process import put
 from haproxy_process import GLOBAL, HAPROXY, NGINX, running_haproxy
 from running_agent import free_port
-from template_process import run, starter, until
+from template_process import run, until
 from typed_docs import ROOT, blocks
 
 from pyconsul_support.platform.process_tree import Member
@@ -142,11 +142,6 @@ frontend application
         urlopen(f"http://127.0.0.1:{front}", timeout=30) as response,
     ):
         assert response.headers["B"] == backend
-
-
-@pytest.fixture
-def start(tmp_path, agent):
-    yield from starter(tmp_path, agent.ports["http"])
 
 
 def test_the_guide_leads_to_a_running_haproxy(agent, start, tmp_path):

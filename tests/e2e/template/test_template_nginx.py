@@ -7,12 +7,11 @@ import shutil
 import subprocess
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from running_agent import RunningAgent, free_port
-from template_process import Start, run, starter, until
+from template_process import Start, run, until
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin") or ""
 UPSTREAMS = """
@@ -21,12 +20,6 @@ upstream web {
 {{ else }}  server 127.0.0.1:9 down;
 {{ end }}}
 """
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    yield from starter(tmp_path, agent.ports["http"])
 
 
 def fetch(url: str) -> str:

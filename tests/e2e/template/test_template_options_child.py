@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from template_process import PROGRAM, Start, run, starter, until
+from template_process import PROGRAM, Start, run, starter, until, write
 
 ONE = {"contents": "{{ key('a') }}", "destination": "out"}
 LOOP = "while kill -0 $PPID; do sleep 0.02; done"
@@ -30,13 +29,6 @@ def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
     agent.put("/v1/kv/a", b"1")
     (tmp_path / "child.sh").write_text(SAYS)
     yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    text = json.dumps({"template": templates, **more})
-    (folder / "c.json").write_text(text)
-    return "-config=c.json"
 
 
 def test_a_child_is_restarted_or_signalled(

@@ -9,29 +9,15 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from template_process import PROGRAM, Start, run, starter, until
+from shared_fixtures import start_template_with_key  # noqa: F401
+from template_process import PROGRAM, Start, run, until, write
 
 ONE = {"contents": "{{ key('a') }}", "destination": "out"}
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    agent.put("/v1/kv/a", b"1")
-    yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    text = json.dumps({"template": templates, **more})
-    (folder / "c.json").write_text(text)
-    return "-config=c.json"
 
 
 def test_signals_and_the_pid_file(tmp_path: Path, start: Start) -> None:

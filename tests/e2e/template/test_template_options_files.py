@@ -7,28 +7,14 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from template_process import PROGRAM, Start, environment, run, starter, until
+from shared_fixtures import start_template_with_key  # noqa: F401
+from template_process import PROGRAM, Start, environment, run, until, write
 
 ONE = {"contents": "{{ key('a') }}", "destination": "out"}
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    agent.put("/v1/kv/a", b"1")
-    yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    (folder / "c.json").write_text(json.dumps({"template": templates, **more}))
-    return "-config=c.json"
 
 
 def once(folder: Path, agent: RunningAgent, *argv: str) -> tuple[int, str]:

@@ -9,29 +9,14 @@ import signal
 import socket
 import time
 import urllib.request
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import pytest
 from running_agent import RunningAgent, free_port
-from template_process import Start, run, starter, until
+from shared_fixtures import start_template_with_key  # noqa: F401
+from template_process import Start, run, until, write
 
 ONE = {"contents": "{{ key('a') }}", "destination": "out"}
 LOOP = "while kill -0 $PPID; do sleep 0.02; done"
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    agent.put("/v1/kv/a", b"1")
-    yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    (folder / "c.json").write_text(json.dumps({"template": templates, **more}))
-    return "-config=c.json"
 
 
 def test_a_group_runs_its_command_once_for_a_burst(

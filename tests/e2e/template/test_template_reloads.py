@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from template_process import Start, run, starter, until
+from template_process import Start, run, starter, until, write
 
 LOOP = "while kill -0 $PPID; do sleep 0.02; done"
 WEB = {"service": "web", "timeout": "60s", "stable": "100ms"}
@@ -42,12 +41,6 @@ def says(agent: RunningAgent, status: str) -> None:
 def block(key: str, command: str = "", **more: Any) -> dict[str, Any]:
     found = {"contents": f"{{{{ key('{key}') }}}}", "destination": f"out-{key}", **more}
     return found | ({"command": command} if command else {})
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    (folder / "c.json").write_text(json.dumps({"template": templates, **more}))
-    return "-config=c.json"
 
 
 def ran(folder: Path) -> list[str]:

@@ -6,12 +6,7 @@ import random
 import pytest
 from generated_templates import WORDS, PlainJinja, World, go_files, jinja_files
 from scale import scaled
-from template_process import run, starter
-
-
-@pytest.fixture
-def start(tmp_path, agent):
-    yield from starter(tmp_path, agent.ports["http"])
+from template_process import run
 
 
 @pytest.fixture

@@ -3,31 +3,15 @@
 from __future__ import annotations
 
 import http.client
-import json
 import signal
 import socket
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import pytest
 from running_agent import RunningAgent, free_port
-from template_process import Start, starter, until
+from shared_fixtures import start_template_with_key  # noqa: F401
+from template_process import Start, until, write
 
 ONE = {"contents": "{{ key('a') }}\n", "destination": "out"}
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    agent.put("/v1/kv/a", b"1")
-    yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, *templates: dict[str, Any], **more: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    (folder / "c.json").write_text(json.dumps({"template": templates, **more}))
-    return "-config=c.json"
 
 
 class UnixConnection(http.client.HTTPConnection):

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from envconsul_process import write
 from running_agent import RunningAgent
-from template_process import Start, run, starter
+from shared_fixtures import start_template_with_key  # noqa: F401
+from template_process import Start, run
 
 LOOP = "while kill -0 $PPID; do sleep 0.02; done"
 FILE_CHANGES = {
@@ -21,19 +21,6 @@ FILE_CHANGES = {
 }
 """What a child's output has after a change of a file, and its starts by then."""
 SECRET = "s3cr3t-of-the-service"
-
-
-@pytest.fixture
-def start(tmp_path: Path, agent: RunningAgent) -> Iterator[Start]:
-    """Start the daemon against the agent; it is stopped afterwards."""
-    agent.put("/v1/kv/a", b"1")
-    yield from starter(tmp_path, agent.ports["http"])
-
-
-def write(folder: Path, **keys: Any) -> str:
-    """Write a configuration; return the flag that names it."""
-    (folder / "c.json").write_text(json.dumps(keys))
-    return "-config=c.json"
 
 
 def asked(path: Path, target: str) -> str:

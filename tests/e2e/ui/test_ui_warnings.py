@@ -3,15 +3,10 @@
 import re
 from urllib.request import Request, urlopen
 
-import pytest
 from secured_agent import SecuredAgent
+from shared_fixtures import secured_dev_agent  # noqa: F401
 
 MANAGEMENT = {"Policies": [{"Name": "global-management"}]}
-
-
-@pytest.fixture
-def agent(agents):
-    return agents("-dev", kind=SecuredAgent)
 
 
 def page(agent, path, secret=SecuredAgent.management_token):

@@ -6,7 +6,7 @@ import json
 
 import pytest
 from real_vault import RealVault
-from template_process import starter
+from shared_fixtures import start_template_without_agent  # noqa: F401
 
 from pyconsul.testing import run_agent
 
@@ -71,8 +71,3 @@ def configure(tmp_path, vault):
         return "-config=c.json"
 
     return write
-
-
-@pytest.fixture
-def start(tmp_path):
-    yield from starter(tmp_path)

@@ -324,3 +324,7 @@ class OlderHost:
             state = replace(state.with_failed(tried[1]), halt="failed", reason="older")
         self._write(state)
         self._poll()
+
+
+def runners(fleet, value):
+    return [h for h in fleet.hosts if h.running and value in h.running[APP]]

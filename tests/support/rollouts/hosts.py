@@ -94,3 +94,7 @@ def until_statuses(agent, *expected):
     path = f"/v1/kv/{PREFIX}/?recurse"
     until("a host", lambda: agent.request("GET", path)[0] == 200)
     return records(agent.eventually(path, has_them))
+
+
+def modes(tool):
+    return [line.split()[1] for line in tool.text().splitlines() if line != "stop"]

@@ -6,17 +6,16 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable
 from dataclasses import replace as with_changes
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
+from agent_fakes import CONFIG, Catalog, agent_of
 from local_fakes import local_state
 from msgspec.structs import replace
 
-from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.events import EventLog, matches_filters, validate_event
 from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.from_files import validate_definitions
@@ -26,7 +25,6 @@ from pyconsul.config.definitions import (
     ServiceDefinition,
     dns_name_error,
 )
-from pyconsul.config.model import AgentConfig
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     BadRequestError,
@@ -36,35 +34,7 @@ from pyconsul.types.errors import (
     PermissionDeniedError,
     StartError,
 )
-from pyconsul.types.messages import RegisterRequest, Reply
 from pyconsul.types.records import HealthCheck, NodeService, ServiceAddress, UserEvent
-
-
-class Catalog:
-    """A ``Caller`` that takes everything and remembers the calls."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[str, Any]] = []
-        self.refusal: ConsulError | None = None
-
-    def call(self, method: str, args: Any) -> Reply:
-        self.calls.append((method, args))
-        if self.refusal is not None:
-            raise self.refusal
-        value: Any = {"Catalog.NodeServices": None, "Health.NodeChecks": []}
-        return Reply(value.get(method, True), 1)
-
-    def registered(self) -> list[RegisterRequest]:
-        return [args for method, args in self.calls if method == "Catalog.Register"]
-
-
-CONFIG = AgentConfig(node_name="n1", node_id="id1")
-
-
-def agent_of(config: AgentConfig = CONFIG, clock: Callable[[], float] | None = None):
-    catalog = Catalog()
-    agent = Agent(config, catalog, random=Random(1), clock=clock or (lambda: 100.0))
-    return agent, catalog
 
 
 def ttl_service(name: str, **fields: Any) -> ServiceDefinition:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from local_fakes import local_state
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.agent.local import persist
 from pyconsul.agent.local.anti_entropy import Pusher
@@ -73,11 +74,6 @@ class Pushing:
         push = asyncio.ensure_future(self.pusher.push())
         await turns()
         return push
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.mark.anyio

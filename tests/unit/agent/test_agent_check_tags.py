@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from test_agent_agent import CONFIG, agent_of
+from agent_fakes import CONFIG, agent_of
 
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import MINUTE

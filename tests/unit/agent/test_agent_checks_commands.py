@@ -10,6 +10,7 @@ from random import Random
 import idle_time
 import polling
 import pytest
+from check_runners import ignore
 from system_features import is_gone
 
 from pyconsul.agent.checks.os_service import OsServiceProbe, unit_status
@@ -28,10 +29,6 @@ def script(folder: Path, text: str, mode: int = 0o700) -> str:
     path.write_text(f"#!/bin/sh\n{text}\n")
     path.chmod(mode)
     return str(path)
-
-
-def ignore(status: str, output: str) -> None:
-    """Take a result nobody looks at."""
 
 
 async def until_gone(pid: int) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import jumping_time
 import pytest
+from check_runners import ignore
 from local_fakes import local_state
 
 from pyconsul.agent.checks.alias import LocalAlias, RemoteAlias
@@ -22,10 +23,6 @@ from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul.types.records import HealthCheck, Node, NodeService, NodeServices
-
-
-def ignore(status: str, output: str) -> None:
-    """Take a result nobody looks at."""
 
 
 class Servers:

@@ -8,11 +8,11 @@ import ssl
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from random import Random
 from typing import cast
 
 import idle_time
 import pytest
+from check_runners import once
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -21,8 +21,6 @@ from cryptography.x509.oid import NameOID
 from pyconsul.agent.checks.dial import ClientTls
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
-from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
-from pyconsul.agent.checks.status import Thresholds
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -80,15 +78,6 @@ async def serving(
         server.close()
         await asyncio.gather(*stub.tasks)
         await server.wait_closed()
-
-
-async def once(probe: Probe) -> tuple[str, str]:
-    """Return what a runner makes of one probe."""
-    runner = TimedRunner(
-        "c", probe, 1.0, Thresholds(), lambda _, __: None, ProbeLimiter(), Random(1)
-    )
-    status, output, _ = await runner.probe()
-    return status, output
 
 
 def test_what_is_sent() -> None:

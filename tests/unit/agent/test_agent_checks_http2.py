@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from random import Random
 
 import idle_time
 import pytest
+from check_runners import once
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, PingReceived, StreamEnded
@@ -18,8 +18,7 @@ from pyconsul.agent.checks.http2 import (
     PingProbe,
     rpc_error,
 )
-from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
-from pyconsul.agent.checks.status import Thresholds
+from pyconsul.agent.checks.runner import Probe
 
 SERVING = b"\x00\x00\x00\x00\x02\x08\x01"
 HEAD = ((":status", "200"), ("content-type", "application/grpc"))
@@ -70,15 +69,6 @@ async def answering(answer: Answer, kind: type[Server] = Server) -> AsyncGenerat
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         for connection in connections:
             await connection.gone.wait()
-
-
-async def once(probe: Probe) -> tuple[str, str]:
-    """Return what a runner makes of one probe."""
-    runner = TimedRunner(
-        "c", probe, 1.0, Thresholds(), lambda _, __: None, ProbeLimiter(), Random(1)
-    )
-    status, output, _ = await runner.probe()
-    return status, output
 
 
 def ask(answer: Answer, kind: type[Probe] = GrpcProbe) -> tuple[str, str]:

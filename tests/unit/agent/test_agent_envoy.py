@@ -9,25 +9,18 @@ import re
 import ssl
 import threading
 import time
-from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-import polling
 import pytest
 from certificates import server_files
-from mesh_proxies.envoy_validation import inlined
-from mesh_proxies.light_envoy import LightEnvoy, plain
+from envoy_comparison import Compared, Resources, steered, trust_domain
+from mesh_proxies.light_envoy import LightEnvoy
 from mesh_proxies.recorded_xds import (
     FOLDER,
-    canonical,
-    differences,
-    general,
-    maps,
     recorded,
     scenarios,
-    without_newer_features,
 )
 from running_agent import free_ports
 
@@ -37,9 +30,7 @@ from pyconsul.types.mesh import FederationState, FederationStateRequest
 from pyconsul.types.records import CheckServiceNode, Node, NodeService, Weights
 
 SCENARIOS = scenarios()
-PATIENCE_S = 60.0
 MANUAL_IPS = {"10.0.0.1": "api", "10.0.0.2": "db", "10.0.0.3": "cache"}
-Resources = dict[str, dict[str, Any]]
 
 
 def mended(expected: Resources) -> Resources:
@@ -105,64 +96,6 @@ def with_virtual_ips(expected: Resources, proxy: str, agent: Agent) -> Resources
             web["filter_chain_match"]["prefix_ranges"] = [assigned("web")]
             chains.insert(-1, web)
     return expected
-
-
-def steered(
-    port: int,
-    proxy: str,
-    until: Callable[[LightEnvoy], Any],
-    tls: ssl.SSLContext | None = None,
-    **how: Any,
-) -> Any:
-    """Return what ``until`` finds once a proxy was told enough for it."""
-
-    async def talk() -> Any:
-        loop = asyncio.get_running_loop()
-        _, envoy = await loop.create_connection(
-            lambda: LightEnvoy(proxy, **how), "127.0.0.1", port, ssl=tls
-        )
-        try:
-            found = await polling.until_async(lambda: until(envoy), PATIENCE_S, 0.02)
-        except TimeoutError:
-            found = until(envoy)
-        envoy.close()
-        await asyncio.sleep(0)  # it closes then
-        return found
-
-    return asyncio.run(talk())
-
-
-class Compared:
-    """What differs between the resources expected and those of an Envoy."""
-
-    def __init__(self, expected: Resources, domain: str, *, is_old=True) -> None:
-        self.differences = ["nothing was told"]
-        self._is_old = is_old
-        self._expected = self._comparable(expected)
-        self._domain = domain
-
-    def _comparable(self, resources: Resources) -> Any:
-        resources = inlined(resources)
-        for host in maps(resources):
-            if "domains" in host:
-                del host["name"]
-        return canonical(
-            without_newer_features(resources) if self._is_old else resources
-        )
-
-    def is_right(self, envoy: LightEnvoy) -> bool:
-        told = {
-            kind: {name: plain(one) for name, one in listed.items()}
-            for kind, listed in envoy.resources.items()
-        }
-        actual = self._comparable(general(told, self._domain))
-        self.differences = list(differences(self._expected, actual, ""))
-        return not self.differences
-
-
-def trust_domain(agent: Agent) -> str:
-    roots = agent.wait_for("/v1/connect/ca/roots", lambda found: found["Roots"])
-    return roots["TrustDomain"]
 
 
 @pytest.mark.long

@@ -8,8 +8,8 @@ import json
 from pathlib import Path
 
 import pytest
+from envoy_comparison import Compared, steered, trust_domain
 from running_agent import free_ports
-from test_agent_envoy import Compared, steered, trust_domain
 
 from pyconsul.testing import run_agent
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from manual_clock import Clock
 from system_features import needs_proc
 
 from pyconsul.agent.metrics.calls import MeteredCaller
@@ -32,16 +33,6 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul_support.limits import Limit
 from pyconsul_support.runtime.prometheus import number, sanitize_name
-
-
-class Clock:
-    """Unix time that goes on when it is told to."""
-
-    def __init__(self) -> None:
-        self.now = 1_000_000_000.0
-
-    def __call__(self) -> float:
-        return self.now
 
 
 def telemetry(clock: Clock, **settings: Any) -> Telemetry:

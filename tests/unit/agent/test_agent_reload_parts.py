@@ -7,9 +7,9 @@ import os
 from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any
 
 import pytest
+from agent_fakes import NoCaller
 
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.cluster.pools import Pools, retry_delay_s
@@ -180,7 +180,7 @@ def test_the_agent_asks_itself_without_a_socket() -> None:
         routes = Routes()
         routes.add("hello", GET=hello)
         routes.add("later", GET=later)
-        app = HttpApp(_NoCaller(), routes, http_options(config()))
+        app = HttpApp(NoCaller(), routes, http_options(config()))
         inner = LocalTransport(app, "t")
         answer = await inner.get("/v1/hello?x=1", 1.0)
         assert (answer.status, answer.body) == (200, b"t")
@@ -189,11 +189,6 @@ def test_the_agent_asks_itself_without_a_socket() -> None:
         assert (await inner.get("/v1/none", 1.0)).status == 404
 
     asyncio.run(run())
-
-
-class _NoCaller:
-    def call(self, method: str, args: Any) -> Any:
-        raise AssertionError(method)
 
 
 # -- joining --------------------------------------------------------------------

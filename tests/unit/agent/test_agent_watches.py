@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from agent_fakes import NoCaller
 from polling import until
 from system_features import is_gone
 
@@ -181,7 +182,7 @@ class Store:
         routes = Routes()
         routes.add("kv/", GET=self._answer)
         routes.add("agent/service/", GET=self._answer)
-        self.app = HttpApp(_NoCaller(), routes, HttpOptions())
+        self.app = HttpApp(NoCaller(), routes, HttpOptions())
 
     async def _answer(self, request: Request) -> Response:
         token = request.headers.get(b"x-consul-token", b"").decode()
@@ -193,11 +194,6 @@ class Store:
         lines = "".join(f"X-Consul-{name}: {headers[name]}\r\n" for name in headers)
         body = json.dumps(value).encode()
         self._answers.put_nowait(Response(status, body, headers=lines.encode()))
-
-
-class _NoCaller:
-    def call(self, method: str, args: Any) -> Any:
-        raise AssertionError(method)
 
 
 def _line(path: Path) -> str:

@@ -5,7 +5,7 @@ import math
 import random
 
 import pytest
-from jumping_time import run
+from jumping_time import now, run
 from scale import scaled
 
 from pyconsul.agent.cluster.partitions import watch_partitions
@@ -20,10 +20,6 @@ from pyconsul_client.outage import PROBE_S, Outage, Retries, RetryTimer
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.view import Rules, Views
 from pyconsul_support.runtime.daemon import background
-
-
-def now():
-    return asyncio.get_running_loop().time()
 
 
 class Backend:

@@ -13,6 +13,7 @@ import time
 
 import pytest
 from endpoints_fakes import Cluster, run, settle
+from jumping_time import now
 from msgspec.structs import replace
 
 from pyconsul.calls import acl_cache
@@ -42,10 +43,6 @@ ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 WIDE = 'key_prefix "" { policy = "read" }'
 NARROW = 'key_prefix "" { policy = "read" } key "b" { policy = "deny" }'
 TTL_S = 30.0
-
-
-def now():
-    return asyncio.get_running_loop().time()
 
 
 def unix_time():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from cli_helpers import redirect
 from running_agent import free_ports
 
 from pyconsul.cli.commands.connect.envoy_bootstrap import BootstrapInputs, bootstrap
@@ -38,15 +38,6 @@ RULES = """\
 -A CONSUL_PROXY_INBOUND -p tcp -j CONSUL_PROXY_IN_REDIRECT
 -I CONSUL_PROXY_INBOUND -p tcp --dport 22 -j RETURN
 """
-
-
-def redirect(folder: Path, *flags: str) -> subprocess.CompletedProcess[str]:
-    """Run the command; all programs that it can find are in ``folder``."""
-    command = [sys.executable, "-m", "pyconsul.cli.main", "connect", "redirect-traffic"]
-    environ = os.environ | {"PATH": str(folder)}
-    return subprocess.run(
-        [*command, *flags], env=environ, capture_output=True, text=True, check=False
-    )
 
 
 def test_connections_are_sent_through_the_proxy(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from certificates import server_files
+from cli_helpers import redirect
 from running_agent import free_ports
-from test_cli_connect_envoy import redirect
 
 from pyconsul.cli.main import main
 from pyconsul.testing import run_agent

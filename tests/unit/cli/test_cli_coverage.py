@@ -16,9 +16,10 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from cli_helpers import flags_of
 from cli_scenes import SCENES
 
-from pyconsul.cli.main import COMMANDS, load_command
+from pyconsul.cli.main import COMMANDS
 from pyconsul_client.commandline import CLIENT_FLAGS, SERVER_FLAGS
 
 TESTS = Path(__file__).parents[2]
@@ -136,10 +137,6 @@ def named(words: list[str]) -> str:
         at += 1
     name = " ".join(words[: at + 1])
     return name if name in COMMANDS else ""
-
-
-def flags_of(name: str) -> set[str]:
-    return {flag.label for flag in load_command(name).flags()}
 
 
 def shared() -> set[str]:

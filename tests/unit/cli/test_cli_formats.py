@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from test_cli_coverage import flags_of
+from cli_helpers import flags_of
 
 from pyconsul.cli.main import COMMANDS
 

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from typing import cast
 
 import pytest
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul_client.errors import (
     ConnectionRefusedByLimitError,
@@ -62,11 +63,6 @@ async def asked(
     finally:
         await connection.aclose()
         server.close()
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.mark.anyio

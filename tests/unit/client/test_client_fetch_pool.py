@@ -9,6 +9,7 @@ import anyio.lowlevel
 import polling
 import pytest
 from client_stub import StubAgent
+from shared_fixtures import asyncio_only  # noqa: F401
 from trio.testing import MockClock
 
 from pyconsul_client import view
@@ -16,11 +17,6 @@ from pyconsul_client.client import Client
 from pyconsul_client.http.fetch_pool import WORKERS, FetchPool
 from pyconsul_client.http.responses import Response
 from pyconsul_client.view import Views
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 class Connections:

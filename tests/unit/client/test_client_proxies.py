@@ -6,10 +6,8 @@ import os
 import httpx
 import pytest
 from object_stores import Recorder
+from outbound_requests import auto_join, check, login
 
-from pyconsul.agent.checks.http import HttpProbe
-from pyconsul.agent.join_providers.rest import connect
-from pyconsul.endpoints.authmethod.http_client import fetch
 from pyconsul_support import outbound
 from pyconsul_support.outbound import http_client, is_exempt
 from pyconsul_toolkit.vault import connection
@@ -45,11 +43,6 @@ async def plain(url):
         await client.get(url)
 
 
-async def auto_join(url):
-    async with connect("k8s") as api:
-        await api.fetch_bytes(url)
-
-
 async def watch_handler(url):
     handler = RequestHandler(HttpHandler(path=url, tls_skip_verify=True))
     result = await handler.call(Invocation(index=1, text="{}"))
@@ -60,14 +53,6 @@ async def watch_handler(url):
 async def vault(url):
     async with connection._open(VaultSettings({"address": url[:-2]}), 1) as client:
         await client.get("/a")
-
-
-async def check(url):
-    assert (await HttpProbe(url, 60, 100).run())[0] == "passing"
-
-
-async def login(url):
-    await fetch(url, "", {})
 
 
 @pytest.mark.parametrize("send", [plain, auto_join, watch_handler, vault, check, login])

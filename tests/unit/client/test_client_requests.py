@@ -11,6 +11,7 @@ import pytest
 from client_agents import until
 from client_stub import StubAgent
 from scale import scaled
+from shared_fixtures import asyncio_and_trio  # noqa: F401
 
 from pyconsul_client import Client, HttpTransport, Read, TransportError, Views
 from pyconsul_client.errors import ConnectionRefusedByLimitError
@@ -18,11 +19,6 @@ from pyconsul_client.http.http1_pool import Slots
 from pyconsul_client.transport import CALLS_MAX
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(params=["asyncio", "trio"])
-def anyio_backend(request):
-    return request.param
 
 
 @pytest.fixture

@@ -10,19 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from manual_clock import Clock
 
 from pyconsul_support.runtime.log_handlers import Naming, RotatingFile, SyslogHandler
 from pyconsul_support.runtime.syslog import INFO, MESSAGE_BYTES, Syslog
-
-
-class Clock:
-    """Unix time that goes on when it is told to."""
-
-    def __init__(self) -> None:
-        self.now = 1_000_000_000.0
-
-    def __call__(self) -> float:
-        return self.now
 
 
 def line(text: str) -> logging.LogRecord:

@@ -6,9 +6,8 @@ from collections import Counter
 from random import Random
 
 import pytest
+from dns_fakes import OPTIONS, WEIGHTED, Catalog, ask, asking, weighted_catalog
 from dnslib import DNSRecord
-from test_dns_answers import OPTIONS, Catalog, ask, asking
-from test_dns_weights_and_partial_names import WEIGHTED, weighted_catalog
 
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Packing, parse_query

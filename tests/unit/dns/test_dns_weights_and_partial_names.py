@@ -5,9 +5,9 @@ from collections import Counter
 from random import Random
 
 import pytest
+from dns_fakes import OPTIONS, WEIGHTED, Catalog, ask, asking, weighted_catalog
 from dnslib import QTYPE, RCODE, DNSRecord
 from msgspec.structs import replace
-from test_dns_answers import OPTIONS, Catalog, ask, asking
 
 from pyconsul.calls.weights import WeightedOrder
 from pyconsul.dns import codec
@@ -17,16 +17,7 @@ from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.server import DnsResponseCache
 from pyconsul.types.records import Weights
 
-WEIGHTED = replace(OPTIONS, enable_weights=True)
 MINIMISED = replace(OPTIONS, enable_qname_minimisation=True, alt_domain="corp.test")
-
-
-def weighted_catalog(weights, address="10.0.0.{}"):
-    catalog = Catalog()
-    for number, weight in enumerate(weights):
-        given = Weights(passing=weight, warning=0)
-        catalog.add(f"n{number}", address.format(number), "web", weights=given)
-    return catalog
 
 
 def responses(catalog, count, packing=None, *, qtype="A", options=WEIGHTED, tcp=False):

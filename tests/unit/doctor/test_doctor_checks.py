@@ -4,13 +4,12 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
+from doctor_findings import findings
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import parse
 from pyconsul.doctor.anti_entropy import differences
-from pyconsul.doctor.checks import CHECKS
-from pyconsul.doctor.cluster import Cluster, UnavailableError
-from pyconsul.doctor.findings import Thresholds
+from pyconsul.doctor.cluster import UnavailableError
 from pyconsul.http.routes.agent.diagnostics import visible_reports
 from pyconsul.mesh import certificates
 from pyconsul.mesh.settings import Settings
@@ -35,14 +34,6 @@ def report(**fields):
 
 def services(count):
     return {("service", f"web-{number}") for number in range(count)}
-
-
-def findings(check, responses):
-    def get(path):
-        body = responses.get(path.removeprefix("/v1/").partition("?")[0])
-        return (404, {}, b"") if body is None else (200, {}, msgspec.json.encode(body))
-
-    return list(CHECKS[check](Cluster(get), Thresholds(now=0)))
 
 
 @pytest.mark.parametrize("has_fingerprints", [True, False])

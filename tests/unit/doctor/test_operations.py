@@ -5,12 +5,10 @@ import random
 
 import msgspec
 import pytest
+from doctor_findings import findings
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import parse
-from pyconsul.doctor.checks import CHECKS
-from pyconsul.doctor.cluster import Cluster
-from pyconsul.doctor.findings import Thresholds
 from pyconsul.http.routes.agent.diagnostics import visible_reports
 from pyconsul.lib.operations import FAILING_MAX, Operation, OperationGroup, Registry
 from pyconsul.serf.diagnostics import (
@@ -36,14 +34,6 @@ def report(*operations):
     return AgentReport(
         **BASE, limits={}, suspected=[], entries=None, operations=operations
     )
-
-
-def findings(check, responses):
-    def get(path):
-        body = responses.get(path.removeprefix("/v1/").partition("?")[0])
-        return (404, {}, b"") if body is None else (200, {}, msgspec.json.encode(body))
-
-    return list(CHECKS[check](Cluster(get), Thresholds(now=0)))
 
 
 @pytest.mark.parametrize("seed", range(20))

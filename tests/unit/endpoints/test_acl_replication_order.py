@@ -6,12 +6,12 @@ import os
 
 import idle_time
 import pytest
+from acl_clusters import ROOT
+from ca_clusters import eventually
 from endpoints_fakes import Cluster
+from federations import federation, snapshot
 from msgspec.structs import replace
 from scale import scaled
-from test_endpoints_acl import ROOT
-from test_endpoints_ca_secondary import eventually
-from test_rebuilt_primary_histories import federation, snapshot
 
 from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
 from pyconsul.endpoints.acl.replication import (

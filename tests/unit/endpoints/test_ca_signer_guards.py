@@ -4,8 +4,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from ca_identities import AGENT, CA, DOMAIN, KEY, SERVER, WEB, with_ca
 from endpoints_fakes import Cluster, run
-from test_endpoints_ca_identities import AGENT, CA, DOMAIN, KEY, SERVER, WEB, with_ca
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.mesh.certificates import make_request, read_request

@@ -8,6 +8,7 @@ import uuid
 from typing import Any
 
 import pytest
+from acl_clusters import ROOT, founded, put, token
 from endpoints_fakes import Cluster, run, settle, waits
 from routing_fakes import FakePool
 
@@ -25,8 +26,6 @@ from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLExplainRequest,
     ACLExplanation,
-    ACLPolicy,
-    ACLPolicySetRequest,
     ACLRequest,
     ACLRole,
     ACLRoleSetRequest,
@@ -35,42 +34,12 @@ from pyconsul.types.acl import (
     ACLToken,
     ACLTokenDeleteRequest,
     ACLTokenGetRequest,
-    ACLTokenPolicyLink,
     ACLTokenRoleLink,
     ACLTokenSetRequest,
     TokenResponse,
 )
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
-from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
-from pyconsul.types.records import DirEntry
-
-ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
-
-
-async def founded(**acl: Any) -> Cluster:
-    options = AclOptions(
-        enabled=True, default_allow=False, initial_management=ROOT, **acl
-    )
-    cluster = Cluster(acl=options)
-    AclInitializer(cluster.server).start()
-    await settle()
-    return cluster
-
-
-async def token(cluster: Cluster, rules: str, **more: Any) -> ACLToken:
-    policy = ACLPolicy(name=f"p{cluster.log.index}", rules=rules)
-    args = ACLPolicySetRequest(policy=policy, token=ROOT)
-    made: ACLPolicy = (await cluster.ask("ACL.PolicySet", args)).value
-    given = ACLToken(policies=[ACLTokenPolicyLink(id=made.id)], **more)
-    request = ACLTokenSetRequest(acl_token=given, create=True, token=ROOT)
-    return (await cluster.ask("ACL.TokenSet", request)).value
-
-
-async def put(cluster: Cluster, key: str, secret: str, op: str = "set") -> Reply:
-    entry = DirEntry(key=key, value=b"v")
-    return await cluster.ask(
-        "KVS.Apply", KVSRequest(op=op, dir_ent=entry, token=secret)
-    )
+from pyconsul.types.messages import KeyRequest, Reply
 
 
 def test_rules_decide_and_changes_count_at_once() -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from endpoints_fakes import Cluster, run, settle
+from acl_clusters import ROOT, Wan, federated, founded, put, settled, token
+from endpoints_fakes import Cluster, run
 from msgspec.structs import replace
-from test_endpoints_acl import ROOT, founded, put, token
 
 from pyconsul.calls.acl_cache import AclCacheSettings
 from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
@@ -31,40 +29,6 @@ from pyconsul.types.config_entries import (
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest
-
-
-class Wan:
-    """Other datacenters, by name; cut off while ``cut`` is true."""
-
-    def __init__(self, *clusters: Cluster) -> None:
-        self.servers = {one.server.options.datacenter: one.server for one in clusters}
-        self.cut = False
-        for one in clusters:
-            one.server.wan = self
-
-    def call(self, method: str, args: Any) -> Any:
-        if self.cut:
-            raise ConsulError("cut off")
-        return self.servers[args.datacenter].call(method, args)
-
-
-async def federated(*, copies_tokens: bool = True) -> tuple[Cluster, Cluster, Wan]:
-    """A primary datacenter, and one that copies its ACLs."""
-    first = await founded()
-    options = AclOptions(
-        enabled=True, default_allow=False, replicates_tokens=copies_tokens
-    )
-    second = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=options)
-    wan = Wan(first, second)
-    second.server.replication.use_token(ROOT)
-    second.log.lead(True)
-    await settle()
-    return first, second, wan
-
-
-async def settled() -> None:
-    for _ in range(10):
-        await settle()
 
 
 def test_rights_follow_the_primary_and_outlive_it() -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from acl_clusters import ROOT, federated, founded, settled, token
 from endpoints_fakes import run, settle
 from msgspec.structs import replace
-from test_endpoints_acl import ROOT, founded, token
-from test_endpoints_acl_replication import federated, settled
-from test_server_features import server
+from server_versions import server
 
 from pyconsul.acl.builtin_policies import READ_ONLY_ID
 from pyconsul.acl.templates import TEMPLATES, templated_policy

@@ -16,29 +16,14 @@ from typing import Any
 
 import jwt
 import pytest
+from auth_method_clusters import DISCOVERY, KEYS, NEW, OLD, cluster_with, login
 from certificates import server_files
-from cryptography.hazmat.primitives.asymmetric import ec
-from endpoints_fakes import Cluster, settle
 from jwt.algorithms import ECAlgorithm
 
 from pyconsul.acl.jwts import read_config
-from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.authmethod import http_client, jwks, kubernetes
-from pyconsul.endpoints.context import AclOptions
-from pyconsul.types.acl import (
-    ACLAuthMethod,
-    ACLAuthMethodSetRequest,
-    ACLBindingRule,
-    ACLBindingRuleSetRequest,
-    ACLLoginParams,
-    ACLLoginRequest,
-    ACLToken,
-)
 from pyconsul.types.errors import ConsulError
 
-ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
-OLD, NEW = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-KEYS, DISCOVERY = "/keys", "/.well-known/openid-configuration"
 REVIEW = "/apis/authentication.k8s.io/v1/tokenreviews"
 ACCOUNT = "/api/v1/namespaces/shop/serviceaccounts/web"
 
@@ -98,28 +83,6 @@ def published(*keys: Any) -> dict[str, Any]:
 def signed(key: Any, **claims: Any) -> str:
     usual = {"iat": time.time(), "exp": time.time() + 600, "user": "web"}
     return jwt.encode(usual | claims, key, "ES256")
-
-
-async def cluster_with(kind: str, name: str, config: dict[str, Any]) -> Cluster:
-    acl = AclOptions(enabled=True, default_allow=False, initial_management=ROOT)
-    cluster = Cluster(acl=acl)
-    AclInitializer(cluster.server).start()
-    await settle()
-    method = ACLAuthMethod(name="m", type=kind, config=config)
-    await cluster.ask(
-        "ACL.AuthMethodSet", ACLAuthMethodSetRequest(auth_method=method, token=ROOT)
-    )
-    rule = ACLBindingRule(auth_method="m", bind_type="service", bind_name=name)
-    await cluster.ask(
-        "ACL.BindingRuleSet", ACLBindingRuleSetRequest(binding_rule=rule, token=ROOT)
-    )
-    return cluster
-
-
-async def login(cluster: Cluster, bearer: str) -> str:
-    auth = ACLLoginParams(auth_method="m", bearer_token=bearer)
-    token: ACLToken = (await cluster.ask("ACL.Login", ACLLoginRequest(auth=auth))).value
-    return (token.service_identities or [])[0].service_name
 
 
 def claims(**source: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
+from jumping_time import now
 
 from pyconsul.acl import authorizer
 from pyconsul.acl.resolver import AllowAllResolver
@@ -19,10 +20,6 @@ from pyconsul.calls.cache import Signal
 from pyconsul.lib.request_queue import request_queue
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import DCSpecificRequest, KeyRequest, Reply
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 def test_older_index_answers_at_once_and_zero_is_reported_as_one() -> None:

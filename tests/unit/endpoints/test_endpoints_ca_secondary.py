@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import idle_time
 import polling
 import pytest
+from ca_clusters import CLUSTER, ON, ask, eventually, own_root, run
 from cryptography import x509
 from endpoints_fakes import Cluster, settle
 from endpoints_pool import server
-from test_endpoints_connect_ca import CLUSTER, ON, ask, own_root, run
 
 from pyconsul.endpoints import mesh_enabled
 from pyconsul.endpoints.context import ConnectOptions
@@ -222,6 +221,3 @@ def test_a_primary_without_a_mesh_is_no_fault_of_a_default_secondary(caplog):
             cluster.log.lead(False)
 
     idle_time.run(main())
-
-
-eventually = partial(polling.until_async, seconds=30)

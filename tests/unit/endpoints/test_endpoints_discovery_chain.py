@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import pytest
 from endpoints_fakes import Cluster, run, settle, waits
+from entry_writes import write
 
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.http.app import HttpApp
@@ -18,12 +18,6 @@ from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import ConsulError
 
 ON = ConnectOptions(enabled=True)
-
-
-async def write(cluster: Cluster, kind: str, name: str, **fields: Any) -> None:
-    entry = ConfigEntry(kind=kind, name=name, fields=fields)
-    reply = await cluster.ask("ConfigEntry.Apply", ConfigEntryRequest(entry=entry))
-    assert reply.value is True
 
 
 def test_who_waits_for_a_chain_hears_of_its_own_entries_alone():

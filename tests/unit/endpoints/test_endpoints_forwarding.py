@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
+from jumping_time import now
 from routing_fakes import Broken, FakePool
 
 from pyconsul.types.errors import (
@@ -71,10 +72,6 @@ def follower(
 def later(reply: Reply | Future[Reply]) -> Future[Reply]:
     assert isinstance(reply, Future)
     return reply
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 @follower

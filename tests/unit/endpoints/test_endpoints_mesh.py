@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from endpoints_fakes import Cluster, run, settle, waits
+from entry_writes import write
 
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.http.app import HttpApp
@@ -57,12 +58,6 @@ from pyconsul.types.records import (
     NodeService,
     ServiceAddress,
 )
-
-
-async def write(cluster: Cluster, kind: str, name: str, **fields: Any) -> None:
-    entry = ConfigEntry(kind=kind, name=name, fields=fields)
-    reply = await cluster.ask("ConfigEntry.Apply", ConfigEntryRequest(entry=entry))
-    assert reply.value is True
 
 
 async def resolve(cluster: Cluster, name: str, **more: Any) -> ServiceConfig:

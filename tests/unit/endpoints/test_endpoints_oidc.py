@@ -5,9 +5,10 @@ import json
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
+from auth_method_clusters import DISCOVERY, NEW, ROOT, cluster_with, login
+from endpoints_pool import server
 from oidc_providers import CLI_REDIRECT, CLIENT_ID, CLIENT_SECRET, StubProvider
-from test_endpoints_authmethod import DISCOVERY, NEW, ROOT, cluster_with, login
-from test_features import CONSUL, EARLIER, server
+from server_versions import CONSUL, EARLIER
 
 from pyconsul.acl import oidc
 from pyconsul.endpoints.authmethod.oidc_provider import EXCHANGES_MAX, OidcProviders

@@ -7,6 +7,7 @@ import pytest
 from endpoints_fakes import run
 from endpoints_pool import Fleet, peers, server
 from newer_snapshots import entry, record, state_of
+from server_versions import CONSUL, EARLIER
 
 from pyconsul.cli.commands.migrate.rollback import rollback_limits
 from pyconsul.endpoints.newer_fields import LOCAL_WRITES, check_call
@@ -21,8 +22,6 @@ from pyconsul.types.field_table import Details, FieldFeature
 from pyconsul.types.messages import KVSRequest
 from pyconsul.types.records import DirEntry, Record
 
-CONSUL = {"build": "1.22.0:a", "ft_si": "1"}
-EARLIER = {"build": "1.22.0:", "ft_si": "1", "ft_nf": "1"}
 CURRENT = {**EARLIER, "ft_nf": "4"}
 WRITE = KVSRequest(op="set", dir_ent=DirEntry(key="sample"))
 

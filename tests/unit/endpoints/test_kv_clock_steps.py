@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 from endpoints_fakes import run
+from kv_histories import History, op, with_history
 from scale import scaled
-from test_kv_history import History, op, with_history
 
 from pyconsul.lib.cluster_clock import SETTLE_TIME
 from pyconsul.state.store import StateStore

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from endpoints_fakes import Cluster, LoopClock, blocked, run
+from kv_histories import TTL, expires_in
 
 from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.state import commands
@@ -12,20 +13,11 @@ from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import KVSRequest, TxnKVOp, TxnOp, TxnRequest
 from pyconsul.types.records import DirEntry
 
-TTL = 100 * SECOND
-
 
 def leader():
     cluster = Cluster(LoopClock())
     cluster.log.lead(True)
     return cluster
-
-
-async def expires_in(cluster, seconds, key="a"):
-    await asyncio.sleep(seconds - 0.01)
-    assert cluster.state.get_key(key) is not None
-    await asyncio.sleep(0.2)
-    assert cluster.state.get_key(key) is None
 
 
 def test_a_write_renews_or_removes_the_ttl_and_a_watch_sees_the_deletion():

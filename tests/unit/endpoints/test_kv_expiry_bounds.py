@@ -4,9 +4,7 @@ import asyncio
 
 import pytest
 from endpoints_fakes import settle
-from test_kv_expiry import TTL, expires_in
-from test_kv_history import op, with_history
-from test_kv_history_guards import intercept, write
+from kv_histories import TTL, expires_in, intercept, op, with_history, write
 
 from pyconsul.endpoints.kv.expiry import KeyExpiry
 from pyconsul.lib.cluster_clock import SETTLE_TIME

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from endpoints_fakes import Cluster, LoopClock, run
+from kv_histories import new_session, op, with_history
 from scale import scaled
 
 from pyconsul.state import commands
@@ -13,81 +13,14 @@ from pyconsul.state.tables import kv_versions
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.kv.history import (
-    DiffQuery,
     HistoryQuery,
     Point,
     PurgeRequest,
-    Retention,
-    RetentionRequest,
-    RollbackRequest,
 )
-from pyconsul.types.messages import SessionRequest, TxnKVOp, TxnOp, TxnRequest
-from pyconsul.types.records import DirEntry, Session
+from pyconsul.types.messages import SessionRequest, TxnRequest
+from pyconsul.types.records import Session
 
 KEYS = [f"a/{folder}/{name}" for folder in "xyé" for name in "123"]
-
-
-def op(verb, key, value=b"", **fields):
-    return TxnOp(
-        kv=TxnKVOp(verb=verb, dir_ent=DirEntry(key=key, value=value, **fields))
-    )
-
-
-class History(Cluster):
-    def __init__(self, clock_error_s=0):
-        super().__init__(LoopClock(clock_error_s))
-        self.log.lead(True)
-
-    async def enable(self, prefix="a/", **bounds):
-        request = RetentionRequest(retention=Retention(prefix=prefix, **bounds))
-        await self.ask("KVS.HistoryConfigure", request)
-
-    async def txn(self, *ops):
-        return (await self.ask("Txn.Apply", TxnRequest(ops=list(ops)))).value
-
-    def values(self):
-        return {
-            row.record.key: row.record.value for row in self.state.kv_list("a/").value
-        }
-
-    async def at(self, point, key="a/", recurse=True):
-        differences, after = [], ""
-        while True:
-            query = DiffQuery(
-                key=key, recurse=recurse, old=point, old_only=True, limit=4, after=after
-            )
-            page = (await self.ask("KVS.Diff", query)).value
-            differences += page.differences
-            if not (after := page.next):
-                return differences
-
-    async def changes(self, key="a/", recurse=True, limit=1000):
-        changes, after = [], ""
-        while True:
-            query = HistoryQuery(key=key, recurse=recurse, limit=limit, after=after)
-            page = (await self.ask("KVS.History", query)).value
-            changes += page.changes
-            if not (after := page.next):
-                return changes
-
-    async def roll_back(self, index=0, time=0, **fields):
-        request = RollbackRequest(
-            key="a/", recurse=True, at=Point(index=index, time=time), **fields
-        )
-        return (await self.ask("KVS.Rollback", request)).value
-
-
-def with_history(test):
-    def run_test(**arguments):
-        async def main():
-            cluster = History()
-            await asyncio.sleep(1)
-            await test(cluster, **arguments)
-            cluster.server.stop()
-
-        run(main)
-
-    return run_test
 
 
 def random_op(random):
@@ -321,12 +254,6 @@ def test_a_rollback_restores_the_ttl_of_an_unchanged_value(first, second):
         assert (cluster.state.get_key("a/b") is None) == bool(first)
 
     test()
-
-
-async def new_session(cluster):
-    await cluster.node()
-    request = SessionRequest(op="create", session=Session(node="n1"))
-    return (await cluster.ask("Session.Apply", request)).value
 
 
 def test_a_rollback_changes_held_keys_only_if_it_is_forced():

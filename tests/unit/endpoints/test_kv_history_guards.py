@@ -4,14 +4,13 @@ import asyncio
 
 import pytest
 from endpoints_fakes import Cluster, run
+from kv_histories import intercept, new_session, op, with_history, write
 from msgspec.structs import astuple, replace
-from test_kv_history import new_session, op, with_history
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import parse
 from pyconsul.endpoints.context import AclOptions
 from pyconsul.endpoints.kv.history import HANDLERS
-from pyconsul.state import commands
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import (
     BadRequestError,
@@ -28,7 +27,7 @@ from pyconsul.types.kv.history import (
     RetentionRequest,
     RollbackRequest,
 )
-from pyconsul.types.messages import DCSpecificRequest, TxnRequest, TxnResponse
+from pyconsul.types.messages import DCSpecificRequest, TxnResponse
 from pyconsul.types.records import ClockReading, Stamp
 
 READ_KEY, WRITE_KEY = 'key "a/" { policy = "read" }', 'key "a/" { policy = "write" }'
@@ -42,22 +41,6 @@ def token(*rules):
 async def call(cluster, method, args, authz=ALLOW_ALL):
     reply = HANDLERS[f"KVS.{method}"](cluster.server, args, authz)
     return (await reply if isinstance(reply, asyncio.Future) else reply).value
-
-
-async def write(cluster, *ops):
-    await cluster.log.propose(commands.encode_txn(TxnRequest(ops=list(ops))))
-    return cluster.log.index
-
-
-def intercept(cluster, result):
-    """Make each proposal return a result without being applied."""
-
-    def propose(command):
-        proposals.append(command)
-        return asyncio.ensure_future(asyncio.sleep(0, result))
-
-    proposals, cluster.log.propose = [], propose
-    return proposals
 
 
 def test_each_call_needs_all_of_its_permissions():

@@ -9,24 +9,17 @@ from endpoints_fakes import run
 from endpoints_pool import Fleet
 from endpoints_pool import server as pool_server
 from newer_snapshots import entry
+from server_versions import server
 
 from pyconsul.endpoints.newer_fields import check_call, storable
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.http.routes.config_entries import decode_entry
-from pyconsul.serf.consul import ServerTags, lan_tags
-from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.serf.member import MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.types.config_entries import ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import RegisterRequest
 from pyconsul.types.records import Locality, NodeService
-
-
-def server(name, version, status=Status.ALIVE, *, current=False):
-    tags = lan_tags(ServerTags(datacenter="dc1", node_id="", version=version, port=1))
-    if not current:
-        del tags["ft_nf"]
-    return Member(name=name, host="127.0.0.1", port=1, tags=tags, status=status)
 
 
 def test_an_older_server_blocks_newer_fields_until_it_has_left():

@@ -11,24 +11,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from envconsul_configs import config
 from hypothesis import given
 from hypothesis import strategies as st
 from system_features import needs_proc
 
 from pyconsul_envconsul.cache import Cache, default_path
-from pyconsul_envconsul.cli import ENVCONSUL
-from pyconsul_envconsul.config import SCHEMA, CommandLine, Config
+from pyconsul_envconsul.config import SCHEMA
 from pyconsul_envconsul.json_flatten import flattened
 from pyconsul_envconsul.output import difference, write_private
 from pyconsul_envconsul.sources import Key, Prefix
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.settings import schema
 from pyconsul_toolkit import common
-
-
-def config(*argv: str, environ: dict[str, str] | None = None) -> Config:
-    return CommandLine(ENVCONSUL.read(argv)).config(environ or {})
-
 
 VARIABLES = {b"A": b"\xff\xfe", "é".encode(): b"1"}
 

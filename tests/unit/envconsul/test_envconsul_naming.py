@@ -6,11 +6,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from envconsul_configs import config
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyconsul_envconsul.cli import ENVCONSUL
-from pyconsul_envconsul.config import CommandLine, Config
 from pyconsul_envconsul.environment import collect, drop_oversized, filtered
 from pyconsul_envconsul.fetch import target
 from pyconsul_envconsul.naming import Format, FormatError, read_path
@@ -27,10 +26,6 @@ ROW = {
     "ServiceTags": ["a", "b"],
     "ServicePort": 80,
 }
-
-
-def config(*argv: str, environ: dict[str, str] | None = None) -> Config:
-    return CommandLine(ENVCONSUL.read(argv)).config(environ or {})
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from typing import Any
 
 import httpx
 import pytest
-from certificates import server_files
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import (
@@ -24,6 +23,7 @@ from h2.events import (
 )
 from http_fakes import FakeCaller
 from polling import until_async
+from shared_fixtures import server_tls_files  # noqa: F401
 from slice_clock import limit_slices
 
 from pyconsul.http.options import HttpOptions
@@ -35,11 +35,6 @@ from pyconsul.lib.input_accounts import input_budget
 from pyconsul.net.tls import TlsFiles
 from pyconsul.types.messages import Reply
 from pyconsul_support.limits import Limit
-
-
-@pytest.fixture(scope="module")
-def files(tmp_path_factory: pytest.TempPathFactory) -> TlsFiles:
-    return server_files(tmp_path_factory.mktemp("tls"), "dc1")[0]
 
 
 class Room:

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
-from test_http_coalescing import Slow, turns
-from test_http_server import Client, Room, run, until
+from http_connections import Client, Room, Slow, run, turns, until
 
 from pyconsul.http.routing import NO_QUERY, Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any
-
 import pytest
-from test_http_server import Client, Room, run, until
+from http_connections import Client, Room, Slow, run, turns, until
 
 from pyconsul.http.wire import coalescing
 from pyconsul.types.errors import NoLeaderError
@@ -19,26 +16,6 @@ KEY = b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: h\r\n\r\n"
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine every round would be a slow one."""
     monkeypatch.setattr(coalescing, "SLOW_S", 30.0)
-
-
-class Slow:
-    """Answers each read when told."""
-
-    def __init__(self, room: Room) -> None:
-        self.asked: list[asyncio.Future[Reply]] = []
-        room.caller.KVS_Get = self.get  # type: ignore[method-assign]
-
-    def get(self, args: Any) -> asyncio.Future[Reply]:
-        """Hold a read."""
-        self.asked.append(asyncio.get_running_loop().create_future())
-        return self.asked[-1]
-
-
-async def turns(room: Room) -> None:
-    """Let what was sent arrive: an answer to a later request proves it."""
-    probe = await room.connect()
-    for _ in range(3):
-        await probe.ask("GET /v1/nothing")
 
 
 async def several(room: Room, count: int) -> list[Client]:

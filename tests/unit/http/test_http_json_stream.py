@@ -10,8 +10,8 @@ import zlib
 from collections.abc import Sequence
 
 import pytest
+from http_connections import Client, Room, run, until
 from http_fakes import make_face, opened
-from test_http_server import Client, Room, run, until
 
 from pyconsul.http.bodies import json_stream
 from pyconsul.http.bodies.encoding import encode, indented

@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 import pytest
 from http_fakes import FakeCaller
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes import snapshot
@@ -104,11 +105,6 @@ async def serving(port: Port) -> AsyncGenerator[Peer]:
     finally:
         writer.close()
         await server.stop()
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.mark.anyio

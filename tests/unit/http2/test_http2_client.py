@@ -11,6 +11,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes, Settings
 from polling import until_async
+from shared_fixtures import asyncio_and_trio  # noqa: F401
 
 from pyconsul_client.errors import (
     ConnectionRefusedByLimitError,
@@ -22,11 +23,6 @@ from pyconsul_client.options import resolve
 from pyconsul_client.transport import HttpTransport
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(params=["asyncio", "trio"])
-def anyio_backend(request):
-    return request.param
 
 
 class Server:

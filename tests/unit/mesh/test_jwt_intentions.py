@@ -6,13 +6,13 @@ import pytest
 from captured_consul import snapshot_state
 from endpoints_fakes import Cluster, run
 from newer_snapshots import entry, state_of
+from restored_stores import restored
 
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.mesh.intentions import exceptions
 from pyconsul.state.snapshot_report import report_state
-from pyconsul.state.store import StateStore
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import (
     Intention,
@@ -33,12 +33,6 @@ WEB = [{"Name": "web", "Action": "allow"}]
 ADMIN = IntentionPermission(
     action="allow", http=IntentionHTTPPermission(path_prefix="/admin"), jwt=JWT
 )
-
-
-def restored(state):
-    store = StateStore()
-    store.restore([state])
-    return store
 
 
 def test_the_requirement_of_a_consul_snapshot_has_an_effect():

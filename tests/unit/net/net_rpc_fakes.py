@@ -11,6 +11,7 @@ import uvloop
 
 from pyconsul.net.rpc.pool import RpcPool, RpcPoolLimits
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
+from pyconsul.types import gomsgpack
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import MsgpackError, unpack
 from pyconsul.types.messages import Reply
@@ -136,3 +137,7 @@ async def until(condition: Callable[[], bool]) -> None:
             return
         await asyncio.sleep(0)
     raise AssertionError("it never happened")
+
+
+def values_of(data: str) -> list[Any]:
+    return list(gomsgpack.unpack_stream([bytes.fromhex(data)], 1 << 24))

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import selectors
 from asyncio import Future
 from collections import Counter
 from collections.abc import Callable, Coroutine
@@ -9,6 +8,9 @@ from random import Random
 from typing import Any
 
 import pytest
+from endpoints_fakes import settle
+from jumping_time import JumpingLoop, now
+from router_fakes import Pool
 
 from pyconsul.lib.futures import when_done
 from pyconsul.net.rpc.client_caller import ClientCaller
@@ -24,60 +26,6 @@ from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
 A, B, C = "10.0.0.1:8300", "10.0.0.2:8300", "10.0.0.3:8300"
 GET = KeyRequest(key="k")
 SET = KVSRequest(op="set")
-
-
-class _JumpingSelector(selectors.DefaultSelector):
-    now = 1000.0
-
-    def select(self, timeout: float | None = None) -> Any:
-        ready = super().select(0)
-        if not ready and timeout:
-            self.now += timeout
-        return ready
-
-
-class JumpingLoop(asyncio.SelectorEventLoop):
-    """Its clock jumps to the next timer when all wait."""
-
-    def __init__(self) -> None:
-        self.jumping = _JumpingSelector()
-        super().__init__(self.jumping)
-
-    def time(self) -> float:
-        return self.jumping.now
-
-
-class Pool:
-    """Keeps calls until the test answers them."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[str, str, Any, float]] = []
-        self.futures: list[Future[Reply]] = []
-        self.down: set[str] = set()
-        self.lag_ms: dict[str, int] = {}
-
-    def call(
-        self, address: str, method: str, args: Any, *, timeout_s: float
-    ) -> Future[Reply]:
-        future: Future[Reply] = asyncio.get_running_loop().create_future()
-        if method == "Health.NodeChecks" and address not in self.down:
-            lag_ms = self.lag_ms.get(address, 0)
-            future.set_result(
-                Reply([], known_leader=not lag_ms, last_contact_ms=lag_ms)
-            )
-            return future
-        self.calls.append((address, method, args, timeout_s))
-        self.futures.append(future)
-        if address in self.down:
-            text = f"rpc error getting client: failed to get conn: dial tcp {address}"
-            future.set_exception(RpcConnectionError(text, sent=False))
-        elif method == "Status.Ping":
-            future.set_result(Reply(True))
-        return future
-
-    @property
-    def addresses(self) -> list[str]:
-        return [call[0] for call in self.calls]
 
 
 class Agent:
@@ -110,15 +58,6 @@ def client(
 
     main.__name__ = test.__name__
     return main
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
-
-
-async def settle() -> None:
-    for _ in range(6):
-        await asyncio.sleep(0)
 
 
 @client

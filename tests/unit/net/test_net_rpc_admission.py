@@ -6,9 +6,9 @@ import ssl
 import threading
 
 import pytest
-from certificates import server_files
 from net_rpc_fakes import METHODS, PlainMethod, loopback, run
 from polling import until_async
+from shared_fixtures import server_tls_files  # noqa: F401
 from system_features import needs_loopback_range
 
 from pyconsul.agent.main import loop_factory
@@ -25,11 +25,6 @@ from pyconsul.types.messages import Reply
 from pyconsul_support.limits import Limit
 
 PARTIAL_HELLO = b"\x03\x16\x03\x01"
-
-
-@pytest.fixture(scope="module")
-def files(tmp_path_factory):
-    return server_files(tmp_path_factory.mktemp("tls"), "dc1")[0]
 
 
 @pytest.fixture(autouse=True)

@@ -11,6 +11,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 from msgspec.structs import replace
+from net_rpc_fakes import values_of
 from rpc_arguments import args_reader
 
 from pyconsul.calls import methods
@@ -98,10 +99,6 @@ ANSWERED = [call for call in OURS if not call["response_header"]["Error"]]
 
 def name_of(call: dict[str, Any]) -> str:
     return call["id"]
-
-
-def values_of(data: str) -> list[Any]:
-    return list(gomsgpack.unpack_stream([bytes.fromhex(data)], 1 << 24))
 
 
 def parts(raw: Any) -> Any:

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import msgpack
 import pytest
+from net_rpc_fakes import values_of
 from rpc_arguments import args_reader
 from scale import scaled
 
@@ -18,7 +19,6 @@ from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import FramingError, MessageReader
 from pyconsul.net.rpc.reply_encoder import ReplyEncoder
 from pyconsul.types import (
-    gomsgpack,
     records,
 )
 from pyconsul.types.errors import BadRequestError
@@ -28,10 +28,6 @@ from pyconsul.types.messages import Reply, Row
 DATA = Path(__file__).parents[2] / "data" / "rpc" / "rpc.json"
 CALLS: list[dict[str, Any]] = json.loads(DATA.read_text())["rpc"]
 OURS = [call for call in CALLS if call["method"] in METHODS]
-
-
-def values_of(data: str) -> list[Any]:
-    return list(gomsgpack.unpack_stream([bytes.fromhex(data)], 1 << 24))
 
 
 NASTY: tuple[Any, ...] = (

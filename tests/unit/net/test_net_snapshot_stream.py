@@ -6,54 +6,23 @@ import asyncio
 import io
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import BinaryIO
 
 import pytest
+from snapshot_fakes import ARCHIVE, REPLY, Port, whole
 
-from pyconsul.lib.tempfiles import temporary
 from pyconsul.net.rpc.client_snapshots import ClientSnapshots
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.server import RpcServer
 from pyconsul.net.rpc.server_list import ServerList
-from pyconsul.net.rpc.snapshots import FileSnapshot, SnapshotClient, serve_snapshots
+from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
 from pyconsul.types.errors import ConsulError, NoServersError, PermissionDeniedError
 from pyconsul.types.gomsgpack import from_plain, pack, to_plain, unpack
 from pyconsul.types.messages import Reply
 from pyconsul.types.snapshots import (
     RESTORE,
-    SavedSnapshot,
     SnapshotReply,
     SnapshotRequest,
 )
-
-ARCHIVE = bytes(range(256)) * 9000  # 2.3 MB
-REPLY = SnapshotReply(index=75, known_leader=True, last_contact=3)
-
-
-class Port:
-    """Saves one archive, keeps what is restored."""
-
-    def __init__(self) -> None:
-        self.requests: list[SnapshotRequest] = []
-        self.restored = b""
-        self.error: ConsulError | None = None
-
-    async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        self.requests.append(request)
-        if self.error is not None:
-            raise self.error
-        file = temporary(None)
-        file.write(ARCHIVE)
-        return FileSnapshot(REPLY, file)
-
-    async def restore(
-        self, request: SnapshotRequest, archive: BinaryIO
-    ) -> SnapshotReply:
-        self.requests.append(request)
-        self.restored = archive.read()
-        if self.error is not None:
-            raise self.error
-        return REPLY
 
 
 class Nobody:
@@ -76,16 +45,6 @@ def serving(port: Port, body: Callable[[str], Awaitable[None]]) -> None:
             await server.stop()
 
     asyncio.run(main())
-
-
-async def whole(saved: SavedSnapshot) -> bytes:
-    pieces: list[bytes] = []
-    try:
-        while piece := await saved.read():
-            pieces.append(piece)
-    finally:
-        saved.close()
-    return b"".join(pieces)
 
 
 def test_an_archive_is_saved() -> None:

@@ -13,8 +13,8 @@ import pytest
 from certificates import server_files
 from msgspec.structs import replace
 from net_rpc_fakes import METHODS, loopback, run
+from snapshot_fakes import ARCHIVE, REPLY, Port, whole
 from system_features import needs_loopback_range
-from test_net_snapshot_stream import ARCHIVE, REPLY, Port, whole
 
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig

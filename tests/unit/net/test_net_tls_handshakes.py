@@ -9,16 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from certificates import server_files
+from shared_fixtures import server_tls_files  # noqa: F401
 
 from pyconsul.agent.xds.tls_detection import TlsDetector, TlsMode
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.lib import handshake_pool, tls_connection
-
-
-@pytest.fixture(scope="module")
-def files(tmp_path_factory):
-    return server_files(tmp_path_factory.mktemp("tls"), "dc1")[0]
 
 
 class Greeter(asyncio.Protocol):

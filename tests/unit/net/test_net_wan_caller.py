@@ -9,7 +9,9 @@ from random import Random
 from typing import Any
 
 import pytest
-from test_net_router_client import JumpingLoop, Pool, now, settle
+from endpoints_fakes import settle
+from jumping_time import JumpingLoop, now
+from router_fakes import Pool
 
 from pyconsul.net.rpc.errors import RpcConnectionError, broken_call
 from pyconsul.net.rpc.wan_caller import WanCaller

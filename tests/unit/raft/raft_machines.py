@@ -19,6 +19,7 @@ from pyconsul.net.raft.snapshots import SnapshotLimits
 from pyconsul.net.raft.transport import RaftTransport
 from pyconsul.raft.messages import (
     Configuration,
+    Entry,
     Message,
     Peer,
     Settings,
@@ -180,3 +181,8 @@ class Silent:
 
     def id_of(self, address: str) -> str:
         return "known" if address == "9.9.9.9:1" else ""
+
+
+class NoReader:
+    def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+        raise AssertionError("these short logs stay in memory")

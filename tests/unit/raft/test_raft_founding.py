@@ -5,18 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
+from raft_machines import NoReader
 
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
-from pyconsul.raft.messages import Configuration, Entry, Peer, Settings, VoteRequest
+from pyconsul.raft.messages import Configuration, Peer, Settings, VoteRequest
 
 SERVERS = Configuration(servers=tuple(Peer(id=name, address=name) for name in "abc"))
 NOW = 100.0
-
-
-class NoReader:
-    def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        raise AssertionError("these short logs stay in memory")
 
 
 def founder(seed: int, spread: float | None) -> Raft:

@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from raft_machines import NoReader
 
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
@@ -53,11 +54,6 @@ from pyconsul.raft.messages import (
 
 DATA = Path(__file__).parents[2] / "data" / "raft"
 TYPES = {0: "cmd", 1: "noop", 4: "barrier", 5: "conf"}
-
-
-class NoReader:
-    def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        raise AssertionError("these short logs stay in memory")
 
 
 class Draw(random.Random):

@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from rollouts.fleet import Fleet
-from rollouts.tools import APP, COUNTED, VERSIONED, EnvconsulProcess, TemplateProcess
+from rollouts.fleet import Fleet, runners
+from rollouts.tools import COUNTED, VERSIONED, EnvconsulProcess, TemplateProcess
 
 from pyconsul_toolkit.rollout.rules import Rules, Step
 from pyconsul_toolkit.rollout.shared.next_step import next_step
@@ -15,10 +15,6 @@ RULES = Rules(steps=(Step(1, bake_s=3600),), timeout_s=60, stable_s=2, has_probe
 
 def healthy(fleet):
     return sum(host.is_healthy for host in fleet.hosts)
-
-
-def runners(fleet, value):
-    return [h for h in fleet.hosts if h.running and value in h.running[APP]]
 
 
 def set_sick(hosts, is_sick):

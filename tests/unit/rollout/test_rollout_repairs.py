@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from rollouts.fleet import MAX_DELAY, SESSION_TTL, Fleet
+from rollouts.fleet import MAX_DELAY, SESSION_TTL, Fleet, runners
 from rollouts.operator import release, revert
 from rollouts.tools import APP, COUNTED, VERSIONED, TemplateProcess
 from scale import scaled
@@ -22,10 +22,6 @@ pytestmark = pytest.mark.long
 FOUND_FAULTS = 10, 62, 918
 CANARY = Rules(steps=(Step(1, bake_s=20),), timeout_s=20, stable_s=1)
 PLANS = [(), (Step(1, bake_s=12),), (Step(1, bake_s=8), Step(50, True, 8))]
-
-
-def runners(fleet, value):
-    return [h for h in fleet.hosts if h.running and value in h.running[APP]]
 
 
 def reaches_all(fleet, value, seconds=300):

@@ -3,6 +3,7 @@
 import pytest
 from captured_consul import log_commands, snapshot_state
 from msgspec.structs import replace
+from restored_stores import restored
 from state_help import Log, image
 
 from pyconsul.lib.protobuf import message, number, text
@@ -35,12 +36,6 @@ def replay(last):
     for index, command in log_commands().items():
         if index <= last:
             assert not isinstance(store.apply(index, command), CommandError), index
-    return store
-
-
-def restored(state):
-    store = StateStore()
-    store.restore([state])
     return store
 
 

@@ -3,6 +3,7 @@
 import pytest
 from captured_consul import log_commands, snapshot_state
 from msgspec.structs import replace
+from restored_stores import restored
 from state_help import Counter, image
 
 from pyconsul.lib.protobuf_structs import decode_struct
@@ -40,12 +41,6 @@ def replay(side, last=1000):
     for index, command in log_commands(f"peering-{side}-log.json").items():
         if index <= last:
             assert not isinstance(store.apply(index, command), CommandError), index
-    return store
-
-
-def restored(state):
-    store = StateStore()
-    store.restore([state])
     return store
 
 

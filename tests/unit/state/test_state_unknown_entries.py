@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from captured_consul import log_commands, snapshot_state
+from restored_stores import restored
 from state_help import image
 
 from pyconsul.acl.authorizer import Authorizer
@@ -26,12 +27,6 @@ def command(op, entry, kind="rate-limit"):
 def entries(state):
     records = (unpack_record(unpack(b)) for n, b in split_state([state])[2] if n == 22)
     return {(kind, body["Entry"].get("Name")): body["Entry"] for kind, body in records}
-
-
-def restored(state):
-    store = StateStore()
-    store.restore([state])
-    return store
 
 
 def test_gateway_entries_of_a_consul_log_equal_those_of_its_snapshot():

@@ -14,6 +14,8 @@ from pyconsul_client.records import (
     KVPair,
     ServiceEntry,
 )
+from pyconsul_support.settings import schema
+from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 
 
 @dataclass
@@ -79,3 +81,7 @@ def entry(
         ),
         checks=[HealthCheck(node=node, check_id=check_id, status=status)],
     )
+
+
+def load_files(paths):
+    return schema.read(all_files(paths), KEYS, normalize_values)

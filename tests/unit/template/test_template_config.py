@@ -9,7 +9,9 @@ from typing import Any
 
 import idle_time
 import pytest
+from shared_fixtures import asyncio_only  # noqa: F401
 from system_features import is_gone
+from template_fakes import load_files
 from template_process import until
 from template_settings import settings_from_dict
 
@@ -19,12 +21,8 @@ from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, ConfigError
 from pyconsul_template.settings.build import parse_template_flag
 from pyconsul_template.settings.commands import parse_command
-from pyconsul_template.settings.files import KEYS, all_files, normalize_values
+from pyconsul_template.settings.files import KEYS, normalize_values
 from pyconsul_template.settings.plans import Command, Settings, Wait
-
-
-def load_files(paths):
-    return schema.read(all_files(paths), KEYS, normalize_values)
 
 
 def settled(content: dict[str, Any], **options: Any) -> Settings:
@@ -179,11 +177,6 @@ def test_a_timeout_ends_the_whole_process_group(tmp_path: Path) -> None:
         idle_time.run(run_command(command, {}), start_when=ready.exists)
     # The kernel ends a killed process when it gets its turn.
     until("the command's child ends", lambda: is_gone(int(pid.read_text())))
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.mark.parametrize(

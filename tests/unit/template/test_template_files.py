@@ -5,14 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from template_fakes import load_files
 from template_settings import settings_from_dict
 
 from pyconsul_support.runtime.logger import LEVELS
-from pyconsul_support.settings import schema
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.build import build
-from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.flags import settings_of
 
 HCL = """
@@ -37,10 +36,6 @@ exec {
   env { custom = ["A=1"] }
 }
 """
-
-
-def load_files(paths):
-    return schema.read(all_files(paths), KEYS, normalize_values)
 
 
 def test_hcl_blocks_are_read(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 from scale import scaled
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul_template.actions.haproxy import client
 from pyconsul_template.actions.haproxy.diff import Outline, changed_backends
@@ -142,11 +143,6 @@ def test_skipping_equal_bytes_finds_what_reading_every_line_finds():
 def test_an_error_message_is_not_a_state(text):
     with pytest.raises(ValueError, match=r"."):
         parse_state(text)
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 STATE = """1

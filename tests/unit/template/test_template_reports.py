@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from shared_fixtures import asyncio_only  # noqa: F401
 from template_fakes import FakeViews, entry, pair
 from template_settings import settings_from_dict
 
@@ -25,11 +26,6 @@ from pyconsul_template.status.statsd import lines_of
 from pyconsul_toolkit.environ import EnvironmentFilter
 
 Q = Queries()
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def runner_of(folder: Path, text: str, **keys: Any) -> tuple[Runner, FakeViews]:

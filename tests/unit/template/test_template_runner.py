@@ -12,6 +12,7 @@ from typing import Any
 
 import anyio
 import pytest
+from shared_fixtures import asyncio_only  # noqa: F401
 from template_fakes import FakeViews, pair
 from template_settings import settings_from_dict
 
@@ -24,11 +25,6 @@ from pyconsul_template.errors import RunError, TemplateError
 from pyconsul_template.output import files
 
 Q = Queries()
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 class Bench:

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 import pytest
 from http_fakes import FakeCaller, make_face, opened
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.http.app import HttpApp
 from pyconsul.types.config_entries import ConfigEntry
@@ -19,11 +20,6 @@ from pyconsul.types.messages import Reply, Row
 from pyconsul.ui.routes import add_routes
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Any:

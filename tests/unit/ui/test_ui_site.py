@@ -11,6 +11,7 @@ from urllib.parse import unquote
 import idle_time
 import pytest
 from http_fakes import FakeCaller, FakeCell, make_face, opened
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.http.app import HttpApp
 from pyconsul.http.routing import Response
@@ -37,11 +38,6 @@ from pyconsul.ui.routes import add_routes
 from pyconsul.ui.switcher import PARENT_PAGES
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def dump(name: str = "web", status: str = "passing") -> ServiceDump:

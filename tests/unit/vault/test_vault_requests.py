@@ -8,6 +8,7 @@ import json
 import time
 
 import pytest
+from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul_toolkit.vault.errors import UnavailableError
 from pyconsul_toolkit.vault.manager import SecretManager
@@ -15,11 +16,6 @@ from pyconsul_toolkit.vault.records import Request, parse_request
 from pyconsul_toolkit.vault_settings import vault_settings
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 class Stub:

@@ -2,15 +2,11 @@
 
 import json
 
-from xds_fakes import Agent, Envoy, cluster, gateway, sidecar, simulated
+from xds_fakes import cluster, envoy_of, gateway, sidecar, simulated
 
 from pyconsul.types.config_entries import GatewayService
 
 PUBLIC = "public_listener:0.0.0.0:1"
-
-
-async def envoy_of(servers, proxy):
-    return await Envoy().connect(Agent(servers, proxy), 1)
 
 
 @simulated

@@ -7,6 +7,7 @@ from xds_fakes import (
     Agent,
     Envoy,
     cluster,
+    envoy_of,
     gateway,
     instance,
     sidecar,
@@ -18,10 +19,6 @@ from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.records import ServiceAddress
 
 API = cluster("api")
-
-
-async def envoy_of(servers, proxy):
-    return await Envoy().connect(Agent(servers, proxy), 1)
 
 
 @simulated

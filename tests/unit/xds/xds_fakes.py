@@ -302,3 +302,7 @@ def simulated(test):
         assert [one for one in caplog.records if one.levelname == "ERROR"] == []
 
     return wrapper
+
+
+async def envoy_of(servers, proxy):
+    return await Envoy().connect(Agent(servers, proxy), 1)
