@@ -10,8 +10,8 @@ CPU time of the churn is included. A busy neighbour is an endless loop on each c
 the agents' priority. The agents cannot raise their priority unless
 ``BENCH_PRIVILEGED=1`` is set.
 
-The output is the Markdown table of ``docs/performance.md``. The benchmark requires wrk,
-h2load and dnsperf.
+The output has the rows of the first two tables of ``docs/performance.md``. The
+benchmark requires wrk, h2load and dnsperf.
 """
 
 from __future__ import annotations
@@ -83,13 +83,20 @@ ROWS = [
     Row("KV GET, 10,000 keys", wrk(KV), "server", warm_up=3 * KEYS),
     Row("KV GET, 1,000 tokens", wrk(KV, token=f"R({TOKENS})"), warm_up=4 * TOKENS),
     Row("KV GET ?stale", wrk(KV + ' .. "?stale"'), "server", True),
-    Row("KV GET, 1 connection", wrk(KV, connections=1), "server", True),
+    Row("KV GET, 1 connection", wrk(KV, connections=1), "server"),
+    Row(
+        "KV GET, 1 connection, at a server",
+        wrk(KV, connections=1, at_server=True),
+        "server",
+        warm_up=3 * KEYS,
+    ),
     Row("KV GET, HTTPS", wrk(KV, tls=True), "server", warm_up=KEYS),
     Row("KV GET, HTTP/2", h2load(KV_PATH, KEYS), "server", warm_up=2 * KEYS),
     Row(
         "KV GET, HTTPS, at a server",
         wrk(KV, tls=True, at_server=True),
         "server",
+        optional=True,
         warm_up=6 * KEYS,
     ),
     Row(
@@ -101,6 +108,7 @@ ROWS = [
         "KV GET, HTTP/2, at a server",
         h2load(KV_PATH, KEYS, at_server=True),
         "server",
+        optional=True,
         warm_up=3 * KEYS,
     ),
     Row("Health, 1,000 services", wrk(HEALTH), "server", warm_up=8 * SERVICES),
@@ -115,10 +123,15 @@ ROWS = [
     Row("KV PUT", wrk(KV, "PUT", VALUE)),
     Row("KV PUT, busy neighbours", with_busy_neighbours(wrk(KV, "PUT", VALUE))),
     Row("KV PUT, 1 connection", wrk(KV, "PUT", VALUE, connections=1)),
+    Row(
+        "KV PUT, 1 connection, busy neighbours",
+        with_busy_neighbours(wrk(KV, "PUT", VALUE, connections=1)),
+    ),
     *(
         Row(
             f"KV PUT, {count} connection{'s' * (count > 1)}, at a server",
             wrk(KV, "PUT", VALUE, connections=count, at_server=True),
+            optional=count == 16,
         )
         for count in (1, 16, 64)
     ),
