@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import polling
@@ -23,17 +23,38 @@ OTHER_KEY = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 PYCONSUL = [sys.executable, "-m", "pyconsul.cli.main"]
 
 
+@contextlib.contextmanager
+def joined(folder: Path, servers: int, clients: int) -> Iterator[Cluster]:
+    settings = {"encrypt": KEY, "enable_debug": True}
+    with running(folder, servers, clients, settings=settings) as made:
+        made.wait_voters(servers)
+        for node in made.nodes:
+            node.eventually(
+                "/v1/agent/members", lambda found: len(found) == servers + clients
+            )
+        yield made
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("cli")
-    with running(folder, 3, 2, settings={"encrypt": KEY, "enable_debug": True}) as made:
-        made.wait_voters(3)
+    """The shared cluster. A test that stops an agent uses ``own_cluster``."""
+    with joined(tmp_path_factory.mktemp("cli"), 3, 2) as made:
         server = made.servers[0]
         for other in made.servers[1:]:
             server.put(f"/v1/agent/join/{other.address}?wan=1")
         for one in made.servers:
             one.eventually("/v1/agent/members?wan=1", lambda found: len(found) == 3)
         yield made
+
+
+@pytest.fixture
+def own_cluster(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[Callable[[int, int], Cluster]]:
+    with contextlib.ExitStack() as stack:
+        yield lambda servers, clients: stack.enter_context(
+            joined(tmp_path_factory.mktemp("cli"), servers, clients)
+        )
 
 
 def environment(node: Node) -> dict[str, str]:
@@ -362,7 +383,8 @@ def test_debug(cluster: Cluster, tmp_path: Path) -> None:
         "agent.json", "cluster.json", "host.json", "index.json", "metrics.json",
         "consul.log", "heap.prof", "goroutine.prof", "profile.prof", "trace.out",
     }  # fmt: skip
-    assert KEY.encode() not in b"".join(files.values())
+    for key in (KEY, OTHER_KEY):  # test_keyring replaces the first with the second.
+        assert key.encode() not in b"".join(files.values())
     assert len(json.loads(files["cluster.json"])) == 5
     assert json.loads(files["metrics.json"])["Gauges"]
     assert b"seen" in files["consul.log"]
@@ -370,9 +392,9 @@ def test_debug(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_a_monitor_tells_that_its_agent_has_ended(
-    cluster: Cluster, tmp_path: Path
+    own_cluster: Callable[[int, int], Cluster], tmp_path: Path
 ) -> None:
-    node = cluster.clients[1]
+    node = own_cluster(1, 1).clients[0]
     seen = tmp_path / "seen"
     with (
         open(seen, "wb") as log,
@@ -393,7 +415,8 @@ def test_a_monitor_tells_that_its_agent_has_ended(
     )
 
 
-def test_force_leave(cluster: Cluster) -> None:
+def test_force_leave(own_cluster: Callable[[int, int], Cluster]) -> None:
+    cluster = own_cluster(3, 2)
     node, gone = cluster.servers[0], cluster.clients[1]
     gone.kill()
     polling.until(lambda: status_of(node, gone.name) == "failed", seconds=40, pause=0.2)
@@ -422,7 +445,8 @@ def test_force_leave(cluster: Cluster) -> None:
     )
 
 
-def test_leave(cluster: Cluster) -> None:
+def test_leave(own_cluster: Callable[[int, int], Cluster]) -> None:
+    cluster = own_cluster(3, 1)
     client, server = cluster.clients[0], cluster.leader()
     for node in (client, server):
         assert cli(node, "leave") == (0, "Graceful leave complete\n", "")
