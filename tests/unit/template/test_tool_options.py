@@ -20,6 +20,7 @@ from pyconsul_support.settings.schema import Blocks
 from pyconsul_template.settings import flags, schema
 
 E2E = Path(__file__).parents[2] / "e2e"
+HELPERS = E2E.parent / "support/template_process.py"
 TEMPLATE = ("test_template_*.py", "test_ctmpl_process.py", "test_haproxy_template.py")
 ENVCONSUL = ("test_envconsul*.py",)
 REFUSED = {"nomad"}
@@ -36,10 +37,11 @@ SHARED = (
 def texts_of(patterns: tuple[str, ...]) -> list[str]:
     """Return, for each test function, all strings in it, one a line."""
     found: list[str] = []
+    helpers = dict(shared_strings(ast.parse(HELPERS.read_text())))
     for pattern in patterns:
         for path in sorted(E2E.rglob(pattern)):
             module = ast.parse(path.read_text())
-            shared = dict(shared_strings(module))
+            shared = helpers | dict(shared_strings(module))
             for node in module.body:
                 if isinstance(node, ast.FunctionDef) and node.name.startswith("test_"):
                     used = [
