@@ -243,8 +243,10 @@ PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PI
         f"exec >> log 2>&1; sh -c '{READY}; exit 1' > >(sh upload.sh)",
         f"exec > >(cat) 2>&1; exec 3> >(sh upload.sh); {READY}; exit 1",
         f"python -c \"{PIPING}; call('{READY}', shell=True); exit(1)\"",
+        f"exec 2> >(cat); sh -c '{READY}; exit 1' > >(sh upload.sh)",
+        f"sh -c '{READY}; exit 1' > >(sh upload.sh) 2> >(cat); exit",
     ],
-    ids=["substitution", "with a log filter", "python"],
+    ids=["substitution", "with a log filter", "python", "error log", "both at once"],
 )
 def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     (scene.folder / "upload.sh").write_text(f"{UPLOAD}; echo uploaded >> events")
@@ -255,7 +257,11 @@ def test_a_failed_job_of_lock_uploads_nothing(scene, job):
 
 @pytest.mark.parametrize(
     "redirection",
-    ["exec 2> >(sh filter.sh)", "mkfifo p; sh filter.sh < p & exec > p 2>&1"],
+    [
+        "exec 2> >(sh filter.sh)",
+        "exec 2> >(sh filter.sh $(date +%s)) 1> >(tee >(cat))",
+        "mkfifo p; sh filter.sh < p & exec > p 2>&1",
+    ],
 )
 def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
     (scene.folder / "filter.sh").write_text("sleep .3; cat > log")

@@ -1,7 +1,8 @@
 """Tell the log filters of an exited child from the other readers of its pipes.
 
 A filter must finish, but an uploader must not store truncated input. The descriptors of
-the child are gone, so its text decides whether it has redirected its own output.
+the child are gone, so its text decides whether it has redirected its own output. If the
+text also writes data to a process substitution, any reader could be the uploader.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ _REDIRECTION = re.compile(
     r"|\bdup2\("
 )
 _EXEC = re.compile(r"\bexec\s+[12&]?>")
+_SUBSTITUTION = re.compile(r">\((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+\)")
+_OWN_OUTPUT = re.compile(r"\bexec\s+[\d&]?[<>]|(?:^|\s)\}\s*[12&]?>|>\(\)\s*2>&1")
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
 _WORD = re.compile(r"[\w./+-]+")
 
@@ -48,11 +51,24 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
             written |= outputs
     # A shell's subshell has the arguments of its script.
     lines = [command, *(each.arguments for each in found if each.is_shell)]
-    return found if found and any(map(_redirects, _texts(lines))) else set()
+    texts = list(_texts(lines)) if found else []
+    has_only_logs = any(map(_redirects, texts)) and not any(map(_writes_data, texts))
+    return found if has_only_logs else set()
 
 
 def _redirects(text: str) -> bool:
     return bool(_REDIRECTION.search(text) or ("mkfifo" in text and _EXEC.search(text)))
+
+
+def _writes_data(text: str) -> bool:
+    """Return whether a process substitution reads something other than a log."""
+    text = _SUBSTITUTION.sub(">()", text.replace("\\\n", " "))
+    for statement in re.split(r"[;\n]|&&|\|\|", text):
+        if ">(" in statement:
+            logged = "[12&]?" if _OWN_OUTPUT.search(statement) else "[2&]"
+            if ">(" in re.sub(rf"(?<![\d>]){logged}>>?\s*>\(", "", statement):
+                return True
+    return False
 
 
 def _texts(lines: Iterable[list[str]]) -> Iterator[str]:
