@@ -48,6 +48,11 @@ def stopping_at_exit(
         del _running[stop]
 
 
+def are_threads_stopped() -> bool:
+    """Return whether the ``atexit`` functions have ended and stopped the threads."""
+    return bool(_gates)
+
+
 def resume_threads() -> None:
     """Undo the stop, because uWSGI runs more code after the ``atexit`` functions."""
     if _gates:

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 from pyconsul_support.platform.forking import UnsharedLoop
 
 from ..client import Client
-from .exit_gate import resume_threads, stopping_at_exit
+from .exit_gate import are_threads_stopped, resume_threads, stopping_at_exit
 from .patches import unpatched
 from .threads import Job, Wakeup, start_thread, thread_id
 from .uwsgi_forks import can_fork_unannounced
@@ -185,6 +185,10 @@ class LoopThread:
 
     def retire(self, wait_s: float = 0.0) -> None:
         """Let the thread exit once its work has finished."""
+        if wait_s and self._calls:
+            resume_threads()
+        if are_threads_stopped():
+            wait_s = 0.0
         if exited := Wakeup() if wait_s and self.has_thread else None:
             self._on_exit.append(exited.set)
         self.soon(self._retired.set)
@@ -194,7 +198,7 @@ class LoopThread:
     def pause(self) -> Job:
         """Pause the loop, so that a fork copies none of its locks; return a resumer."""
         paused, resumed = Wakeup(blocks_greenlets=True), Wakeup(blocks_greenlets=True)
-        if self.has_thread:
+        if self.has_thread and not are_threads_stopped():
             self.soon(lambda: (paused.set(), resumed.wait()))
             paused.wait(PAUSE_S)
         return resumed.set

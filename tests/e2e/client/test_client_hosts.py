@@ -66,6 +66,14 @@ for other in closed:
     other.kv.get("a")
 gevent.joinall([gevent.spawn(other.close) for other in closed], count=1)
 """
+AFTER_EXIT = """
+from pyconsul_client.sync import exit_gate, loop_thread, portal
+exit_gate.STOP_S = loop_thread.PAUSE_S = portal.CLOSE_S = 600
+finish()
+atexit._run_exitfuncs()
+os.fork() or os._exit(0)
+client.close()
+"""
 PATCH = "from gevent import monkey; monkey.patch_all()"
 PROGRAMS = {
     "fork": START + FORK.format(fork="os.fork()"),
@@ -79,6 +87,7 @@ PROGRAMS = {
     "gevent after the atexit functions": PATCH
     + START
     + "client.kv.get('a'); atexit._run_exitfuncs(); finish()",
+    "gevent, a fork and a close after the atexit functions": PATCH + START + AFTER_EXIT,
     "atexit": START + "atexit.register(finish)",
     "ended main thread": START
     + "threading.Thread(None, lambda: threading.main_thread().join() or finish())"
