@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+import polling
 import public_grpc
 from cluster import Loopback
 from harness import PYTHON, quantile, rss_mb
@@ -102,10 +103,7 @@ async def until(
     dataplanes: list[LightDataplane], holds: Callable[[LightDataplane], object]
 ) -> None:
     """Wait until a condition has held for each dataplane."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while dataplanes := [item for item in dataplanes if not holds(item)]:
-        assert time.monotonic() < deadline, f"{len(dataplanes)} proxies are waiting"
-        await asyncio.sleep(0.05)
+    await polling.until_each(dataplanes, holds, TIMEOUT_S, pause=0.05)
 
 
 def is_configured(item: LightDataplane) -> bool:

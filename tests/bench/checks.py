@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from harness import LOAD_CORE, Agent, agent
+from harness import LOAD_CORE, Agent, agent, wait_until
 
 CHECKS = 1000
 INTERVAL_S = 10
@@ -63,8 +63,7 @@ def serving() -> Iterator[tuple[int, Any]]:
     process = multiprocessing.Process(target=stub, args=(port, hits), daemon=True)
     process.start()
     try:
-        while not port.value:
-            time.sleep(0.01)
+        wait_until(lambda: port.value, "the stub did not start", 60, 0.01)
         yield port.value, hits
     finally:
         process.terminate()

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import Agent, agent
+from harness import Agent, agent, wait_until
 
 MANAGEMENT_TOKEN = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 SETTINGS = {
@@ -250,14 +250,15 @@ def soak(
 
 def wait_until_ready(server: Agent, client: Agent) -> None:
     """Wait until the management token works and the client agent is registered."""
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
-        with contextlib.suppress(RequestError):
-            if request(client, "GET", "health/node/client"):
-                request(server, "PUT", "acl/policy", {"Name": "churn", "Rules": RULES})
-                return
-        time.sleep(0.2)
-    raise RequestError("the client agent did not join the server")
+
+    def is_ready() -> bool:
+        if not request(client, "GET", "health/node/client"):
+            return False
+        request(server, "PUT", "acl/policy", {"Name": "churn", "Rules": RULES})
+        return True
+
+    failure = "the client agent did not join the server"
+    wait_until(is_ready, failure, 120, 0.2, ignored=RequestError)
 
 
 def main() -> int:
@@ -296,7 +297,7 @@ def main() -> int:
             problems = soak(
                 server, client, options.seconds, options.report_seconds, options.rate
             )
-        except RequestError as error:
+        except (RequestError, AssertionError) as error:
             problems = [str(error)]
         if problems:
             for log in sorted(directory.glob("*.log")):

@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import polling
 from harness import cpu_s, free_ports, quantile, rss_mb
 from mesh_proxies.light_envoy import LightEnvoy
 from stalls import Ticking
@@ -46,11 +46,7 @@ def register(agent: Ticking, proxies: int) -> None:
 
 async def until(envoys: list[LightEnvoy], right: Callable[[LightEnvoy], bool]) -> None:
     """Wait until something holds for all."""
-    deadline = time.monotonic() + PATIENCE_S
-    left = envoys
-    while left := [one for one in left if not right(one)]:
-        assert time.monotonic() < deadline, f"{len(left)} Envoys were not told"
-        await asyncio.sleep(0.01)
+    await polling.until_each(envoys, right, PATIENCE_S, pause=0.01)
 
 
 async def bench(agent: Ticking, port: int, proxies: int) -> None:

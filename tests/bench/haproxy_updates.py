@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 import haproxy_guide
-from harness import BIN, Http, cpu_s
+from harness import BIN, Http, cpu_s, wait_until
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 ORIGINAL = os.environ.get("CONSUL_TEMPLATE") or shutil.which("consul-template")
@@ -87,13 +87,14 @@ class Balancer:
         return max(len((self.work / "reloads").read_text()) - 1, 0)
 
     def until(self, condition):
-        deadline = time.monotonic() + 90
-        while time.monotonic() < deadline and self.process.poll() is None:
-            with contextlib.suppress(OSError):
-                if condition():
-                    return
-            time.sleep(0.001)
-        raise RuntimeError(f"no update: {(self.work / 'tool.log').read_text()[-2000:]}")
+        wait_until(
+            condition,
+            lambda: f"no update: {(self.work / 'tool.log').read_text()[-2000:]}",
+            seconds=90,
+            pause=0.001,
+            ignored=OSError,
+            process=self.process,
+        )
 
     def rest(self):
         """Wait for the check or reload, and consul-template's time between queries."""

@@ -15,9 +15,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+# The scripts that run without the Makefile's PYTHONPATH also import this module.
+sys.path.append(str(Path(__file__).parents[1] / "support"))
+
+import polling
 
 HERE = Path(__file__).parent
 BUILD = os.environ.get("BENCH_BUILD", "")
@@ -140,18 +145,31 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def wait_until(
+    condition: Callable[[], Any],
+    what: Any,
+    seconds: float,
+    pause: float,
+    **options: Any,
+) -> Any:
+    """Call ``polling.until`` with a constant pause, so that the wait can be timed."""
+    return polling.until(
+        condition, what, seconds, pause=pause, backoff=False, **options
+    )
+
+
 def wait_for(port: int, path: str = "/v1/status/leader", limit_s: float = 30) -> float:
     """Return the seconds until the server answers with a leader."""
-    started = time.perf_counter()
-    while time.perf_counter() - started < limit_s:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
-            connection.request("GET", path)
-            response = connection.getresponse()
-            if len(response.read()) > 4 and response.status == 200:
-                return time.perf_counter() - started
-        time.sleep(0.005)
-    raise RuntimeError("the server did not answer")
+
+    def responds() -> bool:
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return len(response.read()) > 4 and response.status == 200
+
+    started, errors = time.perf_counter(), (OSError, http.client.HTTPException)
+    wait_until(responds, "the server did not answer", limit_s, 0.005, ignored=errors)
+    return time.perf_counter() - started
 
 
 @contextlib.contextmanager

@@ -18,10 +18,11 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from socket import create_connection, create_server
 
-from harness import BIN, Agent, agent, free_ports, wrk
+from harness import BIN, Agent, agent, free_ports, wait_until, wrk
 from run import ROUNDS, say
 
 from pyconsul_client.mesh.identity import configure_context
@@ -82,11 +83,8 @@ def haproxy(folder: Path, name: str, text: str) -> Iterator[None]:
 
 def until_open(port: int) -> None:
     """Return once somebody listens."""
-    while True:
-        with contextlib.suppress(OSError):
-            create_connection(("127.0.0.1", port), 5).close()
-            return
-        time.sleep(0.05)
+    connect = partial(create_connection, ("127.0.0.1", port), 5)
+    wait_until(connect, f"port {port} is closed", 60, 0.05, ignored=OSError).close()
 
 
 def stream(entrance: int, sink: int) -> float:

@@ -23,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import polling
 from harness import BIN, PYTHON
 from secured_cluster import SecuredAgent, certificates, cpu_s, exit_on_sigterm, put
 
@@ -45,12 +46,10 @@ def get(agent: SecuredAgent, path: str) -> Any:
 
 
 def wait_until(condition: Callable[[], Any], pause_s: float = 0.02) -> Any:
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
+    for _ in polling.attempts(TIMEOUT_S, pause_s, backoff=False):
         with contextlib.suppress(OSError):
             if result := condition():
                 return result
-        time.sleep(pause_s)
     raise TimeoutError
 
 
@@ -225,9 +224,9 @@ async def _fan_out(server: SecuredAgent, tokens: list[str], count: int) -> None:
     peers = [EmulatedPeer() for _ in tokens]
 
     async def wait_for_all(services: int) -> float:
-        async with asyncio.timeout(TIMEOUT_S):
-            while any(len(peer.arrivals) < services for peer in peers):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await polling.until_each(
+            peers, lambda peer: len(peer.arrivals) >= services, TIMEOUT_S, pause=0.01
+        )
         return max(max(peer.arrivals.values()) for peer in peers)
 
     longest_stall_ms(server)

@@ -27,6 +27,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import polling
 import uvloop
 from fleet_emulator.client_agent import ClientAgent, Environment, Tasks
 from harness import BIN
@@ -142,8 +143,7 @@ async def connect_agents(
         ]
         for agent in agents:
             tasks.spawn(agent.run())
-        while not all(agent.is_synced for agent in agents):  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        await polling.until_each(agents, lambda agent: agent.is_synced, pause=0.1)
         services += {name for agent in agents for name in agent.services}
         loaded.append(LoadedServer(server, agents, services))
     return loaded

@@ -28,7 +28,7 @@ from typing import Any, Self
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from harness import unprivileged
+from harness import unprivileged, wait_until
 
 BASE_PORT = 26000
 """Agent ``n`` uses the ten ports from ``BASE_PORT + 10 * n``."""
@@ -206,14 +206,19 @@ class SecuredAgent:
     def wait_until_ready(self, timeout_s: float = 240) -> None:
         """Wait until the agent accepts a write."""
         assert self.process is not None
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline and self.process.poll() is None:
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                if self.request("PUT", "/v1/kv/bench/ready", b"1").strip() == b"true":
-                    return
-            time.sleep(0.05)
-        log = (self.directory / "log").read_text()[-800:]
-        raise SystemExit(f"{self.program} did not become ready: {log}")
+
+        def failure() -> str:
+            log = (self.directory / "log").read_text()[-800:]
+            return f"{self.program} did not become ready: {log}"
+
+        wait_until(
+            lambda: self.request("PUT", "/v1/kv/bench/ready", b"1").strip() == b"true",
+            failure,
+            timeout_s,
+            pause=0.05,
+            ignored=(OSError, http.client.HTTPException),
+            process=self.process,
+        )
 
     def request(
         self, method: str, path: str, body: bytes | None = None, timeout_s: float = 120

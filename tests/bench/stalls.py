@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness import PYTHON, Http, cpu_s, free_ports, rss_mb, wait_for
+from harness import PYTHON, Http, cpu_s, free_ports, rss_mb, wait_for, wait_until
 
 from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive_file
 from pyconsul.types.gomsgpack import pack
@@ -71,8 +71,9 @@ class Ticking:
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=env)
         wait_for(self.port)
         self.http = Http(self.port)
-        while b":" not in self.http("GET", "/v1/status/leader"):
-            time.sleep(0.1)
+        wait_until(
+            lambda: b":" in self.http("GET", "/v1/status/leader"), "no leader", 60, 0.1
+        )
 
     def stop(self) -> None:
         """End it."""

@@ -21,7 +21,7 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 
-from harness import BIN, PYTHON, Agent, agent, cpu_s, quantile, rss_mb
+from harness import BIN, PYTHON, Agent, agent, cpu_s, quantile, rss_mb, wait_until
 from run import register
 
 ROUNDS = 7
@@ -101,10 +101,7 @@ def daemon(run: Agent, template: Path, folder: Path) -> Generator[tuple[int, Pat
     process = subprocess.Popen(command(run, template, target), env=environment(folder))
     try:
         started = time.perf_counter()
-        while not target.exists():
-            if time.perf_counter() - started > 120:
-                raise RuntimeError("nothing was rendered")
-            time.sleep(0.002)
+        wait_until(target.exists, "nothing was rendered", 120, 0.002)
         print(f"daemon, {template.name}: {time.perf_counter() - started:.2f} s (0.56)")
         yield process.pid, target
     finally:
@@ -132,10 +129,12 @@ def changes(run: Agent, template: Path, folder: Path, goal: str) -> None:
             wanted = f":{8000 + number}\n".encode()
             started = time.perf_counter()
             register(run, "n000", "10.5.0.1", "svc0000", number)
-            while wanted not in target.read_bytes():
-                if time.perf_counter() - started > 60:
-                    raise RuntimeError("a change was not rendered")
-                time.sleep(0.0005)
+            wait_until(
+                lambda wanted=wanted: wanted in target.read_bytes(),
+                "a change was not rendered",
+                seconds=60,
+                pause=0.0005,
+            )
             delays.append((time.perf_counter() - started) * 1000)
             time.sleep(PAUSE_S)
         used = (cpu_s(pid) - before) / CHANGES * 1000

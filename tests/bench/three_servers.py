@@ -19,10 +19,11 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from cluster import Cluster, Node
-from harness import cpu_s, rss_mb
+from harness import cpu_s, rss_mb, wait_until
 from run import say
 
 ROUNDS = 5
@@ -133,6 +134,10 @@ def bench_reads() -> None:
             )
 
 
+def writes(node: Node) -> bool:
+    return node.request("PUT", "/v1/kv/f", b"x", timeout=10)[0] == 200
+
+
 def bench_failover() -> None:
     """Seconds from kill -9 of the leader until a follower takes a write."""
     times: list[float] = []
@@ -142,12 +147,7 @@ def bench_failover() -> None:
             other = next(s for s in run.servers if s is not leader)
             begun = time.monotonic()
             leader.kill()
-            while True:
-                with contextlib.suppress(OSError):
-                    status, _, _ = other.request("PUT", "/v1/kv/f", b"x", timeout=10)
-                    if status == 200:
-                        break
-                time.sleep(0.005)
+            wait_until(partial(writes, other), "no leader", 120, 0.005, ignored=OSError)
             times.append(time.monotonic() - begun)
             leader.start()
             run.settle()

@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from harness import PYTHON, Http, cpu_s, free_ports, wait_for
+from harness import PYTHON, Http, cpu_s, free_ports, wait_for, wait_until
 
 SERVICES = NODES = 1000
 OPEN = 200
@@ -142,8 +142,9 @@ def main() -> None:
         try:
             wait_for(port)
             http = Http(port)
-            while b":" not in http("GET", "/v1/status/leader"):
-                time.sleep(0.1)
+            wait_until(
+                lambda: b":" in http("GET", "/v1/status/leader"), "no leader", 60, 0.1
+            )
             fill(http)
             time.sleep(6)  # coordinates are written together
             page = http("GET", PAGE)

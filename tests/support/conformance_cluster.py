@@ -89,9 +89,7 @@ async def run(kind: str, folder: Path, flags: list[str]) -> str:
     more = ["-server"] if kind == "follower" else []
     grpc = {"grpc": int(numbers["grpc-port"])}
     await start("node1", *own, *more, ports=grpc)
-    while not (problem := await agents.problem("node1")):  # noqa: ASYNC110 - it has no event
-        await asyncio.sleep(0.2)
-    return problem
+    return await polling.until_async(partial(agents.problem, "node1"), pause=0.2)
 
 
 def wants_mesh(flags: list[str]) -> bool:

@@ -8,11 +8,12 @@ import anyio
 MAX_PAUSE_S = 1.0
 
 
-def attempts(seconds, pause=0.02):
+def attempts(seconds, pause=0.02, backoff=True):
     """Yield for each attempt, until ``seconds`` have passed.
 
     The pause grows with the wait, and with the cost of an attempt, so that polling
-    does not take the CPU from the process that the test waits for.
+    does not take the CPU from the process that the test waits for. Without ``backoff``,
+    it is constant, as it must be where it is the resolution of a measurement.
     """
     started = time.monotonic()
     while True:
@@ -21,14 +22,21 @@ def attempts(seconds, pause=0.02):
         now = time.monotonic()
         if now - started >= seconds:
             return
-        time.sleep(min(pause + 2 * (now - began) + (now - started) / 50, MAX_PAUSE_S))
+        growth = 2 * (now - began) + (now - started) / 50
+        time.sleep(min(pause + growth, MAX_PAUSE_S) if backoff else pause)
 
 
 def until(
-    condition, what="waiting", seconds=60.0, ignored=(), pause=0.02, process=None
+    condition,
+    what="waiting",
+    seconds=60.0,
+    ignored=(),
+    pause=0.02,
+    process=None,
+    backoff=True,
 ):
     """Return the first true result. ``what`` is a failure's text, or returns it."""
-    for _ in attempts(seconds, pause):
+    for _ in attempts(seconds, pause, backoff):
         has_exited = process and process.poll() is not None
         try:
             if last := condition():
@@ -54,3 +62,17 @@ async def until_async(condition, seconds=None, pause=0.001):
             if result:
                 return result
             await anyio.sleep(pause)
+
+
+async def until_each(items, condition, seconds=None, pause=0.001):
+    """Wait until ``condition`` has been true once for each item."""
+    waiting = list(items)
+
+    def is_done():
+        waiting[:] = [item for item in waiting if not condition(item)]
+        return not waiting
+
+    try:
+        await until_async(is_done, seconds, pause)
+    except TimeoutError:
+        raise TimeoutError(f"gave up with {len(waiting)} items waiting") from None

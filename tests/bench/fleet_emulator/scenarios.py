@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from functools import partial
 
+import polling
 from harness import rss_mb
 from secured_cluster import SecuredAgent, cpu_s
 
@@ -33,8 +35,9 @@ async def join(fleet: Fleet) -> None:
         for agents in batches(fleet.agents):
             fleet.pool.announce(agents, lan(fleet.server))
             for agent in (agents[0], agents[-1]):
-                while not await fleet.is_in_catalog(agent):  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
+                await polling.until_async(
+                    partial(fleet.is_in_catalog, agent), pause=0.02
+                )
     for follower in fleet.followers:
         await fleet.pool.push_pull(lan(follower), fleet.pool.full_state)
     fleet.pool.gossip_with(lan(fleet.server))
@@ -193,12 +196,15 @@ async def gossip(fleet: Fleet) -> None:
                     await pool.push_pull(target, state)
                 await fleet.get("/v1/status/leader")
         await measure_client_agent(fleet)
+
+        async def has_left(agent) -> bool:
+            return not await fleet.is_in_catalog(agent)
+
         async with fleet.phase("5 % of the members leave"):
             for agents in batches(fleet.agents[: len(fleet.agents) // 20], 50):
                 for agent in agents:
                     await pool.leave(agent, target)
-                while await fleet.is_in_catalog(agents[-1]):  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
+                await polling.until_async(partial(has_left, agents[-1]), pause=0.02)
 
 
 async def measure_client_agent(fleet: Fleet) -> None:
@@ -212,11 +218,13 @@ async def measure_client_agent(fleet: Fleet) -> None:
         join=server.lan_address,
     ) as client:
         await asyncio.to_thread(client.start)
-        while True:
+
+        async def joined_info() -> dict | None:
             info = await fleet.get("/v1/agent/self", client)
-            if int(info["Stats"]["serf_lan"]["members"]) > len(fleet.agents):
-                break
-            await asyncio.sleep(0.5)
+            members = int(info["Stats"]["serf_lan"]["members"])
+            return info if members > len(fleet.agents) else None
+
+        info = await polling.until_async(joined_info, pause=0.5)
         fleet.record("Client agent starts and joins: CPU, s", cpu_s(client.pid))
         await fleet.pool.drain_broadcasts(lan(client), fleet.options.timeout_s)
         fleet.pool.gossip_with(lan(client))

@@ -14,6 +14,8 @@ import threading
 import time
 from pathlib import Path
 
+from harness import wait_until
+
 ROOT, WRITER, READER = (f"{n * 8}-0000-4000-8000-{n * 12}" for n in "abc")
 ERRORS = (OSError, http.client.HTTPException, LookupError, ValueError)
 
@@ -24,15 +26,7 @@ def run(*words):
 
 def until(function, seconds=240):
     """Return the first true result of ``function``, which is retried after errors."""
-    deadline, error = time.monotonic() + seconds, None
-    while time.monotonic() < deadline:
-        try:
-            if result := function():
-                return result
-        except ERRORS as caught:
-            error = caught
-        time.sleep(0.2)
-    raise TimeoutError(f"gave up after {seconds} s: {error}")
+    return wait_until(function, f"after {seconds} s", seconds, 0.2, ignored=ERRORS)
 
 
 class Agent:

@@ -81,7 +81,7 @@ class Rounds:
 
         acknowledged_at = time.monotonic()
         self._log(f"version {version} is acknowledged")
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(AssertionError):  # A late reader is a result.
             until(lambda: max(map(lag, readers)) < math.inf, self.limit_s)
         for reader in readers:
             if lag(reader) > 2:

@@ -7,6 +7,8 @@ import signal
 import threading
 import time
 
+import polling
+
 POLL_S = 0.25
 _scanning = threading.Lock()
 
@@ -32,11 +34,14 @@ def inside(directory):
 
 
 def kill_inside(directory):
-    while pids := _scan().get(str(directory)):
+    def kill_all():
+        pids = _scan().get(str(directory), [])
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(POLL_S)
+        return pids
+
+    polling.until(lambda: not kill_all(), f"processes in {directory}", pause=POLL_S)
 
 
 def is_busy(pid):

@@ -9,10 +9,10 @@ import select
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
+import polling
 import pytest
 from scale import sampled
 
@@ -107,11 +107,12 @@ def zsh_offers(typed: str, folder: Path) -> list[str]:
     shown = bytearray()
 
     def until(mark: Path) -> None:
-        deadline = time.monotonic() + PATIENCE_S
-        while not mark.exists():
-            if select.select([ours], [], [], 0.05)[0]:
+        def exists() -> bool:
+            if select.select([ours], [], [], 0)[0]:
                 shown.extend(os.read(ours, 65536))
-            assert time.monotonic() < deadline, shown.decode(errors="replace")
+            return mark.exists()
+
+        polling.until(exists, lambda: shown.decode(errors="replace"), PATIENCE_S)
 
     try:
         # Only the line editor takes a tab and Ctrl-U for what they are.
