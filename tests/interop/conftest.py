@@ -10,6 +10,8 @@ import pytest
 from real_kubernetes import api_server
 
 _PATH = Path(__file__).parent.parent / "e2e" / "conftest.py"
+# That file imports its neighbours, which pytest finds only if it also runs tests/e2e.
+sys.path.append(str(_PATH.parent))
 _SPEC = importlib.util.spec_from_file_location("pyconsul_e2e_fixtures", _PATH)
 assert _SPEC is not None
 assert _SPEC.loader is not None
