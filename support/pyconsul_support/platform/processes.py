@@ -169,6 +169,15 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
             pass  # The process has exited, or (on macOS) is a zombie.
 
 
+def suspend_group(pid: int) -> bool:
+    """Suspend a child's group until SIGCONT; return whether this system can do so."""
+    if sys.platform == "win32":
+        return False
+    else:
+        send_signal(pid, signal.SIGSTOP, group=True)
+        return True
+
+
 def has_group_members(pid: int) -> bool:
     """Return whether a reaped child's group has processes that can be signalled."""
     if sys.platform == "win32":

@@ -255,6 +255,15 @@ def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     assert scene.events == ["stopped"]
 
 
+def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
+    """A test of the reader's speed would be a race, so the reader reports SIGCONT."""
+    reader = "trap 'echo continued >> events' CONT; : > ready; cat; sleep 1 & wait"
+    (scene.folder / "filter.sh").write_text(reader)
+    (scene.folder / "job.sh").write_text(f"exec > >(sh filter.sh); {READY}; exit 1")
+    assert scene.lock("bash job.sh").wait(60) == 2
+    assert scene.events[0] == "continued"
+
+
 @pytest.mark.parametrize(
     "redirection",
     [

@@ -83,6 +83,7 @@ class ChildProcess:
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
         self._ending: Task[None] | None = None
+        self._is_suspended = False
         self.can_delay_kill: Callable[[], bool] = lambda: True
         """Returns whether processes can get more time than the kill timeout."""
         self.on_late_signal: Callable[[], None] = lambda: None
@@ -188,6 +189,13 @@ class ChildProcess:
             return self._group.stop_foreground(signal.SIGTERM)
         return False
 
+    def suspend_leftovers(self) -> None:
+        """Suspend the group until ``stop_leftovers`` has chosen whom to signal.
+
+        That choice takes long enough for a pipe's reader to store truncated input.
+        """
+        self._is_suspended = self._has_group and processes.suspend_group(self.pid)
+
     def has_leftovers(self) -> bool:
         """Return whether a child that exited by itself has left processes behind."""
         return not self._stop_signal and bool(self._group.members())
@@ -195,7 +203,11 @@ class ChildProcess:
     async def stop_leftovers(self, number: int, grace_s: float) -> None:
         """Send those processes a stop signal, and kill any that do not exit."""
         self._stop_signal = number
-        await self._final_stop().ask_leftovers(self._program.argv, grace_s)
+        final_stop = self._final_stop()
+        final_stop.ask_leftovers(self._program.argv)
+        if self._is_suspended:
+            self._send(signals.SIGCONT, to_all=True)
+        await final_stop.wait_for_leftovers(grace_s)
         self.on_late_signal = lambda: None  # No setting changes this order.
         await self.end()
 

@@ -185,6 +185,8 @@ class Supervisor:
                 self._ended = None
             self._do(())
 
+        if rules.cleans_up_failure:
+            ended.suspend_leftovers()
         if ended.has_leftovers():
             self._ended = ended
             self._begin("leftovers", stop_leftovers)

@@ -24,8 +24,8 @@ class FinalStop:
     ) -> None:
         self._group, self._number, self._can_wait = group, number, can_wait
 
-    async def ask_leftovers(self, command: list[str], grace_s: float) -> None:
-        """Stop what a child has left after its own exit, and let its log be written."""
+    def ask_leftovers(self, command: list[str]) -> None:
+        """Signal what a child has left after its own exit, except its log filters."""
         group = self._group
         members = group.members()
         others = set(group.unasked(self._number)) - log_filters(members, command)
@@ -33,7 +33,10 @@ class FinalStop:
         readers = {each for each in others if each.pipe(0)}
         group.ask(readers, self._number)
         group.ask(others - readers, self._number)
-        await self._wait(min(grace_s, EXTRA_S), lambda: not group.members())
+
+    async def wait_for_leftovers(self, grace_s: float) -> None:
+        """Give the log filters time to finish, and the other processes to exit."""
+        await self._wait(min(grace_s, EXTRA_S), lambda: not self._group.members())
 
     async def ask_remaining(self, on_late: Callable[[], object]) -> None:
         """Signal the processes that have had no stop signal, and wait for them.
