@@ -20,8 +20,8 @@ parser.add_argument(
 parser.add_argument(
     "--networks",
     type=int,
-    default=3,
-    help="how many files run at once, each with its own hosts and about 4 GB of memory",
+    default=4,
+    help="how many files run at once, each with its own hosts and about 3 GB of memory",
 )
 options, arguments = parser.parse_known_args()
 os.umask(0o022)

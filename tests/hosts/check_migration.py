@@ -55,12 +55,7 @@ class ConsulCluster(ServingCluster):
     def __init__(self, boot, package):
         super().__init__(boot, package)
         # Consul reads a sidecar's data only with its service's token, or the default.
-        token = f'token = "{self.token}"'
-        (checks,) = code(PAGE, "Keep mesh traffic flowing")
-        additions = {
-            "port = 8080": f"port = 8080\n{token}",
-            "{ proxy {": f"{{\n{checks}proxy {{",
-        }
+        additions = {"port = 8080": f'port = 8080\ntoken = "{self.token}"'}
         path = "/etc/pyconsul/web.hcl"
         for host in self.clients:
             host.write(path, adapted(host.run(f"cat {path}"), additions))
@@ -107,6 +102,16 @@ def dc(boot, full_package):
     return ConsulCluster(boot, full_package)
 
 
+def test_replace_the_client_agents(dc):
+    with dc.procedure(PAGE, "Replace the client agents") as (check, replace, wait):
+        leave, agent = replace.splitlines()
+        for name in CLIENTS:
+            dc.on(name, f"{check}{leave}; systemctl stop consul")
+            start(dc.hosts[name], agent)
+            dc.on(name, adapted(wait, {"web-1": name}))
+    assert dc.migrated() == {*CLIENTS}
+
+
 def test_replace_the_program_on_the_servers(dc):
     title = "Replace the program"
     with dc.procedure("operate/migrate-from-consul.md", title) as (check, agent, peers):
@@ -115,7 +120,7 @@ def test_replace_the_program_on_the_servers(dc):
             start(dc.hosts[name], agent)
             dc.wait_until_healthy()
             assert dc.on(name, peers).count(" true ") == 3
-    assert dc.migrated() == {*dc.servers}
+    assert dc.migrated() == {*dc.servers, *CLIENTS}
 
 
 def test_hand_the_data_back(dc):
@@ -124,16 +129,6 @@ def test_hand_the_data_back(dc):
             dc.on(name, f"systemctl stop consul\n{convert}")
             start(dc.hosts[name], RUN_CONSUL)
             dc.wait_until_healthy()
-    assert not dc.migrated()
-
-
-def test_replace_the_client_agents(dc):
-    with dc.procedure(PAGE, "Replace the client agents") as (check, replace, wait):
-        leave, agent = replace.splitlines()
-        for name in CLIENTS:
-            dc.on(name, f"{check}{leave}; systemctl stop consul")
-            start(dc.hosts[name], agent)
-            dc.on(name, adapted(wait, {"web-1": name}))
     assert dc.migrated() == {*CLIENTS}
 
 
@@ -151,7 +146,7 @@ def test_install_the_program_from_a_mirror(dc):
     program = contents.program(zips.CONSUL.command, zips.CONSUL.title)
     title = "Use plain commands"
     with dc.procedure("operate/mirror.md", title) as (_, install, wait):
-        for name in (*dc.servers, *CLIENTS):
+        for name in (*CLIENTS, *dc.servers):
             dc.hosts[name].write("new/consul", program)
             dc.on(name, f"cd new\n{install}")
             if name in CLIENTS:
