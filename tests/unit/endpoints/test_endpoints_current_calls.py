@@ -1,6 +1,7 @@
 """The calls that a Consul 1.20 agent makes for its proxies."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from captured_consul import grpc_calls, rpc_calls, snapshot_state
@@ -11,12 +12,15 @@ from rpc_arguments import args_reader
 from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.lib.grpc import Status
 from pyconsul.net.rpc.codec.methods import METHODS
+from pyconsul.net.rpc.grpc_fallback import GrpcFallback
 from pyconsul.net.rpc.streaming import agent_calls
 from pyconsul.state.tables.config_entries import entry_from_wire
 from pyconsul.types.config_entries import ConfigEntryRequest
+from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import RegisterRequest, ServiceSpecificRequest
+from pyconsul.types.peering.calls import TrustBundlesQuery
 from pyconsul.types.records import NodeService
 
 
@@ -179,6 +183,30 @@ def test_a_grpc_read_without_peerings_is_empty_and_blocks(method):
         assert not call.ended.done()
         assert (await call.ended, call.sent) == ((Status.OK, ""), [b""])
         assert (b"index", b"1") in call.headers
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("asked", "headers", "wait_s", "expected_s"),
+    [(1, {}, 600, 2), (1, {}, 1, 1), (0, {}, 600, 0), (1, {b"index": b"7"}, 600, 0)],
+    ids=["unchanged", "short wait", "first query", "changed"],
+)
+def test_a_consul_follower_that_does_not_block_is_polled(
+    asked, headers, wait_s, expected_s
+):
+    class Follower(GrpcFallback):
+        async def _exchange(self, address, method, args):
+            outcome = asyncio.Future()
+            outcome.set_result((Status.OK, ""))
+            return SimpleNamespace(headers=headers, message=b"", outcome=outcome)
+
+    async def main():
+        clock = asyncio.get_running_loop().time
+        args = TrustBundlesQuery(min_query_index=asked, max_query_time=wait_s * SECOND)
+        started_at = clock()
+        await Follower(None).call("127.0.0.1:8300", "Peering.TrustBundles", args, 700)
+        assert clock() - started_at == pytest.approx(expected_s, abs=0.1)
 
     run(main)
 

@@ -25,6 +25,7 @@ from pyconsul.net.rpc.streaming.grpc_methods import (
     WITHOUT_NAME,
 )
 from pyconsul.net.tls import Alpn, OutgoingTls, connect_streams
+from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 from pyconsul.types.messages import QueryOptions, Reply
 from pyconsul_support.formats.host_port import split_host_port
@@ -32,6 +33,11 @@ from pyconsul_support.http2.messages import Headers
 
 _DIAL_TIMEOUT_S = 10.0
 _IDLE_S = 20.0
+_POLL_S = 2.0
+"""The minimum duration of a blocking query that returns no newer index.
+
+A Consul follower does not block these queries, so their callers would spin.
+"""
 
 
 class _Response:
@@ -84,6 +90,8 @@ class GrpcFallback:
         self, address: str, method: str, args: Any, timeout_s: float
     ) -> Reply:
         """Call a server of the local datacenter; raises ``ConsulError``."""
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
         try:
             async with asyncio.timeout(timeout_s):
                 response = await self._exchange(address, method, args)
@@ -95,9 +103,13 @@ class GrpcFallback:
         if status is not Status.OK:
             raise error_from_text(text or f"gRPC status {status}")
         try:
-            return await await_sliced(_reply(method, args, response))
+            reply = await await_sliced(_reply(method, args, response))
         except ValueError as error:
             raise ConsulError(f"{method}: bad reply: {error}") from None
+        if isinstance(args, QueryOptions) and 0 < reply.index <= args.min_query_index:
+            wait_s = args.max_query_time / SECOND or _POLL_S
+            await asyncio.sleep(started_at + min(wait_s, _POLL_S) - clock())
+        return reply
 
     async def _exchange(self, address: str, method: str, args: Any) -> _Response:
         connection, response = self._connection(address), _Response()
