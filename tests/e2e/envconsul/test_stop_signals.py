@@ -273,9 +273,11 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
     ],
 )
 def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
-    (scene.folder / "filter.sh").write_text("sleep .3; cat > log")
+    (scene.folder / "filter.sh").write_text(": > ready; sleep .3; cat > log")
     (scene.folder / "bin").mkdir()
     (scene.folder / "bin/logging").write_text(redirection)
-    (scene.folder / "bin/job").write_text('. "${0%/*}/logging"; echo full >&2; exit 1')
+    # A filter that has not yet opened its input is not recognized as one.
+    job = f'. "${{0%/*}}/logging"; {READY}; echo full >&2; exit 1'
+    (scene.folder / "bin/job").write_text(job)
     assert scene.lock("env bash bin/job").wait(60) == 2
     assert (scene.folder / "log").read_text() == "full\n"
