@@ -48,6 +48,13 @@ class Member(psutil.Process):
         return False
 
     @property
+    def is_runnable(self) -> bool:
+        """Whether the process is running, or waits only for a CPU or a disk."""
+        with suppress(psutil.Error):
+            return self.status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+        return False
+
+    @property
     def arguments(self) -> list[str]:
         """The command line, or an empty list if it is unknown."""
         with suppress(psutil.Error):

@@ -232,7 +232,11 @@ def test_a_failed_job_of_lock_finishes_its_log(scene):
     assert scene.events == ["started", "drained"]
 
 
-UPLOAD = "trap 'echo stopped >> events; exit' TERM; : > ready; cat; sleep 4 & wait"
+# The shell reports the end of cat before its trap, to an error log that can be gone.
+UPLOAD = (
+    "trap '' PIPE; trap 'echo stopped >> events; exit' TERM; "
+    ": > ready; cat; sleep 4 & wait"
+)
 READY = "until test -e ready; do sleep .02; done"
 PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PIPE)"
 
@@ -245,8 +249,18 @@ PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PI
         f"python -c \"{PIPING}; call('{READY}', shell=True); exit(1)\"",
         f"exec 2> >(cat); sh -c '{READY}; exit 1' > >(sh upload.sh)",
         f"sh -c '{READY}; exit 1' > >(sh upload.sh) 2> >(cat); exit",
+        f"sh -c '{READY}; exit 1' > >(sh upload.sh) 2>&1; exit",
+        f"exec > >(sh upload.sh); {READY}; exit 1",
     ],
-    ids=["substitution", "with a log filter", "python", "error log", "both at once"],
+    ids=[
+        "substitution",
+        "with a log filter",
+        "python",
+        "error log",
+        "both at once",
+        "with its errors",
+        "own output",
+    ],
 )
 def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     (scene.folder / "upload.sh").write_text(f"{UPLOAD}; echo uploaded >> events")
@@ -259,7 +273,7 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
     """A test of the reader's speed would be a race, so the reader reports SIGCONT."""
     reader = "trap 'echo continued >> events' CONT; : > ready; cat; sleep 1 & wait"
     (scene.folder / "filter.sh").write_text(reader)
-    (scene.folder / "job.sh").write_text(f"exec > >(sh filter.sh); {READY}; exit 1")
+    (scene.folder / "job.sh").write_text(f"exec 2> >(sh filter.sh); {READY}; exit 1")
     assert scene.lock("bash job.sh").wait(60) == 2
     assert scene.events[0] == "continued"
 
@@ -273,11 +287,23 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
     ],
 )
 def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
-    (scene.folder / "filter.sh").write_text(": > ready; sleep .3; cat > log")
+    (scene.folder / "filter.sh").write_text("sleep .3; cat > log")
     (scene.folder / "bin").mkdir()
     (scene.folder / "bin/logging").write_text(redirection)
-    # A filter that has not yet opened its input is not recognized as one.
-    job = f'. "${{0%/*}}/logging"; {READY}; echo full >&2; exit 1'
-    (scene.folder / "bin/job").write_text(job)
+    (scene.folder / "bin/job").write_text('. "${0%/*}/logging"; echo full >&2; exit 1')
     assert scene.lock("env bash bin/job").wait(60) == 2
+    assert (scene.folder / "log").read_text() == "full\n"
+
+
+def test_a_log_filter_that_has_not_opened_its_input_finishes(scene):
+    """The filter stays runnable until SIGCONT, like one that was not scheduled."""
+    (scene.folder / "filter.sh").write_text(
+        "trap 'go=1' CONT; : > ready; until [ $go ]; do :; done\n"
+        "exec <&3; sleep .3; cat > log"
+    )
+    (scene.folder / "job.sh").write_text(
+        f"exec 2> >(exec bash filter.sh 3<&0 </dev/null)\n"
+        f"{READY}; echo full >&2; exit 1"
+    )
+    assert scene.lock("bash job.sh").wait(60) == 2
     assert (scene.folder / "log").read_text() == "full\n"

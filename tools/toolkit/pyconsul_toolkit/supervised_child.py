@@ -204,6 +204,9 @@ class ChildProcess:
         """Send those processes a stop signal, and kill any that do not exit."""
         self._stop_signal = number
         final_stop = self._final_stop()
+        if self._is_suspended:
+            await final_stop.start_filters(self._program.argv)
+            self.suspend_leftovers()
         final_stop.ask_leftovers(self._program.argv)
         if self._is_suspended:
             self._send(signals.SIGCONT, to_all=True)

@@ -6,14 +6,16 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from pyconsul_support.platform.process_tree import pipe_readers
+from pyconsul_support.platform.process_tree import Member, pipe_readers
+from pyconsul_support.platform.signals import SIGCONT
 
-from .log_filters import log_filters
+from .log_filters import log_filters, possible_filters, reads_own_pipe
 from .process_group import FLUSH_S, ProcessGroup
 
 EXTRA_S = 5.0
 """Seconds for a process that gets its first stop signal at the kill timeout."""
 POLL_S = 0.05
+START_POLL_S = 0.001
 
 
 class FinalStop:
@@ -23,6 +25,19 @@ class FinalStop:
         self, group: ProcessGroup, number: int, can_wait: Callable[[], bool]
     ) -> None:
         self._group, self._number, self._can_wait = group, number, can_wait
+
+    async def start_filters(self, command: list[str]) -> None:
+        """Continue the suspended shells that might still become log filters.
+
+        A job that fails at once can exit before its filter has been scheduled.
+        """
+
+        def has_started(shell: Member) -> bool:
+            return reads_own_pipe(shell) or not shell.is_runnable
+
+        for shell in (shells := possible_filters(self._group.members(), command)):
+            shell.send(SIGCONT)
+        await self._wait(FLUSH_S, lambda: all(map(has_started, shells)), START_POLL_S)
 
     def ask_leftovers(self, command: list[str]) -> None:
         """Signal what a child has left after its own exit, except its log filters."""
@@ -63,7 +78,9 @@ class FinalStop:
         group.ask(late.intersection(group.unasked(number)), number)
         await self._wait(FLUSH_S, is_done)
 
-    async def _wait(self, limit_s: float, is_done: Callable[[], bool]) -> None:
+    async def _wait(
+        self, limit_s: float, is_done: Callable[[], bool], poll_s: float = POLL_S
+    ) -> None:
         deadline = time.monotonic() + limit_s
         while self._can_wait() and time.monotonic() < deadline and not is_done():  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(poll_s)

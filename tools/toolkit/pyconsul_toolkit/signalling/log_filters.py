@@ -1,8 +1,8 @@
 """Tell the log filters of an exited child from the other readers of its pipes.
 
 A filter must finish, but an uploader must not store truncated input. The descriptors of
-the child are gone, so its text decides whether it has redirected its own output. If the
-text also writes data to a process substitution, any reader could be the uploader.
+the child are gone, so its text decides whether it has redirected its log. If the text
+also writes data to a process substitution, any reader could be the uploader.
 """
 
 from __future__ import annotations
@@ -15,15 +15,9 @@ from contextlib import suppress
 
 from pyconsul_support.platform.process_tree import Member, find
 
+from .redirections import redirects_log, writes_data
+
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
-_REDIRECTION = re.compile(
-    r"(?:\bexec\s+(?:[\d&]?[<>]\S*\s+){0,8}[12&]?>|2>|&>|\}\s*>)>?\s*>\("
-    r"|>\(.{0,300}\)\s*2>&1"
-    r"|\bdup2\("
-)
-_EXEC = re.compile(r"\bexec\s+[12&]?>")
-_SUBSTITUTION = re.compile(r">\((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+\)")
-_OWN_OUTPUT = re.compile(r"\bexec\s+[\d&]?[<>]|(?:^|\s)\}\s*[12&]?>|>\(\)\s*2>&1")
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
 _WORD = re.compile(r"[\w./+-]+")
 
@@ -37,8 +31,7 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
     found: set[Member] = set()
     pids: set[int] = set()
     logs: set[tuple[int, int] | None] = set()
-    # A pipe that the child has inherited, as from ssh or cron, is not its output.
-    written = {own.pipe(0) if (own := find(os.getpid())) else None}
+    written = {_inherited_input()}
     for each in sorted(members, key=lambda each: each.start_order):
         source, outputs = each.pipe(0), {each.pipe(1), each.pipe(2)}
         # A reader whose own output goes to a filter has started after the redirection.
@@ -49,26 +42,30 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
             logs |= {source} - {None}
         else:
             written |= outputs
+    return found if found and _has_only_logs(found, command) else set()
+
+
+def possible_filters(members: list[Member], command: list[str]) -> set[Member]:
+    """Return the shells that could be log filters, but have not opened their input."""
+    found = {each for each in members if each.is_shell and not reads_own_pipe(each)}
+    return found if found and _has_only_logs(found, command) else set()
+
+
+def reads_own_pipe(member: Member) -> bool:
+    """Return whether a process's input is a pipe that the child has created."""
+    return member.pipe(0) not in (None, _inherited_input())
+
+
+def _inherited_input() -> tuple[int, int] | None:
+    """Return the pipe that the child has inherited, as from ssh or cron."""
+    return own.pipe(0) if (own := find(os.getpid())) else None
+
+
+def _has_only_logs(readers: set[Member], command: list[str]) -> bool:
     # A shell's subshell has the arguments of its script.
-    lines = [command, *(each.arguments for each in found if each.is_shell)]
-    texts = list(_texts(lines)) if found else []
-    has_only_logs = any(map(_redirects, texts)) and not any(map(_writes_data, texts))
-    return found if has_only_logs else set()
-
-
-def _redirects(text: str) -> bool:
-    return bool(_REDIRECTION.search(text) or ("mkfifo" in text and _EXEC.search(text)))
-
-
-def _writes_data(text: str) -> bool:
-    """Return whether a process substitution reads something other than a log."""
-    text = _SUBSTITUTION.sub(">()", text.replace("\\\n", " "))
-    for statement in re.split(r"[;\n]|&&|\|\|", text):
-        if ">(" in statement:
-            logged = "[12&]?" if _OWN_OUTPUT.search(statement) else "[2&]"
-            if ">(" in re.sub(rf"(?<![\d>]){logged}>>?\s*>\(", "", statement):
-                return True
-    return False
+    lines = [command, *(each.arguments for each in readers if each.is_shell)]
+    texts = list(_texts(lines))
+    return any(map(redirects_log, texts)) and not any(map(writes_data, texts))
 
 
 def _texts(lines: Iterable[list[str]]) -> Iterator[str]:

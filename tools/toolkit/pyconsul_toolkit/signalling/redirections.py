@@ -1,0 +1,74 @@
+"""Find out from a script's text whether its pipes carry logs or data.
+
+A stream is a log if it has nothing but errors, or all output and errors of the script.
+Any other stream could be a backup, unless its reader is a known log program.
+"""
+
+from __future__ import annotations
+
+import re
+
+LOG_PROGRAMS = frozenset(
+    ("awk", "cat", "date", "echo", "gawk", "grep", "printf", "read", "sed", "tee", "ts")
+) | {"cronolog", "logger", "multilog", "rotatelogs", "svlogd", "systemd-cat"}
+"""These write each line as it arrives, so the end of their input commits nothing."""
+
+_REDIRECTION = re.compile(
+    r"(?:\bexec\s+(?:[\d&]?[<>]\S*\s+){0,8}[12&]?>|2>|&>|\}\s*>)>?\s*>\("
+    r"|>\(.{0,300}\)\s*2>&1"
+    r"|\bdup2\((?!.{0,300}(?:,\s*1\s*\)|stdout))"
+)
+_SUBSTITUTION = re.compile(r">\(((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)\)")
+_OWN_OUTPUT = re.compile(r"\bexec\s+[\d&]?[<>]|(?:^|\s)\}\s*[12&]?>")
+_MERGED_LATER = re.compile(r"\bexec\s+2>&1")
+_QUOTED = re.compile(r"""\\.|"(?:[^"\\]|\\.)*+"|'[^']*+'""")
+_PROGRAM = re.compile(
+    r"(?:^|[|;\n(`]|(?<![<>])&(?!>))[ \t]*+"
+    r"(?:(?:while|do|exec|\w+=\S*+|stdbuf(?: +-\S+)*+)(?:[ \t]++|(?=\n)))*+"
+    r"([^\s|;&()`]+)"
+)
+
+
+def redirects_log(text: str) -> bool:
+    """Return whether a script might send its log to another process."""
+    return _REDIRECTION.search(text) is not None or _logs_to_fifo(text)
+
+
+def writes_data(text: str) -> bool:
+    """Return whether a process substitution might read something other than a log."""
+    text = _SUBSTITUTION.sub(lambda m: "log" if _only_logs(m[1]) else ">()", text)
+    is_merged = _MERGED_LATER.search(text) is not None
+    for statement in _statements(text):
+        if ">(" in statement:
+            logged = "2"
+            if _OWN_OUTPUT.search(statement):
+                logged = "[12&]?" if is_merged or "2>&1" in statement else "[2&]"
+            if ">(" in re.sub(rf"(?<![\d>&]){logged}>>?\s*>\(", "", statement):
+                return True
+    return False
+
+
+def _statements(text: str) -> list[str]:
+    return re.split(r"[;\n]|&&|\|\|", text.replace("\\\n", " "))
+
+
+def _only_logs(command: str) -> bool:
+    programs = _PROGRAM.findall(_QUOTED.sub("_", command.replace("\\\n", " ")))
+    return {each.rpartition("/")[2] for each in programs} - {"done"} <= LOG_PROGRAMS
+
+
+def _logs_to_fifo(text: str) -> bool:
+    fifos = _paths(" ".join(re.findall(r"\bmkfifo\b([^;&|>\n]*)", text)))
+    is_merged = _MERGED_LATER.search(text) is not None
+    for statement in _statements(text) if fifos else ():
+        if (own := _OWN_OUTPUT.search(statement)) is not None:
+            targets = statement[own.start() :]
+            has_errors = is_merged or "2>" in targets or "&>" in targets
+            if has_errors and not fifos.isdisjoint(_paths(targets)):
+                return True
+    return False
+
+
+def _paths(text: str) -> set[str]:
+    words = re.findall(r"[^\s<>&()]+", re.sub(r"""["'{}]""", "", text))
+    return {each for each in words if not each.isdigit()}
