@@ -195,8 +195,11 @@ def test_a_grpc_read_without_peerings_is_empty_and_blocks(method):
 def test_a_consul_follower_that_does_not_block_is_polled(
     asked, headers, wait_s, expected_s
 ):
+    asked_at = []
+
     class Follower(GrpcFallback):
         async def _exchange(self, address, method, args):
+            asked_at.append(asyncio.get_running_loop().time())
             outcome = asyncio.Future()
             outcome.set_result((Status.OK, ""))
             return SimpleNamespace(headers=headers, message=b"", outcome=outcome)
@@ -207,6 +210,8 @@ def test_a_consul_follower_that_does_not_block_is_polled(
         started_at = clock()
         await Follower(None).call("127.0.0.1:8300", "Peering.TrustBundles", args, 700)
         assert clock() - started_at == pytest.approx(expected_s, abs=0.1)
+        assert clock() - asked_at[-1] < 0.1, "the reply is old"
+        assert len(asked_at) == (2 if expected_s else 1)
 
     run(main)
 

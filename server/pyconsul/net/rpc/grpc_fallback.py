@@ -92,6 +92,18 @@ class GrpcFallback:
         """Call a server of the local datacenter; raises ``ConsulError``."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
+        reply = await self._call(address, method, args, timeout_s)
+        if isinstance(args, QueryOptions) and 0 < reply.index <= args.min_query_index:
+            wait_s = min(args.max_query_time / SECOND or _POLL_S, _POLL_S)
+            if (left_s := started_at + wait_s - clock()) > 0:
+                await asyncio.sleep(left_s)
+                # The first reply is now old.
+                return await self._call(address, method, args, timeout_s)
+        return reply
+
+    async def _call(
+        self, address: str, method: str, args: Any, timeout_s: float
+    ) -> Reply:
         try:
             async with asyncio.timeout(timeout_s):
                 response = await self._exchange(address, method, args)
@@ -103,13 +115,9 @@ class GrpcFallback:
         if status is not Status.OK:
             raise error_from_text(text or f"gRPC status {status}")
         try:
-            reply = await await_sliced(_reply(method, args, response))
+            return await await_sliced(_reply(method, args, response))
         except ValueError as error:
             raise ConsulError(f"{method}: bad reply: {error}") from None
-        if isinstance(args, QueryOptions) and 0 < reply.index <= args.min_query_index:
-            wait_s = args.max_query_time / SECOND or _POLL_S
-            await asyncio.sleep(started_at + min(wait_s, _POLL_S) - clock())
-        return reply
 
     async def _exchange(self, address: str, method: str, args: Any) -> _Response:
         connection, response = self._connection(address), _Response()
