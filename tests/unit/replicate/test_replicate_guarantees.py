@@ -11,6 +11,7 @@ import pytest
 from jumping_time import run
 from replicate_simulation import World
 
+from pyconsul.state.tables.kv import KVTable
 from pyconsul_replicate.agent_client import Agent
 from pyconsul_replicate.blocks import BLOCK_BYTES, block_of
 from pyconsul_replicate.cli import REPLICATE
@@ -206,6 +207,23 @@ def test_a_delete_is_replicated_after_its_tombstone_expired(scenario, is_pyconsu
         await asyncio.sleep(3600)
         assert not source.cluster.state.tombstone_max()
         assert (await world.run("-once"), world.deleted) == (0, {"9"})
+
+
+def test_a_reimport_without_ids_is_not_taken_for_a_restore(scenario, monkeypatch):
+    # Consul's index of a prefix ignores the deletion of a tree that contains it.
+    monkeypatch.setattr(KVTable, "_parent_deleted_at", lambda *_: 0)
+
+    @scenario(is_pyconsul=False)
+    async def _(world, source, destination):
+        await source.delete(0)
+        await source.put(10)
+        assert await world.run("-once") == 0
+        await source.call(f"DELETE kv/{source.tree[:-2]}?recurse")
+        assert await world.run("-once") == 14
+        for number in range(1, 10):
+            await source.put(number)
+        await world.run("-once")
+        assert (await world.run("-once"), world.deleted) == (0, {"0", "10"})
 
 
 async def lose_a_key(world, source, idle_s, *, write="unrelated", runs_once=True):

@@ -381,7 +381,9 @@ class Job(BaseJob):
         if here.prefix_index < status.newest:
             seen_at = max(seen_at, self._last_pass.load(status.newest))
         age_s = time.time() - max(seen_at, self.watched_until)
-        doubt = doubt or missing_tombstone(status, here.prefix_index, age_s)
+        # Deleting a tree that contains the prefix leaves no tombstone below the prefix.
+        if here.entries and not doubt:
+            doubt = missing_tombstone(status, here.prefix_index, age_s)
         if not (status.identity or doubt):
             position = replace(position, identity=identity)
         if planned.absent and not doubt:
