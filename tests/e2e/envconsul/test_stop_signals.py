@@ -232,11 +232,8 @@ def test_a_failed_job_of_lock_finishes_its_log(scene):
     assert scene.events == ["started", "drained"]
 
 
-# The shell reports the end of cat before its trap, to an error log that can be gone.
-UPLOAD = (
-    "trap '' PIPE; trap 'echo stopped >> events; exit' TERM; "
-    ": > ready; cat; sleep 4 & wait"
-)
+# The trap does not exit, so the script would continue after SIGTERM.
+UPLOAD = "trap '' PIPE; trap : TERM; : > ready; cat; sleep 2 & wait"
 READY = "until test -e ready; do sleep .02; done"
 PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PIPE)"
 
@@ -251,6 +248,9 @@ PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PI
         f"sh -c '{READY}; exit 1' > >(sh upload.sh) 2> >(cat); exit",
         f"sh -c '{READY}; exit 1' > >(sh upload.sh) 2>&1; exit",
         f"exec > >(sh upload.sh); {READY}; exit 1",
+        "exec 2> >(sleep 4)\n"
+        f"python -c \"{PIPING}; call('{READY}', shell=True)\"; exit 1",
+        f"exec 2> >(sleep 4); mkfifo p; sh upload.sh < p & ({READY}) > p; exit 1",
     ],
     ids=[
         "substitution",
@@ -260,13 +260,16 @@ PIPING = "from subprocess import *; upload = Popen(['sh', 'upload.sh'], stdin=PI
         "both at once",
         "with its errors",
         "own output",
+        "python and an error log",
+        "FIFO and an error log",
     ],
 )
 def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     (scene.folder / "upload.sh").write_text(f"{UPLOAD}; echo uploaded >> events")
     (scene.folder / "job.sh").write_text(job)
     assert scene.lock("bash job.sh").wait(60) == 2
-    assert scene.events == ["stopped"]
+    assert (scene.folder / "ready").exists()
+    assert scene.events == []
 
 
 def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):

@@ -2,13 +2,13 @@
 
 import pytest
 
-from pyconsul_toolkit.signalling.redirections import redirects_log, writes_data
+from pyconsul_toolkit.signalling.redirections import log_pipes, writes_data
 
 STAMP = 'while IFS= read -r line; do echo "$(date +%T); $line"; done >> job.log'
 
 
 def has_only_logs(text):
-    return redirects_log(text) and not writes_data(text)
+    return log_pipes(text) > 0 and not writes_data(text)
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,9 @@ def test_a_log_is_recognized(text):
         'dump > >(while read -r row; do insert "$row"; done) 2>&1',
         "exec > >(upload); dump",
         "exec > >(upload) 2> >(logger); dump",
+        "exec 2>&1; { dump; } > >(upload)",
+        "exec 2>&1; exec > >(upload); dump",
+        "exec 2>&1 > >(upload); dump",
         "{ dump a; dump b; } > >(upload)",
         "exec > >(logger) 2>&1; dump > >(upload) 2>&1",
         "mkfifo p; upload < p & exec > p; dump",
@@ -56,3 +59,16 @@ def test_a_log_is_recognized(text):
 )
 def test_a_stream_that_could_be_a_backup_is_no_log(text):
     assert not has_only_logs(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("exec > >(tee >(logger) log) 2>&1", 1),
+        ("if quiet; then exec &> >(logger); else exec > >(tee log) 2>&1; fi", 1),
+        ("exec 1> >(logger)\nexec 2> >(logger -p err)", 2),
+        ("mkfifo out err data; exec > out 2> err; dump > data", 2),
+    ],
+)
+def test_a_script_has_one_log_pipe_for_each_stream(text, count):
+    assert log_pipes(text) == count

@@ -207,7 +207,7 @@ class ChildProcess:
         if self._is_suspended:
             await final_stop.start_filters(self._program.argv)
             self.suspend_leftovers()
-        final_stop.ask_leftovers(self._program.argv)
+        final_stop.ask_leftovers(self._program.argv, kills_readers=self._is_suspended)
         if self._is_suspended:
             self._send(signals.SIGCONT, to_all=True)
         await final_stop.wait_for_leftovers(grace_s)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from pyconsul_support.platform.process_tree import Member, pipe_readers
-from pyconsul_support.platform.signals import SIGCONT
+from pyconsul_support.platform.signals import SIGCONT, SIGKILL
 
 from .log_filters import log_filters, possible_filters, reads_own_pipe
 from .process_group import FLUSH_S, ProcessGroup
@@ -39,11 +39,17 @@ class FinalStop:
             shell.send(SIGCONT)
         await self._wait(FLUSH_S, lambda: all(map(has_started, shells)), START_POLL_S)
 
-    def ask_leftovers(self, command: list[str]) -> None:
-        """Signal what a child has left after its own exit, except its log filters."""
+    def ask_leftovers(self, command: list[str], *, kills_readers: bool) -> None:
+        """Signal what a child has left after its own exit, except its log filters.
+
+        ``kills_readers`` is for a job, whose uploader could continue after a trap.
+        """
         group = self._group
         members = group.members()
-        others = set(group.unasked(self._number)) - log_filters(members, command)
+        filters = log_filters(members, command)
+        if kills_readers:
+            group.ask(filter(reads_own_pipe, set(members) - filters), SIGKILL)
+        others = set(group.unasked(self._number)) - filters
         # A pipeline's reader must not take truncated input for a complete result.
         readers = {each for each in others if each.pipe(0)}
         group.ask(readers, self._number)

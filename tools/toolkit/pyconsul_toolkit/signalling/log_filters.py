@@ -2,7 +2,8 @@
 
 A filter must finish, but an uploader must not store truncated input. The descriptors of
 the child are gone, so its text decides whether it has redirected its log. If the text
-also writes data to a process substitution, any reader could be the uploader.
+also writes data to a process substitution, or there are more pipes than it explains,
+any reader could be the uploader.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from contextlib import suppress
 
 from pyconsul_support.platform.process_tree import Member, find
 
-from .redirections import redirects_log, writes_data
+from .redirections import log_pipes, writes_data
 
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
@@ -31,24 +32,29 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
     found: set[Member] = set()
     pids: set[int] = set()
     logs: set[tuple[int, int] | None] = set()
+    filtered: set[tuple[int, int] | None] = set()
+    pipes: set[tuple[int, int] | None] = set()
     written = {_inherited_input()}
     for each in sorted(members, key=lambda each: each.start_order):
         source, outputs = each.pipe(0), {each.pipe(1), each.pipe(2)}
         # A reader whose own output goes to a filter has started after the redirection.
         is_logged = each.pipe(2) in logs and each.pipe(1) in logs
         if each.parent_pid in pids or (source and not (source in written or is_logged)):
+            if each.parent_pid not in pids and source not in filtered:
+                pipes.add(source)
+            filtered.add(each.pipe(1))
             found.add(each)
             pids.add(each.pid)
             logs |= {source} - {None}
         else:
             written |= outputs
-    return found if found and _has_only_logs(found, command) else set()
+    return found if found and len(pipes) <= _log_pipes(found, command) else set()
 
 
 def possible_filters(members: list[Member], command: list[str]) -> set[Member]:
     """Return the shells that could be log filters, but have not opened their input."""
     found = {each for each in members if each.is_shell and not reads_own_pipe(each)}
-    return found if found and _has_only_logs(found, command) else set()
+    return found if found and _log_pipes(found, command) else set()
 
 
 def reads_own_pipe(member: Member) -> bool:
@@ -61,11 +67,12 @@ def _inherited_input() -> tuple[int, int] | None:
     return own.pipe(0) if (own := find(os.getpid())) else None
 
 
-def _has_only_logs(readers: set[Member], command: list[str]) -> bool:
+def _log_pipes(readers: set[Member], command: list[str]) -> int:
+    """Return how many pipes the job can have for its log, or 0 if one carries data."""
     # A shell's subshell has the arguments of its script.
     lines = [command, *(each.arguments for each in readers if each.is_shell)]
-    texts = list(_texts(lines))
-    return any(map(redirects_log, texts)) and not any(map(writes_data, texts))
+    texts = set(_texts(lines))
+    return 0 if any(map(writes_data, texts)) else sum(map(log_pipes, texts))
 
 
 def _texts(lines: Iterable[list[str]]) -> Iterator[str]:

@@ -20,7 +20,8 @@ _REDIRECTION = re.compile(
 )
 _SUBSTITUTION = re.compile(r">\(((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)\)")
 _OWN_OUTPUT = re.compile(r"\bexec\s+[\d&]?[<>]|(?:^|\s)\}\s*[12&]?>")
-_MERGED_LATER = re.compile(r"\bexec\s+2>&1")
+_DESCRIPTOR = re.compile(r"([\d&]?)>>?\s*+>\(")
+_MERGED_NEXT = re.compile(r"(?<=\S)[ \t]*+[;\n]\s*+exec\s+2>&1")
 _QUOTED = re.compile(r"""\\.|"(?:[^"\\]|\\.)*+"|'[^']*+'""")
 _PROGRAM = re.compile(
     r"(?:^|[|;\n(`]|(?<![<>])&(?!>))[ \t]*+"
@@ -29,27 +30,31 @@ _PROGRAM = re.compile(
 )
 
 
-def redirects_log(text: str) -> bool:
-    """Return whether a script might send its log to another process."""
-    return _REDIRECTION.search(text) is not None or _logs_to_fifo(text)
+def log_pipes(text: str) -> int:
+    """Return how many pipes can carry a script's log at the same time."""
+    if _REDIRECTION.search(text) is None and not _log_fifos(text):
+        return 0
+    text = _SUBSTITUTION.sub(">()", text)
+    streams = {each == "2" for each in _DESCRIPTOR.findall(text)}
+    return max(len(streams), len(_log_fifos(text)), 1)
 
 
 def writes_data(text: str) -> bool:
     """Return whether a process substitution might read something other than a log."""
     text = _SUBSTITUTION.sub(lambda m: "log" if _only_logs(m[1]) else ">()", text)
-    is_merged = _MERGED_LATER.search(text) is not None
     for statement in _statements(text):
         if ">(" in statement:
             logged = "2"
             if _OWN_OUTPUT.search(statement):
-                logged = "[12&]?" if is_merged or "2>&1" in statement else "[2&]"
+                logged = "[12&]?" if "2>&1" in statement.partition(">(")[2] else "[2&]"
             if ">(" in re.sub(rf"(?<![\d>&]){logged}>>?\s*>\(", "", statement):
                 return True
     return False
 
 
 def _statements(text: str) -> list[str]:
-    return re.split(r"[;\n]|&&|\|\|", text.replace("\\\n", " "))
+    text = _MERGED_NEXT.sub(" 2>&1", text.replace("\\\n", " "))
+    return re.split(r"[;\n]|&&|\|\|", text)
 
 
 def _only_logs(command: str) -> bool:
@@ -57,16 +62,15 @@ def _only_logs(command: str) -> bool:
     return {each.rpartition("/")[2] for each in programs} - {"done"} <= LOG_PROGRAMS
 
 
-def _logs_to_fifo(text: str) -> bool:
+def _log_fifos(text: str) -> set[str]:
     fifos = _paths(" ".join(re.findall(r"\bmkfifo\b([^;&|>\n]*)", text)))
-    is_merged = _MERGED_LATER.search(text) is not None
+    found: set[str] = set()
     for statement in _statements(text) if fifos else ():
         if (own := _OWN_OUTPUT.search(statement)) is not None:
             targets = statement[own.start() :]
-            has_errors = is_merged or "2>" in targets or "&>" in targets
-            if has_errors and not fifos.isdisjoint(_paths(targets)):
-                return True
-    return False
+            if "2>" in targets or "&>" in targets:
+                found |= fifos & _paths(targets)
+    return found
 
 
 def _paths(text: str) -> set[str]:
