@@ -208,7 +208,8 @@ def validate_main(flags: ParsedFlags) -> int:
     if config.server and config.data_dir:
         from pyconsul.agent.takeover.preview import preview_import
 
-        if (preview := preview_import(config.data_dir)) is not None:
+        # A deploy script's user often cannot read data_dir, and needs no warning.
+        if (preview := preview_import(config.data_dir)) and preview.is_readable:
             # The configuration is valid for a server whose data is moved away first.
             warning_texts.append(preview.message)
     if not flags.options.get("quiet"):

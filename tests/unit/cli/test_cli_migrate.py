@@ -229,7 +229,8 @@ def test_raft_data_that_cannot_be_read_does_not_fail_a_check(run, tmp_path):
     (raft / "raft.db").symlink_to("raft.db")  # Even root cannot open this.
     status, findings = check(run, f"-config-file={config}")
     assert (status, "note: Cannot check whether" in findings) == (0, True)
-    assert run("validate", str(config))[0] == 0
+    status, _, error = run("validate", str(config))
+    assert (status, "Cannot check" in error) == (0, False)
 
 
 def test_hand_back_converts_a_directory_and_leaves_no_lock_file(run, tmp_path):

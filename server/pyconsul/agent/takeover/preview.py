@@ -25,6 +25,7 @@ class Preview(NamedTuple):
     message: str
     is_refused: bool = False
     is_verified: bool = True
+    is_readable: bool = True
 
 
 def preview_import(data_dir: str) -> Preview | None:
@@ -45,7 +46,7 @@ def preview_import(data_dir: str) -> Preview | None:
             f"Cannot check whether {directory} has Raft data of Consul that can be "
             f"imported: {format_os_error(error)}. Run this command as the server's user"
         )
-        return Preview(text, is_verified=False)
+        return Preview(text, is_verified=False, is_readable=False)
 
 
 def _verify(directory: Path, path: Path) -> Preview:
