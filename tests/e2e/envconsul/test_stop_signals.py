@@ -220,6 +220,20 @@ def test_the_leftovers_of_a_crashed_child_stop_before_its_restart(scene):
     assert scene.events == ["started", "drained", "started"]
 
 
+def test_a_stop_during_that_cleanup_starts_no_child(scene, capfd):
+    scene.script("crash", SCRIPTS)
+    (draining := scene.folder / "draining").touch()
+    scene.environ["CONSUL_TEMPLATE_LOG_LEVEL"] = "info"
+    process = scene.tool("pyconsul-template", restart="on-failure")
+    (scene.folder / "crash").touch()
+    time.sleep(2)  # The backoff of the restart ends meanwhile.
+    process.terminate()
+    time.sleep(0.5)
+    draining.unlink()
+    process.wait(60)
+    assert capfd.readouterr().err.count("started the") == 1
+
+
 def test_a_failed_job_of_lock_finishes_its_log(scene):
     (scene.folder / "job.sh").write_text(
         "exec > >(sleep .5; sort > log) 2>&1\n"

@@ -170,7 +170,9 @@ class Supervisor:
                 self._leave(number)
         if self._timer is not None:
             self._timer.cancel()
-        if (at := self.core.deadline) is not None and not self.done.done():
+        # A restart that is already queued could not be cancelled by a stop.
+        is_paused = self.done.done() or self._ended is not None
+        if (at := self.core.deadline) is not None and not is_paused:
             self._timer = self._loop.call_at(at, lambda: self._do(self.core.tick(at)))
         self._progress.set()
 
