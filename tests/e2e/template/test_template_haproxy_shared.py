@@ -332,6 +332,21 @@ def test_a_host_name_moves_to_a_new_backend_without_a_gap(site, wait):
     assert site.reloads() == 1
 
 
+def test_a_wait_delays_no_file_that_needs_no_new_backend(site):
+    site.start()
+    config = site.directory / "c.hcl"
+    waiting = 'wait = "10m"\n servers_before_check'
+    config.write_text(config.read_text().replace("servers_before_check", waiting))
+    site.tool.end(signal.SIGKILL)
+    site.restart()
+    site.register(1, "shop", "shop.test", "a.test")
+    site.until("the host name is in use", site.is_right)
+    site.register(2, "shop", "b.test")
+    site.renew()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    site.until("the map is in use", lambda: site.served_by("b.test") == {"127.0.0.1"})
+
+
 def test_a_map_waits_for_a_backend_whose_reload_fails(site):
     site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
     site.start()

@@ -15,6 +15,7 @@ from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 NOT_LOADED = "HAProxy has not loaded the file as a map, an ACL file or a certificate"
 _PATTERN_FILE = re.compile(r"^-?\d+ \((.+?)\) pattern loaded from file ", re.M)
 _CA_FILE = re.compile(r"^(.+) - \d+ certificate", re.M)
+_NAME_VALUE = re.compile(rb"^[ \t]*+[^#\s]\S*+[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
 _PREFIX = re.compile(r"^(opt|file)@")
 
 
@@ -34,6 +35,12 @@ class LoadedFile(NamedTuple):
 def is_pem(*contents: bytes) -> bool:
     """Return whether any version of a file has a certificate or a key."""
     return any(b"-----BEGIN " in content for content in contents)
+
+
+def might_name_new_backend(old: bytes, new: bytes) -> bool:
+    """Return whether a map gains a value that has the form of a backend's name."""
+    before, after = ({m[1] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
+    return not (is_pem(old, new) or after <= before)
 
 
 async def find(worker: Worker, path: Path, old: bytes, new: bytes) -> list[LoadedFile]:
