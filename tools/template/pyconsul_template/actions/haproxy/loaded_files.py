@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,10 +38,22 @@ def is_pem(*contents: bytes) -> bool:
     return any(b"-----BEGIN " in content for content in contents)
 
 
-def might_name_new_backend(old: bytes, new: bytes) -> bool:
-    """Return whether a map gains a value that has the form of a backend's name."""
+def might_name_new_backend(
+    path: Path, old: bytes, new: bytes, configurations: list[Path]
+) -> bool:
+    """Return whether a map gains a value that HAProxy might use as a backend's name."""
     before, after = ({m[1] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
-    return not (is_pem(old, new) or after <= before)
+    if is_pem(old, new) or after <= before:
+        return False
+    name, uses = os.fsencode(path.name), list[bytes]()
+    for each in configurations:
+        with suppress(OSError):
+            if each.is_file():
+                uses += (
+                    line for line in each.read_bytes().split(b"\n") if name in line
+                )
+    # Without a visible use, the frontend is in a file that the tool does not write.
+    return not uses or any(b"use_backend" in x or b"set-var" in x for x in uses)
 
 
 async def find(worker: Worker, path: Path, old: bytes, new: bytes) -> list[LoadedFile]:

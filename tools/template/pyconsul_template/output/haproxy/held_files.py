@@ -2,8 +2,8 @@
 
 One registration can add both a backend and the map entry that refers to it. A file
 therefore waits for the pending renders of the other templates for its HAProxy. If one
-of them needs a reload, the file joins that reload. Only a map with a new value is worth
-another template's ``wait``, which must not delay a deny list.
+of them needs a reload, the file joins that reload. Only a map that might name a new
+backend is worth another template's ``wait``, which must not delay a deny list.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class HeldFiles:
         if any(other.plan.wait for other in related.values()):
             loaded = self._held[path].old if path in self._held else old
             is_dependent = loaded_files.might_name_new_backend
-            if not await asyncio.to_thread(is_dependent, loaded, new):
+            files = [o.plan.target.path for o in related.values() if o.plan.target]
+            if not await asyncio.to_thread(is_dependent, path, loaded, new, files):
                 related = {i: each for i, each in related.items() if not each.plan.wait}
         waits = (other.plan.wait.max_s for other in related.values() if other.plan.wait)
         now = anyio.current_time()
