@@ -221,7 +221,8 @@ def test_only_a_repeated_error_counts_while_consul_runs(
     monkeypatch.setattr(preview, "survey", survey)
     with open(raft / "raft.db", "rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        assert preview.preview_import(tmp_path)[1:] == outcome
+        predicted = preview.preview_import(tmp_path)
+    assert (predicted.is_refused, predicted.is_verified) == outcome
 
 
 def test_a_full_disk_is_refused(tmp_path, monkeypatch):
