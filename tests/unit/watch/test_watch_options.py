@@ -164,8 +164,8 @@ def test_once_without_a_handler_prints(agent, tmp_path):
 
 def test_once_waits_for_an_agent_without_a_leader(agent, tmp_path):
     put(agent, 0, 5)
+    agent.failures += [(200, "null"), (500, "No cluster leader")]
     with Command(tmp_path, "-once", *KEY, "cat") as command:
-        agent.failures += [(200, "null"), (500, "No cluster leader")]
         assert command.wait() == 0
         assert json.loads(command.out.read_text()) == SHAPED
 
