@@ -126,8 +126,7 @@ def _read_batch(file: BinaryIO, start: int, size: int, checksum: int) -> _Batch:
         if at - start > BATCH_BYTES_MAX or len(frames) > BATCH_ENTRIES_MAX:
             raise UnsupportedError(f"the batch at offset {start} is too large")
         payload = file.read(length)
-        checksum = crc32c(payload, crc32c(frame, checksum))
-        checksum = crc32c(file.read(padding), checksum)
+        checksum = crc32c(b"".join((frame, payload, file.read(padding))), checksum)
         if kind == ENTRY:
             payloads.append(payload)
     return _Batch([], frames, at, has_commit=False, is_valid=False)
@@ -188,6 +187,8 @@ def _decode_entry(payload: bytes) -> Entry:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
+    if at < len(data) and data[at] < 0x80:  # Most numbers have one byte.
+        return data[at], at + 1
     value = 0
     for count, byte in enumerate(data[at : at + 9]):
         value |= (byte & 0x7F) << 7 * count
