@@ -29,6 +29,12 @@ def test_a_former_primary_returns_as_a_replica(outage):
         server, client = cluster.agents
         register(client, "primary")
         server.wait_for(PRIMARIES, seconds=WAIT_S)
+        # A removal of the tag that the partition delays would revive the member.
+        server.wait_for(
+            "/v1/agent/members",
+            lambda _: "unsynced" not in member(server, client)["Tags"],
+            WAIT_S,
+        )
         cluster.partition(client)
         server.wait_for(PRIMARIES, lambda rows: not rows, WAIT_S)
         register(client, "replica")
