@@ -104,7 +104,9 @@ def _load_host_cas(context: ssl.SSLContext) -> None:
     if not (is_chosen or context.cert_store_stats()["x509"] or _hashed_ca_files()):
         # A minimal container has no trust store. httpx installs this one.
         context.load_verify_locations(importlib.import_module("certifi").where())
-    _load_files(context, _plain_ca_files())
+    if plain_files := _plain_ca_files():
+        # OpenSSL follows a hash link only if it has loaded no CA of that name.
+        _load_files(context, [*_hashed_ca_files(), *plain_files])
 
 
 def _has_chosen_cas() -> bool:

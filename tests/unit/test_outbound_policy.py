@@ -244,6 +244,22 @@ def test_plain_files_in_ssl_cert_dir_are_trusted(serve, files, monkeypatch, tmp_
     assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
 
 
+@pytest.mark.parametrize("linked", ["current", "old"])
+def test_an_old_ca_hides_no_ca_of_the_same_name(
+    serve, files, monkeypatch, tmp_path, linked
+):
+    line = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    line += " -keyout key -out old -subj /CN=Example-CA"
+    subprocess.run(line.split(), cwd=tmp_path, check=True, capture_output=True)
+    (link,) = files.glob("store/*.0")
+    (tmp_path / "current").write_bytes(link.read_bytes())
+    (tmp_path / link.name).symlink_to(linked)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    server = serve("https")
+    asyncio.run(check(server.url))
+    assert len(server.seen) == 1
+
+
 @pytest.mark.parametrize(
     ("upper", "lower", "is_direct"),
     [("app", "db", True), ("app", "", True), ("", "app", True), ("db", "app", False)],
