@@ -495,10 +495,14 @@ class Request(msgspec.Struct, eq=False):
 
 
 def token_of(request: Request) -> str:
-    """Return the request's ACL token.
+    """Return the request's ACL token, or else the agent's default token."""
+    return own_token_of(request) or request.app.default_token
 
-    The precedence is ``?token``, ``X-Consul-Token``, a bearer token, and then the
-    agent's default token.
+
+def own_token_of(request: Request) -> str:
+    """Return the ACL token that the client has sent, or ``""``.
+
+    The precedence is ``?token``, ``X-Consul-Token``, and then a bearer token.
     """
     if "token" in request.query and (token := request.query.get("token")):
         return token
@@ -509,4 +513,4 @@ def token_of(request: Request) -> str:
         words = request.header(b"authorization").split()
         if len(words) > 1 and words[0].lower() == "bearer":
             return words[1]
-    return request.app.default_token
+    return ""

@@ -1,5 +1,6 @@
 """Registrations and their queries follow a change of the agent's tokens."""
 
+import hashlib
 import json
 
 import pytest
@@ -64,3 +65,43 @@ def test_a_token_that_reads_less_is_used_only_after_the_old_one_is_deleted(
     assert stored() == first["SecretID"]
     agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
     eventually(stored, lambda token: token == second)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, restarts):
+    def stored(name):
+        paths = filter(lambda path: path.is_file(), tmp_path.glob("data/[sc]*s/[!.]*"))
+        texts = [path.read_text() for path in paths]
+        return [json.loads(text)["Token"] for text in texts if f'"{name}"' in text]
+
+    def register(name, token, **fields):
+        agent.management_token = token
+        body = {"ID": name, "Name": "web", "Check": {"TTL": "1h"}} | fields
+        agent.put("/v1/agent/service/register", body)
+        if not fields:
+            check = {"Name": f"{name}-ttl", "ServiceID": name, "TTL": "1h"}
+            agent.put("/v1/agent/check/register", check)
+            agent.put(f"/v1/agent/service/maintenance/{name}?enable=true", b"")
+        agent.management_token = ROOT
+
+    first = agent.put("/v1/acl/token", WEB)
+    old = first["SecretID"]
+    agent.put("/v1/agent/token/default", {"Token": old})
+    register("in-header", old)
+    register("in-body", "", Token=old)
+    register("inherited", "")
+    if restarts:
+        agent.stop()
+        record = {"Token": old, "Service": {"ID": "unknown", "Service": "web"}}
+        name = hashlib.sha256(b"unknown").hexdigest()
+        (tmp_path / "data/services" / name).write_text(json.dumps(record))
+        agent.start()
+        agent.eventually("/v1/acl/token/self", bool)
+        agent.put("/v1/agent/token/default", {"Token": old})
+    new = install(agent, "default", WEB)
+    eventually(lambda: stored("inherited") == [new] * 4)
+    if restarts:
+        assert stored("unknown") == [old]
+        agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
+        eventually(lambda: stored("unknown") == [new])
+    assert stored("in-header") + stored("in-body") == [old] * 6

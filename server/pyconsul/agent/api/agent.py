@@ -207,6 +207,7 @@ class Agent(Registrations):
             if stored.service.id in self._configured_services:
                 self._store.drop_service(stored.service.id)
                 continue
+            self._token_origins.note(stored)
             self.local.add_service(stored.service, stored.token)
             if stored.locally_registered_as_sidecar and not stored.has_own_checks:
                 node = self.config.node_name
@@ -236,6 +237,7 @@ class Agent(Registrations):
             if state is not None and definition.kind == "ttl":
                 check = replace(check, status=state.status, output=state.output)
                 remaining = state.expires - time.time()
+            self._token_origins.note(stored)
             self.local.add_check(check, now, stored.token)
             self._start_runner(check.check_id, definition, remaining)
 

@@ -106,6 +106,7 @@ class FullAgent(Agent):
         self._default_token = DefaultTokenFollower(
             self.local,
             self._store,
+            self._token_origins,
             lambda: (self._configured_services, self._configured_checks),
             self.get_authorizer,
             self._use_changed_tokens,

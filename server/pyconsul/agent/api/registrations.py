@@ -26,6 +26,8 @@ from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.case_conflicts import reject_check_ids, reject_services
 from pyconsul.agent.local.check_tags import CheckTags
+from pyconsul.agent.local.default_token import TokenOrigins, with_origin
+from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.owners import LocalOwners
 from pyconsul.agent.local.persist import (
     Persistence,
@@ -132,6 +134,7 @@ class Registrations:
         self._check_tags = CheckTags(self.local)
         self._freezes = FreezeWatch(self.sync.hold_unsynced)
         self._store = Persistence(config.data_dir)
+        self._token_origins = TokenOrigins()
         self._runners: dict[str, Runner | TtlRunner] = {}
         self._definitions: dict[str, CheckDefinition] = {}
         self._configured_services: set[str] = set()
@@ -308,11 +311,13 @@ class Registrations:
         )
         validate_ids()
 
-        def apply() -> None:
+        def apply(default: str) -> None:
             authorize()
             validate_ids()  # Another registration might have finished first.
             for plan in plans:
-                self._add_service(plan, replace_checks=replace_checks)
+                self._add_service(
+                    plan.with_default(default), replace_checks=replace_checks
+                )
 
         parent, *sidecars = plans
         services = [StoredService(token=parent.token, service=parent.service)]
@@ -386,6 +391,7 @@ class Registrations:
             self._configured_services.discard(removed_id)
             for check in self.local.checks_of(removed_id):
                 self._remove_check(check.check_id)
+            self._token_origins.services.pop(removed_id, None)
             self._store.drop_service(removed_id)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
@@ -462,11 +468,11 @@ class Registrations:
     def _register_check(self, plan: PlannedCheck, authorize: Authorize) -> Done:
         reject_check_ids(self.local, [plan.check.check_id])
 
-        def apply() -> None:
+        def apply(default: str) -> None:
             authorize()
             self._owner(plan.check.service_id)  # It might have been deregistered.
             reject_check_ids(self.local, [plan.check.check_id])
-            self._add_check(plan)
+            self._add_check(plan.with_default(default))
 
         return self._persist_and_apply([_stored_check(plan)], apply)
 
@@ -544,6 +550,7 @@ class Registrations:
         self.local.remove_check(check_id)
         self._freezes.remove(check_id)
         self._check_tags.check_removed(check_id)
+        self._token_origins.checks.pop(check_id, None)
         self._store.drop_check(check_id)
 
     def update_ttl(
@@ -644,16 +651,22 @@ class Registrations:
     # -- syncing ---------------------------------------------------------------
 
     def _persist_and_apply(
-        self, records: Sequence[StoredService | StoredCheck], apply: Callable[[], None]
+        self,
+        records: Sequence[StoredService | StoredCheck],
+        apply: Callable[[str], None],
     ) -> Done:
         """Write a registration to disk, apply it in memory, and sync it to the catalog.
 
         ``records`` are the services and checks to write. The callback ``apply``
-        registers them in memory, and can reject the change by raising ``ConsulError``.
-        If the disk is full, the returned future fails and nothing changes.
+        gets the default token, registers them in memory, and can reject the change by
+        raising ``ConsulError``. If the disk is full, the returned future fails and
+        nothing changes.
         """
+        default = self.tokens.secret(Identity.REQUEST)
+        records = [with_origin(record, default) for record in records]
         if not self._store.enabled:
-            apply()
+            apply(default)
+            self._token_origins.note(*records)
             return self._synced()
         services = [
             record.service for record in records if isinstance(record, StoredService)
@@ -669,10 +682,11 @@ class Registrations:
                 for service in services:
                     self._pending.remove(service)
             try:
-                apply()
+                apply(default)
             except ConsulError:
                 self._store.discard(staged)
                 raise
+            self._token_origins.note(*records)
             self._store.commit(staged)
             await self._sync(self._store.flush())
 

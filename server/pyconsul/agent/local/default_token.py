@@ -1,10 +1,12 @@
 """Move the registrations that were made with the default token to its successor.
 
-A registration keeps the token of its request, which is the default token if the request
-had none. It moves only if the new token can register it, because operators also replace
-a strong default token with a weak one, and then rely on the old token. Proxies and
-alias checks also read with that token, so a successor that can read less, or more, is
-used only after the old token was deleted.
+A registration that came with its own token keeps it. Any other one moves only if the
+new token can register it, because operators also replace a strong default token with a
+weak one, and then rely on the old token.
+
+Two kinds move only after the old token was deleted: those whose file does not record
+the token's origin, and all of them if the successor can read less or more, because
+proxies and alias checks also read with that token.
 """
 
 from __future__ import annotations
@@ -12,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Container
+
+from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
@@ -26,6 +30,31 @@ _POLL_S = 2.0
 _LAST_CHARACTER = "\U0010ffff"
 
 
+def with_origin(
+    record: StoredService | StoredCheck, default: str
+) -> StoredService | StoredCheck:
+    """Give a new record the default token, or mark its token as its own."""
+    if record.token:
+        return replace(record, has_own_token=True)
+    return replace(record, token=default, has_own_token=False) if default else record
+
+
+class TokenOrigins:
+    """The ``has_own_token`` of each registration from the API, by its ID."""
+
+    def __init__(self) -> None:
+        self.services: dict[str, bool | None] = {}
+        self.checks: dict[str, bool | None] = {}
+
+    def note(self, *records: StoredService | StoredCheck) -> None:
+        """Remember the origins of records that were registered or restored."""
+        for record in records:
+            if isinstance(record, StoredService):
+                self.services[record.service.id] = record.has_own_token
+            else:
+                self.checks[record.check.check_id] = record.has_own_token
+
+
 class DefaultTokenFollower:
     """Follows the default token, except for the IDs in ``from_files``."""
 
@@ -33,12 +62,13 @@ class DefaultTokenFollower:
         self,
         local: LocalState,
         store: Persistence,
+        origins: TokenOrigins,
         from_files: Callable[[], tuple[Container[str], Container[str]]],
         resolve: Callable[[str], Authorizer | asyncio.Future[Authorizer]],
         on_change: Callable[[], None],
     ) -> None:
         self._local, self._store, self._from_files = local, store, from_files
-        self._resolve, self._on_change = resolve, on_change
+        self._origins, self._resolve, self._on_change = origins, resolve, on_change
         self._token = ""
         self._earlier: set[str] = set()
         """The earlier default tokens whose registrations wait for the move."""
@@ -75,15 +105,19 @@ class DefaultTokenFollower:
         new = self._token
         authz = await self._resolved(new)
         for old in [*self._earlier]:
+            is_deleted = False
             try:
                 can_move = _reads_the_same(await self._resolved(old), authz)
             except AclNotFoundError:
-                can_move = True
+                can_move = is_deleted = True
             if not new or new != self._token:
                 return
-            if can_move or not any(self._users(old)):
+            users = self._users(old)
+            due = users if is_deleted else self._users(old, origins=(False,))
+            if not any(users) or (can_move and due == users):
                 self._earlier.discard(old)
-                await self._move(old, new, authz)
+            if can_move:
+                await self._move(*due, old, new, authz)
 
     async def _resolved(self, token: str) -> Authorizer:
         result = self._resolve(token)
@@ -93,18 +127,30 @@ class DefaultTokenFollower:
             raise ConsulError("no server has resolved the default token")
         return result
 
-    def _users(self, token: str) -> tuple[set[str], set[str]]:
+    def _users(
+        self, token: str, origins: Container[bool | None] = (False, None)
+    ) -> tuple[set[str], set[str]]:
         services, checks = self._local.users_of(token)
         file_services, file_checks = self._from_files()
+        services = [k for k in services if self._origins.services.get(k) in origins]
+        checks = [k for k in checks if self._origins.checks.get(k) in origins]
         return (
             {key for key in services if key not in file_services},
             {key for key in checks if key not in file_checks},
         )
 
-    async def _move(self, old: str, new: str, authz: Authorizer) -> None:
-        services, checks = self._users(old)
+    async def _move(
+        self,
+        services: set[str],
+        checks: set[str],
+        old: str,
+        new: str,
+        authz: Authorizer,
+    ) -> None:
         services = {key for key in services if self._can_register(authz, key)}
         checks = {key for key in checks if self._can_register_check(authz, key)}
+        if not (services or checks):
+            return
         self._local.replace_token(services, checks, old, new)
         self._on_change()
         for kind, keys in ((StoredService, services), (StoredCheck, checks)):

@@ -66,6 +66,8 @@ class StoredService(Record, frozen=True, kw_only=True):
     """
     has_own_checks: bool | None = None
     """Keeps pyconsul from deriving a sidecar's default checks. Consul ignores it."""
+    has_own_token: bool | None = None
+    """Whether the request had the token. Consul and earlier versions omit it."""
 
 
 @hide_secrets
@@ -77,6 +79,7 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     """Consul writes null for a maintenance check."""
     token: SecretStr = ""
     source: str = "remote"
+    has_own_token: bool | None = None
 
 
 class StoredState(Record, frozen=True, kw_only=True):
@@ -210,14 +213,15 @@ class Persistence:
     async def replace_token(
         self, record: type[StoredService | StoredCheck], key: str, old: str, new: str
     ) -> None:
-        """Change the token of a persisted service or check, if it is ``old``."""
+        """Replace the default token ``old`` in a persisted service or check."""
         kind = "services" if record is StoredService else "checks"
         path = self._path(kind, key)
         await asyncio.sleep(0)
         while path in self._writing:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
-            if self._root and (stored := _read_record(path, record)).token == old:
+            stored = _read_record(path, record) if self._root else None
+            if stored and stored.token == old and not stored.has_own_token:
                 self._write(kind, key, structs.replace(stored, token=new))
 
     def save_state(self, state: StoredState) -> None:

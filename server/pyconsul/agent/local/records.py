@@ -64,6 +64,10 @@ class PlannedCheck(msgspec.Struct, frozen=True):
     definition: CheckDefinition
     token: SecretStr
 
+    def with_default(self, token: str) -> PlannedCheck:
+        """Return the plan with this token, unless it has its own."""
+        return replace(self, token=self.token or token)
+
 
 @hide_secrets
 class PlannedService(msgspec.Struct, frozen=True):
@@ -72,6 +76,11 @@ class PlannedService(msgspec.Struct, frozen=True):
     service: NodeService
     token: SecretStr
     checks: list[PlannedCheck]
+
+    def with_default(self, token: str) -> PlannedService:
+        """Return the plan with this token wherever it has none."""
+        checks = [check.with_default(token) for check in self.checks]
+        return replace(self, token=self.token or token, checks=checks)
 
 
 _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}

@@ -147,7 +147,8 @@ class AgentApi(Protocol):
 
         If ``replace_checks`` is true, the service's existing checks that are not in
         ``definition`` are removed, except for a maintenance check. ``authorize``
-        repeats the request's ACL check just before the change takes effect.
+        repeats the request's ACL check just before the change takes effect. An empty
+        ``token`` selects the default token, as for a check and for maintenance mode.
         """
         ...
 

@@ -22,7 +22,7 @@ from pyconsul.http.routes.agent.api import (
 )
 from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
-from pyconsul.http.routing import HandlerResult, Request, Routes, token_of
+from pyconsul.http.routing import HandlerResult, Request, Routes, own_token_of, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, UnknownCheckError
 from pyconsul.types.records import HealthCheck
@@ -78,7 +78,7 @@ class _Checks:
         authorize = partial(self._authorize_registration, definition, authz)
         authorize()
         return empty_response_after(
-            self._agent.register_check(definition, token_of(request), authorize)
+            self._agent.register_check(definition, own_token_of(request), authorize)
         )
 
     def _authorize_registration(

@@ -33,6 +33,7 @@ from pyconsul.http.routing import (
     Request,
     Response,
     Routes,
+    own_token_of,
     token_of,
 )
 from pyconsul.types.errors import AclDisabledError, BadRequestError
@@ -108,7 +109,7 @@ class _Info:
         enable = bool_parameter(request, "enable")
         reason = request.query.get("reason")
         return empty_response_after(
-            self._agent.node_maintenance(enable, reason, token_of(request))
+            self._agent.node_maintenance(enable, reason, own_token_of(request))
         )
 
     def token(self, request: Request, authz: Authorizer) -> HandlerResult:

@@ -49,6 +49,7 @@ from pyconsul.http.routing import (
     Response,
     Routes,
     header_line,
+    own_token_of,
     text_response,
     token_of,
 )
@@ -240,7 +241,7 @@ class _Services:
         return empty_response_after(
             self._agent.register_service(
                 definition,
-                token_of(request),
+                own_token_of(request),
                 replace_checks=replace,
                 authorize=authorize,
             )
@@ -293,7 +294,7 @@ class _Services:
         reason = request.query.get("reason")
         return empty_response_after(
             self._agent.service_maintenance(
-                service_id, enable, reason, token_of(request), authorize
+                service_id, enable, reason, own_token_of(request), authorize
             )
         )
 
