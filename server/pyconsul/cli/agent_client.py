@@ -198,8 +198,12 @@ class AgentClient:
         *,
         failing: str,
         absent_ok: bool = False,
+        also_ok: int = 200,
     ) -> AgentResponse:
-        """Send a request. A file ``body`` is not loaded into memory."""
+        """Send a request, and also accept the status ``also_ok``.
+
+        A file ``body`` is not loaded into memory.
+        """
         target = self._target(path, query)
         try:
             status, headers, content = request(
@@ -207,7 +211,7 @@ class AgentClient:
             )
         except (TransportError, OptionsError) as error:
             raise _connection_error(failing, error) from None
-        if 200 <= status < 300 or (status == 404 and absent_ok):
+        if 200 <= status < 300 or status == also_ok or (status == 404 and absent_ok):
             return AgentResponse(status, content, failing, headers)
         error = _status_error(failing, status, content)
         if path.startswith(_KEYS) and _UNQUOTED.issuperset(path.encode()):

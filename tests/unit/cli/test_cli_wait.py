@@ -42,7 +42,7 @@ def timeout_after_one_round(monkeypatch):
         paused.set()
         time.sleep(seconds)
 
-    monkeypatch.setattr(wait, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(wait, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: 0))
     threads = SimpleNamespace(Event=threading.Event, Thread=Thread)
     monkeypatch.setattr(wait, "threading", threads)
 
@@ -153,3 +153,46 @@ def test_a_node_that_passes_in_the_middle_of_a_sync_is_awaited(ready, run, monke
 
 def test_an_empty_node_name_is_rejected(run):
     assert run("wait", "-node=") == (1, "", "-node must not be empty\n")
+
+
+def report_servers(agent, index=10, **third):
+    healthy = {"Healthy": True, "Voter": True, "LastIndex": index}
+    servers = [healthy | {"Name": name} for name in "abc"]
+    servers[2] |= third
+    status = 200 if servers[2]["Healthy"] else 429
+    agent.answer("GET /v1/operator/autopilot/health", {"Servers": servers}, status)
+
+
+@pytest.mark.usefixtures("timeout_after_one_round")
+@pytest.mark.parametrize(
+    ("third", "age", "text"),
+    [
+        ({"Healthy": False}, 0, "the server c is unhealthy"),
+        ({"Voter": False}, 0, "only 2 of 3 servers are voters"),
+        ({"LastIndex": 9}, 0, "the server c has not caught up"),
+        ({}, 4, "has not confirmed"),
+    ],
+)
+def test_voters_fails_until_every_server_has_caught_up(
+    ready, run, monkeypatch, third, age, text
+):
+    monkeypatch.setattr(wait, "_REPORT_AGE_S", age)
+    report_servers(ready, **third)
+    status, _, error = run("wait", "-voters=3")
+    assert (status, text in error) == (1, True), error
+
+
+def test_voters_accepts_a_follower_that_trails_continuous_writes(
+    ready, run, monkeypatch
+):
+    seconds = []
+
+    def sleep(_):
+        seconds.append(1)
+        report_servers(ready, 10 + len(seconds), LastIndex=8 + len(seconds))
+
+    clock = SimpleNamespace(sleep=sleep, monotonic=seconds.__len__)
+    monkeypatch.setattr(wait, "time", clock)
+    report_servers(ready)
+    assert run("wait", "-voters=3") == (0, "", "")
+    assert len(seconds) == 6

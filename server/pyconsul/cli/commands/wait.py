@@ -15,6 +15,9 @@ _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 0.5
 _CONFIRMATION_S = 0.5
 """An agent syncs its services and checks one by one, so a node can pass by accident."""
+_REPORT_AGE_S = 4.0
+"""Autopilot polls the servers every two seconds, and a poll can take as long."""
+_UNHEALTHY = 429
 
 
 class _Readiness:
@@ -24,6 +27,8 @@ class _Readiness:
         self._flags = flags
         self._client = AgentClient(flags)
         self.obstacle: CommandError | None = CommandError("the agent does not respond")
+        self._fresh_at: float | None = None
+        self._wanted_index = 0
 
     def poll(self, stop: threading.Event) -> None:
         """Repeat the checks until all of them pass, or until ``stop`` is set."""
@@ -45,6 +50,8 @@ class _Readiness:
             self._check_registration()
         if wanted := self._flags.number("nodes"):
             self._check_nodes(wanted)
+        if wanted := self._flags.number("voters"):
+            self._check_servers(wanted)
         services = self._flags.many("service")
         if node := self._flags.text("node"):
             self._check_node(node, set(services))
@@ -123,6 +130,35 @@ class _Readiness:
         if any(member.get("Name") == name for member in members):
             raise CommandError(f"the node {name} is not in the catalog")
 
+    def _check_servers(self, wanted: int) -> None:
+        """Require healthy servers that have all writes from before the wait."""
+        path = "/v1/operator/autopilot/health"
+        failing = "cannot read the servers' health"
+        reply = self._client.send(
+            "GET", path, {}, b"", failing=failing, also_ok=_UNHEALTHY
+        )
+        servers = cast("list[Record]", (reply.record() or {}).get("Servers") or [])
+        if self._fresh_at is None:
+            self._fresh_at = time.monotonic() + _REPORT_AGE_S
+        for server in servers:
+            if not server.get("Healthy"):
+                name = server.get("Name") or server.get("Address")
+                raise CommandError(f"the server {name} is unhealthy")
+        if (voters := sum(bool(server.get("Voter")) for server in servers)) < wanted:
+            raise CommandError(f"only {voters} of {wanted} servers are voters")
+        if time.monotonic() < self._fresh_at:
+            raise CommandError("autopilot has not confirmed the servers' health yet")
+        # Autopilot calls a server healthy although it lacks up to 250 entries.
+        indexes = {s.get("Name"): cast(int, s.get("LastIndex") or 0) for s in servers}
+        newest = max(indexes.values())
+        self._wanted_index = min(self._wanted_index or newest, newest)
+        for name, index in indexes.items():
+            if index < self._wanted_index:
+                raise CommandError(
+                    f"the server {name} has not caught up: its log ends at {index}, "
+                    f"and the leader's at {newest}"
+                )
+
     def _check_nodes(self, wanted: int) -> None:
         query = {"filter": 'CheckID == "serfHealth"'}
         path, failing = "/v1/health/state/passing", "cannot count the nodes"
@@ -158,6 +194,12 @@ class _Readiness:
         multiple=True,
     ),
     Flag("timeout", "Maximum time to wait; 0 waits indefinitely.", DURATION, 60.0),
+    Flag(
+        "voters",
+        "Also wait until this many servers are voters, and every server is healthy and "
+        "has caught up. This takes at least 4 seconds, and needs operator:read.",
+        UINT,
+    ),
     server=True,
 )
 def _wait(flags: Flags) -> int:
