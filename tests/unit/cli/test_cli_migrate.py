@@ -8,6 +8,8 @@ from newer_snapshots import UNUSED, archive_of, bound_gateway, entry, record, vi
 from power_cuts import read_image
 from raft_directories import KEYS, consul_directory, pyconsul_directory, seen_by_consul
 
+from pyconsul.lib.protobuf_structs import encode_struct
+from pyconsul.types.peering.records import Peering
 from pyconsul_support.platform.files import lock
 
 
@@ -190,14 +192,15 @@ def test_registrations_in_a_data_dir_are_reported(run, tmp_path, server, status)
     assert all(path.exists() for path in saved)
 
 
-def server_config(tmp_path):
+def server_config(tmp_path, **settings):
     path = tmp_path / "server.json"
-    path.write_text(json.dumps({"server": True, "data_dir": str(tmp_path / "data")}))
+    defaults = {"server": True, "data_dir": str(tmp_path / "data")}
+    path.write_text(json.dumps(defaults | settings))
     path.chmod(0o600)
     return path
 
 
-def test_check_and_validate_predict_the_import(run, tmp_path):
+def test_check_and_validate_predict_the_import(agent, run, tmp_path):
     raft, config = consul_directory(tmp_path / "data", "wal"), server_config(tmp_path)
     status, findings = check(run, f"-config-file={config}")
     assert (status, findings) == (
@@ -222,6 +225,43 @@ def test_check_and_validate_predict_the_import(run, tmp_path):
     status, _, error = run("validate", str(config))
     assert status == 0
     assert "state.bin: the checksum is wrong" in error
+
+
+@pytest.mark.parametrize(
+    ("settings", "status", "start"),
+    [
+        ({}, 2, "warning: Peerings keep"),
+        ({"ports": {"grpc_tls": 8503}}, 0, "note: Peerings keep"),
+        ({"server": False}, 0, ""),
+    ],
+)
+def test_in_place_also_checks_a_servers_cluster(
+    agent, run, tmp_path, settings, status, start
+):
+    records = [
+        record(0, {"Node": "a", "Service": {"ID": name, "Service": name}})
+        for name in ("consul", "billing")
+    ]
+    records.append(record(35, encode_struct(Peering(id="1", name="far"))))
+    agent.answer("GET /v1/snapshot", archive_of(*records))
+    agent.answer("GET /v1/agent/members", [member("a", "1.20.0")])
+    agent.answer("GET /v1/agent/self", {})
+    agent.answer("GET /v1/catalog/datacenters", ["dc1"])
+    config = server_config(tmp_path, **settings)
+    result, text = check(run, "-in-place", f"-config-file={config}")
+    assert result == status
+    assert start in text if start else not agent.asked
+    assert "billing" not in text
+
+
+@pytest.mark.parametrize(("is_down", "cause"), [(True, "refused"), (False, "denied)")])
+def test_in_place_works_without_the_cluster(agent, run, tmp_path, is_down, cause):
+    agent.down = is_down
+    agent.answer("GET /v1/snapshot", b"Permission denied", 403)
+    status, text = check(run, "-in-place", f"-config-file={server_config(tmp_path)}")
+    assert status == 0
+    assert text.startswith("note: The running cluster could not be checked")
+    assert f"{cause}. If peers or agentless proxies" in text
 
 
 def test_raft_data_that_cannot_be_read_does_not_fail_a_check(run, tmp_path):

@@ -135,6 +135,32 @@ def test_no_server_is_removed_in_doubt(agent, run, request_line, answer, text):
     assert text in report["NextStep"]["Message"]
 
 
+@pytest.mark.parametrize(
+    ("names", "tags", "start"),
+    [
+        ("py1 py2 py3", {}, "Hand the data back to Consul 1.20 or later: on py2,"),
+        ("py1 go1 go2", {"build": "1.22.0:a"}, "Hand the data back to Consul 1.22"),
+        ("py1 py2 go1", {"build": "1.19.0:a"}, "Start a Consul server"),
+    ],
+)
+def test_a_rollback_offers_the_hand_back_first(agent, run, names, tags, start):
+    cluster(agent, names, **tags)
+    code, report = status(run, "-rollback")
+    step = report["NextStep"]
+    assert (code, step["Action"]) == (0, "add-server")
+    assert step["Message"].startswith(start)
+    assert step["Message"].endswith("Start a Consul server with an empty data_dir.")
+    assert ("convert all servers" in step["Message"]) == ("go1" not in names)
+
+
+def test_a_hand_back_that_would_fail_is_not_offered(agent, run):
+    cluster(agent, "py1")
+    same_data(agent, "py1", record(27, {"Name": "CI"}), record(27, {"Name": "ci"}))
+    step = status(run, "-rollback", "-ignore=unusable-records")[1]["NextStep"]
+    assert step["Message"].startswith("Start a Consul server")
+    assert "not offered: Consul cannot use the auth method" in step["Message"]
+
+
 def test_secondary_datacenters_are_migrated_first(agent, run):
     cluster(agent, "go1")
     remote = member("go9")

@@ -14,8 +14,10 @@ from pyconsul.cli.base import command, wants_json
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed, one_line
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
-from pyconsul.config.flags import AGENT_FLAGS, settings
+from pyconsul.config.flags import AGENT_FLAGS, ParsedFlags, settings
+from pyconsul.types.errors import ConsulError
 from pyconsul_client.commandline import BOOL, FILE, Flag, Flags
+from pyconsul_client.errors import ClientError
 
 _CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
 _VERDICTS = {
@@ -37,7 +39,8 @@ _VERDICTS = {
     Flag(
         "in-place",
         "The server will start on Consul's data_dir, so data that it cannot import is "
-        "a blocker instead of a note.",
+        "a blocker instead of a note. Also check the running datacenter, if the agent "
+        "and the token allow it.",
         BOOL,
     ),
     *_CONFIG_FLAGS,
@@ -86,10 +89,43 @@ def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
             os.stat(path)  # A mistyped path is an error and not a finding.
         findings = check_configuration(config, flags, is_in_place=is_in_place)
         yield "configuration", findings
+        if is_in_place:
+            yield from _cluster_of_server(config, flags)
     if "snapshot" in flags.given:
         yield "snapshot", _check_file(flags.text("snapshot"))
     elif not config.sources:
         yield "cluster", _check_cluster(AgentClient(flags))
+
+
+def _cluster_of_server(
+    files: ParsedFlags, flags: Flags
+) -> Iterator[tuple[str, Iterator[Finding]]]:
+    """Yield the cluster as a source, if the files are those of a server."""
+    from pyconsul.agent.main import validated_config
+
+    try:
+        config, _ = validated_config(files)
+    except ConsulError:
+        return  # The configuration's findings have the cause.
+    if config.server:
+        yield "cluster", _check_in_place(flags, has_grpc_tls=config.ports.grpc_tls > 0)
+
+
+def _check_in_place(flags: Flags, *, has_grpc_tls: bool) -> Iterator[Finding]:
+    from pyconsul.cli.commands.migrate.data import for_server_in_place
+
+    try:
+        findings = _check_cluster(AgentClient(flags))
+        yield from for_server_in_place(findings, has_grpc_tls=has_grpc_tls)
+    except (CommandError, ClientError, OSError) as error:
+        # Installers also run this check without a token, or after Consul has stopped.
+        text = f"The running cluster could not be checked: {error}"
+        if not has_grpc_tls:
+            text += (
+                ". If peers or agentless proxies connect to this server, set "
+                "ports.grpc_tls, which has no default (8503 in Consul)"
+            )
+        yield Finding(Severity.NOTE, text)
 
 
 def _check_file(path: str) -> Iterator[Finding]:

@@ -106,6 +106,17 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
             yield Finding(finding.severity, f"{finding.message}: {listed(names)}")
 
 
+def for_server_in_place(
+    findings: Iterable[Finding], *, has_grpc_tls: bool
+) -> Iterator[Finding]:
+    """Adapt a cluster's findings to a server that keeps its ``data_dir``."""
+    for finding in findings:
+        if has_grpc_tls and finding.message.startswith(_ACCEPTED_PEERINGS.message):
+            yield Finding(Severity.NOTE, finding.message)
+        elif not finding.message.startswith(_SERVICES_ON_SERVERS.message):
+            yield finding
+
+
 def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
     """Report snapshot records that pyconsul restores but Consul treats differently."""
     names: dict[Finding, set[str]] = defaultdict(set)

@@ -14,7 +14,7 @@ from pyconsul.types.consul_versions import Version
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.commandline import DIRECTORY, Flag, Flags
 
-_OLDEST = (1, 20)
+OLDEST_HAND_BACK = (1, 20)
 
 
 @command(
@@ -54,7 +54,7 @@ def _parse_version(text: str) -> Version:
         raise CommandError(
             "-consul-version must have the form MAJOR.MINOR, such as 1.20"
         )
-    if (version := (int(match[1]), int(match[2]))) < _OLDEST:
+    if (version := (int(match[1]), int(match[2]))) < OLDEST_HAND_BACK:
         raise CommandError(
             "The hand-back supports Consul 1.20 and later. For an older version, roll "
             "back server by server, as 'pyconsul migrate status -rollback' directs"

@@ -57,7 +57,7 @@ def find_losses(
             state.apply(index, command)
         except (CommandError, *MALFORMED_ERRORS):
             misread.append(f"the unreadable log entry {index}")
-    if losses := [*_state_losses(state, datacenter, version)]:
+    if losses := [*state_losses(state, datacenter, version)]:
         return losses
     if has_own_rules and not misread:
         misread += _changed_by_consul(server, state, committed)
@@ -88,9 +88,8 @@ def _lacking(features: Iterable[Feature], version: Version) -> list[Feature]:
     return [f for f in features if f.consul_since is None or f.consul_since > version]
 
 
-def _state_losses(
-    state: StateStore, datacenter: str, version: Version
-) -> Iterator[str]:
+def state_losses(state: StateStore, datacenter: str, version: Version) -> Iterator[str]:
+    """Describe what Consul would lose if it loaded a snapshot of ``state``."""
     rollback = rollback_limits(state.snapshot().chunks, datacenter)
     for loss in rollback.losses:
         yield f"Consul would lose {loss}{_examples(state, loss)}. Remove that data"

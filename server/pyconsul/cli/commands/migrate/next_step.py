@@ -15,11 +15,13 @@ from pyconsul.cli.commands.migrate.datacenter import (
     Agent,
     Datacenter,
     absent_clients,
+    dotted,
 )
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.members import server_obstacles
 from pyconsul.cli.commands.migrate.rollback import Rollback
 from pyconsul.cli.commands.migrate.usage import Usage
+from pyconsul.types.consul_versions import Version
 from pyconsul_support.formats.host_port import join_host_port
 
 _GRPC_TLS_TAG = "grpc_tls_port"
@@ -107,6 +109,24 @@ def _client_steps(
         yield Step("replace-client", f"{message} First {joining}", name)
     else:
         yield Step("done", f"None. Every agent of {datacenter.name} runs {target}.")
+
+
+def with_hand_back(step: Step, datacenter: Datacenter, version: Version) -> Step:
+    """Offer a hand-back before the step ``add-server``, which scripts still get."""
+    server = datacenter.peer(PYCONSUL)
+    if server is None:
+        return step
+    message = (
+        f"Hand the data back to Consul {dotted(version)} or later: on {server.name}, "
+        "stop pyconsul, run 'pyconsul migrate hand-back -data-dir=DIRECTORY "
+        f"-consul-version={dotted(version)}', and start Consul."
+    )
+    if len(datacenter.peers) > 1 and not datacenter.peer(CONSUL):
+        message += (
+            " If any server lacks raft/consul-backup, stop and convert all servers "
+            "before you start Consul."
+        )
+    return step._replace(message=f"{message} Alternative: {step.message}")
 
 
 def _wait(message: str, finding: str = "") -> Step:

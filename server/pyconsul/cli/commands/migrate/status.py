@@ -27,13 +27,22 @@ from pyconsul.cli.commands.migrate.datacenter import (
     read_datacenter,
 )
 from pyconsul.cli.commands.migrate.finding import listed, one_line
-from pyconsul.cli.commands.migrate.next_step import Evidence, Step, next_step
+from pyconsul.cli.commands.migrate.hand_back import OLDEST_HAND_BACK
+from pyconsul.cli.commands.migrate.losses import state_losses
+from pyconsul.cli.commands.migrate.next_step import (
+    Evidence,
+    Step,
+    next_step,
+    with_hand_back,
+)
 from pyconsul.cli.commands.migrate.restart import check_running_agent
 from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
 from pyconsul.cli.commands.migrate.usage import Usage, read_usage
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import STATES, line, print_json, table
+from pyconsul.state.features import restored
 from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import MsgpackError
 from pyconsul_client.commandline import BOOL, Flag, Flags
 
@@ -75,6 +84,8 @@ def _status(flags: Flags) -> int:
     restart = [*check_running_agent(datacenter.about, datacenter.members, target)]
     evidence = _gather(client, datacenter)._replace(restart=restart)
     step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
+    if target == CONSUL and step.action == "add-server":
+        step = _offer_hand_back(client, datacenter, evidence, step)
     report = _Report(datacenter, evidence, step, ignored)
     if as_json:
         print_json(_as_json(report))
@@ -122,6 +133,31 @@ def _gather(client: AgentClient, datacenter: Datacenter) -> Evidence:
     with _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state):
         usage = usage or read_usage(state())
         return Evidence(comparison, usage, rollback_limits(state, datacenter.name))
+
+
+def _offer_hand_back(
+    client: AgentClient, datacenter: Datacenter, evidence: Evidence, step: Step
+) -> Step:
+    """Put the hand-back before ``step``, if it would accept the cluster's data."""
+    if evidence.rollback is not None:
+        version = max(OLDEST_HAND_BACK, evidence.rollback.version)
+    else:
+        major, minor = cast(Agent, datacenter.peer(CONSUL)).version[:2]
+        if (version := (major, minor)) < OLDEST_HAND_BACK:
+            return step
+    failing = "cannot read the data"
+    try:
+        with (
+            _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state),
+            restored(state()) as store,
+        ):
+            obstacle = next(state_losses(store, datacenter.name, version), "")
+    except (CommandError, ConsulError) as error:
+        obstacle = str(error)
+    if obstacle:
+        message = f"{step.message} A hand-back is not offered: {obstacle}."
+        return step._replace(message=message)
+    return with_hand_back(step, datacenter, version)
 
 
 def _compare(
