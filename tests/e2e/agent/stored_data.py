@@ -14,7 +14,8 @@ TTL, a peering and an API gateway. In format 5, the KV history has the state of 
 leader's clock, and each of the two tools has a halted rollout and its cache. Format 6
 adds blocked deletes, a pending command, the event of a failed watch handler, and a
 rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
-pending command in the state directory. Writing the archive requires ``vault``.
+pending command in the state directory. Format 8 has the same content, and the space
+that a server reserves for elections. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations
