@@ -147,7 +147,7 @@ INNER = {
     },
     "pyconsul.cli": {".": "", "commands": "."},
     "pyconsul.net": {
-        "disk": "",
+        "disk": "consul_store",
         "consul_store": "",
         "raft": "disk tls",
         "tls": "",

@@ -17,11 +17,9 @@ from raft_directories import (
     ENTRIES,
     HARD_STATE,
     KEYS,
-    bolt_file,
     consul_directory,
     log_of,
     put,
-    pyconsul_directory,
     seen_by_consul,
     seen_by_pyconsul,
     take_over,
@@ -166,21 +164,11 @@ def test_a_start_that_fails_before_the_commit_changes_nothing(tmp_path):
     assert read_image(raft) == before
 
 
-@each_store
-def test_an_earlier_releases_log_is_used_beside_files_of_consul(tmp_path, store):
-    raft = pyconsul_directory(tmp_path / "data")
-    stale = consul_directory(tmp_path / "stale", store, ENTRIES[:3], snapshot=0)
-    shutil.copytree(stale, raft, dirs_exist_ok=True)
-    before = read_image(raft)
-    take_over(raft)
-    assert read_image(raft) == before
-    assert preview.preview_import(raft.parent) is None
-
-
-def test_a_log_that_consul_wrote_after_the_import_is_not_ignored(tmp_path):
+def test_the_note_of_an_earlier_release_is_replaced(tmp_path):
     take_over(raft := consul_directory(tmp_path, "boltdb"))
-    (raft / "raft.db").write_bytes(bolt_file(ENTRIES))
-    assert_refused(raft, "raft.db was written after pyconsul took over")
+    (raft / "raft.db").write_text("pyconsul has converted this directory.")
+    take_over(raft)
+    assert "./consul migrate hand-back" in (raft / "raft.db").read_text()
 
 
 def test_a_converted_directory_that_lost_its_log_does_not_start_empty(tmp_path):

@@ -19,6 +19,7 @@ from pyconsul.agent.cluster import bootstrap_guard, history_file, log_rules
 from pyconsul.agent.cluster.way_back import APPLIED_FILE, CONSUL_BACKUP, TAKEN_OVER_FILE
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, WAL_DIRECTORY
+from pyconsul.net.consul_store.snapshots import is_consul_snapshot
 from pyconsul.net.disk.hard_state import SPARE_FILE
 from pyconsul_support.platform.files import open_descriptor, replace, sync_file
 from pyconsul_support.platform.permissions import set_owner
@@ -29,11 +30,23 @@ SNAPSHOTS = "snapshots"
 STALE_BOLT_FILE = "raft.db.stale"
 """A ``raft.db`` that pyconsul had ignored, because it already had its own log."""
 PYCONSUL_BACKUP = "pyconsul-backup"
+CONSUL_OUTDATED = "consul-outdated"
+"""The backup of a log of Consul that was behind pyconsul's log."""
 GUARD = b"""\
 pyconsul has converted this directory. This file keeps Consul from starting with stale
-or empty data, so do not delete it. To return to Consul, stop the server and run:
+or empty data, so do not delete it. Your data is intact. To return to Consul, stop the
+server and run this command, where DIRECTORY is the parent of this raft directory:
 
     pyconsul migrate hand-back -data-dir=DIRECTORY
+
+If this host has no pyconsul command, the program was installed under the name consul,
+and an installer might have overwritten it. Download the same zip from your mirror
+again (its version contains "+py"), and run these commands in an empty directory:
+
+    unzip PATH_OF_THE_ZIP
+    ./consul migrate hand-back -data-dir=DIRECTORY
+
+If several servers are down, convert all of them before you start Consul.
 """
 
 _STAGING = "conversion"
@@ -110,11 +123,7 @@ class Conversion:
             for path in (self._staging, self.new, self.old, self.new / SNAPSHOTS):
                 path.mkdir(mode=0o700)
             yield
-            owner = self.directory.stat()
-            for parent, _, files in os.walk(self._staging, topdown=False):
-                for path in (*(Path(parent, name) for name in files), Path(parent)):
-                    _seal(path, owner)
-            sync_directory(self.directory)
+            self._seal_tree(self._staging)
         except BaseException:
             with contextlib.suppress(OSError):
                 self.discard()
@@ -133,6 +142,64 @@ class Conversion:
         """Replace Consul's files with the staged ones, and return the backup."""
         move(self._staging / BOLT_FILE, self.directory / BOLT_FILE)
         return self.finish()
+
+    def update_guard(self) -> None:
+        """Replace the text of an earlier release's guard, if the disk allows it."""
+        path = self.directory / BOLT_FILE
+        with contextlib.suppress(OSError):
+            if self.has_guard and path.read_bytes() != GUARD:
+                replace_file(path, GUARD, 0o644, lasting=True)
+
+    def set_own_log_aside(self) -> Path:
+        """Move pyconsul's outdated log to a backup, which leaves Consul's data.
+
+        The files that belong to the log are copied, so that one rename decides.
+        """
+        backup = self._new_backup(PYCONSUL_BACKUP)
+        for name in _REPLACED:
+            if (self.directory / name).is_file():
+                shutil.copy(self.directory / name, backup / name)
+        self._link_snapshots(backup, of_consul=False)
+        self._seal_tree(backup)
+        move(self.directory / LOG, backup / LOG)
+        return backup
+
+    def set_consul_log_aside(self) -> Path:
+        """Move Consul's outdated log and snapshots to a backup."""
+        backup = self._new_backup(CONSUL_OUTDATED)
+        linked = self._link_snapshots(backup, of_consul=True)
+        self._seal_tree(backup)
+        for name in (WAL_DIRECTORY, BOLT_FILE):  # ``raft.db`` hides an older WAL.
+            if os.path.lexists(self.directory / name):
+                move(self.directory / name, backup / name)
+        if (self.directory / TAKEN_OVER_FILE).exists():
+            replace_file(self.directory / BOLT_FILE, GUARD, 0o644, lasting=True)
+        for path in linked:
+            shutil.rmtree(path)
+        return backup
+
+    def _new_backup(self, name: str) -> Path:
+        (backup := self._unused(name)).mkdir(mode=0o700)
+        return backup
+
+    def _link_snapshots(self, backup: Path, *, of_consul: bool) -> list[Path]:
+        """Add one program's snapshots to a backup, and return their old paths."""
+        paths = [
+            meta.parent for meta in self.directory.glob(f"{SNAPSHOTS}/*/meta.json")
+        ]
+        paths = [path for path in paths if is_consul_snapshot(path) == of_consul]
+        for path in paths:
+            (target := backup / SNAPSHOTS / path.name).mkdir(parents=True)
+            for file in path.iterdir():
+                link_or_copy(file, target / file.name)
+        return paths
+
+    def _seal_tree(self, top: Path) -> None:
+        owner = self.directory.stat()
+        for parent, _, files in os.walk(top, topdown=False):
+            for path in (*(Path(parent, name) for name in files), Path(parent)):
+                _seal(path, owner)
+        sync_directory(self.directory)
 
     def commit_hand_back(self) -> Path | None:
         """Replace pyconsul's files with the staged ones, and return the backup."""

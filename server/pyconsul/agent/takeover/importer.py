@@ -21,11 +21,13 @@ from pyconsul.agent.takeover.survey import (
     Survey,
     entries_after,
     find_consul_data,
+    latest_vote,
     lock_consul,
     survey,
 )
+from pyconsul.agent.takeover.two_logs import Choice, Newer, compare_logs
 from pyconsul.net.consul_store.errors import DamagedError, StoreError, UnsupportedError
-from pyconsul.net.consul_store.log import BOLT_FILE
+from pyconsul.net.consul_store.log import BOLT_FILE, log_path
 from pyconsul.net.disk.hard_state import write_hard_state
 from pyconsul.net.disk.segments import write_segments
 from pyconsul.net.disk.snapshots import write_meta
@@ -34,6 +36,7 @@ from pyconsul.types.errors import StartError, format_os_error
 
 log = logging.getLogger("server")
 PROGRESS_S = 2.0
+_USING = "Found two Raft logs, and using %s: %s. The other log is now in %s"
 _REMEDIES: dict[type[Exception], str] = {
     DamagedError: (
         "If the other servers have a leader, move the raft directory away, and the "
@@ -63,6 +66,7 @@ class Importer:
         self._conversion = Conversion(directory)
         self._locks = contextlib.ExitStack()
         self._found: Survey | None = None
+        self._choice: Choice | None = None
         self._began = self._reported = time.monotonic()
         self._bytes = collections.Counter[str]()
 
@@ -73,7 +77,8 @@ class Importer:
             with _finishing():
                 self._conversion.finish()
         try:
-            if (path := find_consul_data(self._directory)) is None:
+            self._choice = compare_logs(self._directory)
+            if (path := find_consul_data(self._directory, self._choice)) is None:
                 self._conversion.discard()
                 return
             lock_consul(self._directory, self._locks)
@@ -87,7 +92,10 @@ class Importer:
 
     def commit(self) -> None:
         """Replace Consul's files with the staged ones, if there are any."""
+        if self._choice is not None:
+            self._keep_one_log(self._choice)
         if (found := self._found) is None:
+            self._conversion.update_guard()
             return
         with _finishing():
             backup = self._conversion.commit_import()
@@ -103,6 +111,30 @@ class Importer:
         with self._locks, contextlib.suppress(OSError):
             if self._found is not None:
                 self._conversion.discard()
+
+    def _keep_one_log(self, choice: Choice) -> None:
+        """Move the outdated one of two logs to a backup, and report the choice."""
+        directory, reason = self._directory, choice.reason
+        if choice.newer is Newer.CONSUL:
+            with _finishing():
+                backup = self._conversion.set_own_log_aside()
+            log.warning(_USING, "Consul's", reason, backup)
+            return
+        if choice.newer is Newer.PYCONSUL:
+            try:
+                lock_consul(directory, self._locks)
+                write_hard_state(directory, latest_vote(directory))
+                backup = self._conversion.set_consul_log_aside()
+            except (StoreError, OSError) as error:
+                reason += f", but Consul's log cannot be moved to a backup ({error})"
+            else:
+                log.warning(_USING, "pyconsul's", reason, backup)
+                return
+        log.warning(
+            "Found two Raft logs, and using pyconsul's: %s. Consul's log stays in %s. "
+            "If that log has your data, stop all servers and move %s away on each",
+            *(reason, log_path(directory), directory / LOG),
+        )
 
     def _stage(self, found: Survey) -> None:
         new = self._conversion.new

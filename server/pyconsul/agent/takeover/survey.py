@@ -16,9 +16,11 @@ from pyconsul.agent.takeover.conversion import (
     SNAPSHOTS,
     Conversion,
 )
+from pyconsul.agent.takeover.two_logs import Choice, Newer, compare_logs
 from pyconsul.net.consul_store import log as consul_log
 from pyconsul.net.consul_store import snapshots
 from pyconsul.net.consul_store.errors import DamagedError, StoreError, UnsupportedError
+from pyconsul.net.disk.hard_state import read_hard_state
 from pyconsul.net.disk.records import record_size
 from pyconsul.raft.codec import decode_configuration
 from pyconsul.raft.messages import (
@@ -64,22 +66,25 @@ class Survey:
         return self.log_bytes + (self.snapshot.size if self.snapshot else 0)
 
 
-def find_consul_data(directory: Path) -> Path | None:
+def find_consul_data(directory: Path, choice: Choice | None = None) -> Path | None:
     """Return the log, or else the snapshot, that a server would import at its start.
 
+    ``choice`` is the result of ``compare_logs``, if the caller already has it.
     Raises ``StoreError`` if it is unclear which program's log is current.
     """
     conversion = Conversion(directory)
     path = consul_log.log_path(directory)
     if conversion.has_own_log:
-        # Without an import, Consul's files are older than the log and are ignored.
-        if path and (directory / TAKEN_OVER_FILE).exists() and not conversion.has_guard:
+        choice = choice or compare_logs(directory)
+        if choice is None:
+            return None
+        if choice.newer is Newer.UNKNOWN and (directory / TAKEN_OVER_FILE).exists():
             raise StoreError(
                 f"{path} was written after pyconsul took over this directory, so "
-                f"{directory / LOG} might be stale. Move the one that is out of date "
-                "out of the directory"
+                f"{directory / LOG} might be stale, and {choice.reason}. Move the one "
+                "that is out of date out of the directory"
             )
-        return None
+        return path if choice.newer is Newer.CONSUL else None
     if conversion.has_guard:
         conversion.check_resumable()
         return None
@@ -109,7 +114,7 @@ def survey(directory: Path, progress: Progress = lambda _step, _size: None) -> S
     found = Survey()
     vote = consul_log.read_vote(directory)
     with contextlib.closing(Applicability()) as applicability:
-        if newest := snapshots.newest_directory(directory / SNAPSHOTS):
+        if newest := snapshots.newest_directory(directory / SNAPSHOTS, skip_own=True):
             found.snapshot = snapshots.open_snapshot(newest)
             found.sha256 = _check_snapshot(found.snapshot, applicability, progress)
         last_term, members = found.base.term, found.base.configuration
@@ -125,7 +130,7 @@ def survey(directory: Path, progress: Progress = lambda _step, _size: None) -> S
         raise UnsupportedError(
             "the servers use Raft protocol 2: set raft_protocol = 3 in Consul"
         )
-    found.hard_state = _hard_state(vote, last_term, members)
+    found.hard_state = _with_own_vote(directory, _hard_state(vote, last_term, members))
     Conversion(directory).check_possible(found.needed_bytes)
     return found
 
@@ -176,6 +181,21 @@ def _decode_members(entry: Entry) -> Configuration:
         return decode_configuration(entry.data)
     except ConfigurationError as error:
         raise DamagedError(f"log entry {entry.index} is invalid: {error}") from None
+
+
+def latest_vote(directory: Path) -> HardState:
+    """Return the term and vote for pyconsul's log, if Consul has also run here."""
+    vote = consul_log.read_vote(directory)
+    return _with_own_vote(directory, _hard_state(vote, 0, Configuration()))
+
+
+def _with_own_vote(directory: Path, consul: HardState) -> HardState:
+    """Return the later vote of the two programs, so that none is cast twice."""
+    try:
+        own = read_hard_state(directory)
+    except ValueError:
+        return consul
+    return max(own, consul, key=lambda state: (state.term, bool(state.vote)))
 
 
 def _hard_state(

@@ -64,18 +64,24 @@ class ConsulSnapshot(NamedTuple):
             raise DamagedError(f"{self.path}: the checksum is wrong")
 
 
-def newest_directory(snapshots: Path) -> Path | None:
-    """Return the newest complete snapshot of either program, without reading it."""
+def newest_directory(snapshots: Path, *, skip_own: bool = False) -> Path | None:
+    """Return the newest complete snapshot; ``skip_own`` omits pyconsul's snapshots."""
     names = os.listdir(snapshots) if snapshots.is_dir() else ()
     matches = [*filter(None, map(_NAME.fullmatch, names))]
+    if skip_own:
+        matches = [m for m in matches if not _has_field(snapshots / m[0], b'"SHA256"')]
     newest = max(matches, key=lambda match: [*map(int, match.groups())], default=None)
     return newest and snapshots / newest[0]
 
 
 def is_consul_snapshot(directory: Path) -> bool:
     """Return whether a snapshot directory has a readable ``meta.json`` of Consul."""
+    return _has_field(directory, b'"CRC"')
+
+
+def _has_field(directory: Path, name: bytes) -> bool:
     try:
-        return b'"CRC"' in _read_meta(directory)
+        return name in _read_meta(directory)
     except OSError:
         return False
 

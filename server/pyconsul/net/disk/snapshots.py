@@ -26,6 +26,7 @@ from typing import Any, BinaryIO, Protocol
 import msgspec
 
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
+from pyconsul.net.consul_store.snapshots import is_consul_snapshot
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
 from pyconsul_support.platform.files import open_directory, sync_file
 from pyconsul_support.system.atomic_files import sync_directory
@@ -191,6 +192,7 @@ class SnapshotFiles:
             if p.is_dir()
             and len(parts := p.name.split("-")) == 3
             and all(part.isdecimal() for part in parts)
+            and not is_consul_snapshot(p)  # It belongs to a log that Consul left here.
         ]
         return sorted(names, key=key, reverse=True)
 
