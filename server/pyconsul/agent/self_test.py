@@ -142,10 +142,12 @@ class SelfTest:
         return f"no response in {TIMEOUT_S:g} seconds"
 
     def _tokens(self) -> dict[str, str]:
-        """Return the secrets to test, by their names under ``acl.tokens``."""
-        tokens = self._agent.tokens.configured()
-        if not self._config.server:
+        """Return the secrets that the agent uses, by their names in ``acl.tokens``."""
+        config, tokens = self._config, self._agent.tokens.configured()
+        if not config.server or config.primary_datacenter in ("", config.datacenter):
             tokens.pop("replication", None)
+        if config.ports.dns <= 0:
+            tokens.pop("dns", None)
         return {"agent": self._agent.tokens.secret(Identity.NODE)} | tokens
 
     async def _test_token(self, kind: str, secret: str) -> Failure | None:

@@ -13,6 +13,7 @@ import pytest
 from cluster import Cluster, Namespaces
 from foreign import eventually, needs, running
 
+from pyconsul.agent.self_test import MAX_AGE_S
 from pyconsul.doctor.checks import CHECKS
 
 PLAIN = {name: value for name, value in os.environ.items() if "CONSUL" not in name}
@@ -107,6 +108,20 @@ def test_a_secured_cluster_passes_with_a_read_only_token(secured):
     )
     assert output["Status"] == "ok", output
     assert len(output["Checks"]) == len(CHECKS) - 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "status"), [("default", "critical"), ("replication", "ok")]
+)
+def test_only_a_token_that_the_agent_uses_must_be_valid(secured, kind, status):
+    server = secured.cluster.nodes[0]
+    path = f"/v1/agent/token/{kind}?token={secured.root}"
+    server.put(path, {"Token": "5ec2e700-1111-4222-8333-444444444444"})
+    time.sleep(MAX_AGE_S)
+    output = secured.doctor(secured.reader, only("agent-tokens"))
+    server.put(path, {"Token": ""})
+    time.sleep(MAX_AGE_S)
+    assert output["Status"] == status, output
 
 
 def test_the_policy_of_the_manual_is_enough(secured):
