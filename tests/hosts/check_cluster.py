@@ -65,6 +65,23 @@ def test_a_change_does_not_start_a_stopped_haproxy(dc):
     """)
 
 
+def test_the_template_tool_runs_without_root(dc):
+    host, title = dc.hosts["c2"], "Run pyconsul-template without root"
+    host.run("tar -C / -cf /run/before.tar etc/haproxy etc/pyconsul-template")
+    with dc.procedure("operate/systemd.md", title) as (block,):
+        host.run(block)
+    host.run("""
+        pgrep -u templates
+        eventually '[ $(stat -c %U /run/haproxy/admin.sock) = templates ]'
+        eventually 'pyconsul-template status -config=/etc/pyconsul-template'
+        [ -d /var/lib/pyconsul-template/pending-commands ]
+        systemctl stop pyconsul-template
+        tar -C / -xf /run/before.tar
+        systemctl revert pyconsul-template
+        systemctl start pyconsul-template
+    """)
+
+
 def test_exec_runs_on_both_clients(dc):
     with dc.procedure("operate/hosts.md", "Run a command on the nodes") as (block,):
         output = dc.run(block)

@@ -3,7 +3,7 @@
 from pyconsul import __version__
 
 from . import images
-from .manual import code
+from .manual import code, quoted
 
 PAGE = "operate/host-maintenance.md"
 VERSION = "journalctl -u pyconsul | grep -o 'pyconsul: version=[0-9.]*' | tail -n 1"
@@ -65,6 +65,8 @@ def test_reboot_all_hosts(dc):
 
 def test_roll_back_the_package_and_upgrade_again(dc):
     before = dc.node_ids()
+    check = quoted(PAGE, "Roll back the package", "journalctl")
+    assert not any(dc.on_each(f"{check} || [ $? = 1 ]").values())
     dc.use_package(images.last_package())
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
         dc.run(code("operate/upgrade-older.md", "Roll back to 0.5")[0] + loop)

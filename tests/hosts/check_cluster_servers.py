@@ -98,22 +98,37 @@ def test_a_server_is_replaced_and_the_others_keep_running(dc):
     before = dc.on_each(INVOCATION)
     del before["s1"]
     dc.add("s5")
+    token = dc.run("cat shops/keep/management.token").strip().encode()
+    search = "grep -rlFf - /etc /root /var/lib /var/log"
+    # After a rotation, only the data directory has the token.
+    old.run(search, token)
     page = "operate/host-maintenance.md"
-    with dc.procedure(page, "Replace a server") as (replace, erase):
-        output = dc.run(replace + maintenance("Distribute changed files")[0])
+    with dc.procedure(page, "Replace a server") as (start, leave, _, finish):
+        dc.run(start)
+        output = dc.run(leave)
+        dc.run(finish + maintenance("Distribute changed files")[0])
         dc.servers = ["s2", "s3", "s5"]
     assert "Graceful leave complete\n" in output
     assert "Node: s1 at" in output
     dc.node_ids()
     old.run("eventually 'systemctl is-active pyconsul | grep -x inactive'")
     assert before.items() < dc.on_each(INVOCATION).items()
-    token = dc.run("cat shops/keep/management.token").strip().encode()
-    search = "grep -rlFf - /etc /root /var/lib /var/log"
-    # After a rotation, only the data directory has the token.
-    old.run(search, token)
-    dc.run(erase)
     old.run(f"fails {search}", token)
     dc.remove("s1")
+
+
+def test_a_failed_server_is_replaced(dc):
+    dc.add("s1")
+    old, new = {"10.0.0.1": SERVERS["s2"]}, {"10.0.0.5": SERVERS["s1"]}
+    page, title = "operate/host-maintenance.md", "Replace a server"
+    with dc.procedure(page, title, variant="failed") as (start, _, remove, finish):
+        dc.remove("s2")
+        dc.run(adapted(start, old | new))
+        dc.run(adapted(remove + finish, old))
+        dc.servers = ["s1", "s3", "s5"]
+        dc.distribute()
+    dc.run(f"[ ! -e shops/server-{SERVERS['s2']} ]")
+    dc.node_ids()
 
 
 def test_recover_from_a_lost_quorum(dc):

@@ -114,12 +114,11 @@ def test_replace_the_client_agents(dc):
 
 def test_replace_the_program_on_the_servers(dc):
     title = "Replace the program"
-    with dc.procedure("operate/migrate-from-consul.md", title) as (check, agent, peers):
+    with dc.procedure("operate/migrate-from-consul.md", title) as (check, agent, wait):
         for name in dc.servers:
             dc.on(name, f"{check}systemctl stop consul")
             start(dc.hosts[name], agent)
-            dc.wait_until_healthy()
-            assert dc.on(name, peers).count(" true ") == 3
+            dc.on(name, wait)
     assert dc.migrated() == {*dc.servers, *CLIENTS}
 
 

@@ -32,10 +32,13 @@ MANAGEMENT_TOKEN = str(uuid.uuid4())
 DOWNLOAD, INSTALL = (
     text for _, text in blocks("docs/how-to/operate/mirror.md", "Use plain commands")
 )
+CONVERT, WAIT, REPAIR = (
+    text for _, text in blocks("docs/how-to/operate/mirror.md", "Go back to Consul")
+)
 UNIT = """
 [Service]
 User=consul
-StateDirectory=consul
+ReadWritePaths=/opt/consul
 ExecStart=/usr/local/bin/consul agent -config-dir=/etc/consul.d
 ProtectSystem=strict
 MemoryDenyWriteExecute=true
@@ -51,6 +54,9 @@ IDENTITY = f"""{SHELL}
 """
 
 pytestmark = pytest.mark.skipif(not CONSUL, reason="needs CONSUL_NEW, or Consul 1.7.3")
+needs_hand_back = pytest.mark.skipif(
+    not os.environ.get("CONSUL_NEW"), reason="needs CONSUL_NEW"
+)
 
 
 def configuration(name, gossip_key):
@@ -58,7 +64,7 @@ def configuration(name, gossip_key):
     role = "server" if name in SERVERS else "client"
     tokens = {"agent": MANAGEMENT_TOKEN}
     settings = {
-        "data_dir": "/var/lib/consul",
+        "data_dir": "/opt/consul",
         "bind_addr": AGENTS[name],
         "retry_join": [AGENTS[server] for server in SERVER_NAMES],
         "retry_interval": "1s",
@@ -135,7 +141,8 @@ def hosts(boot, admin):
         host.write("/etc/consul.d/agent.json", configuration(name, gossip_key))
         host.write("/etc/systemd/system/consul.service", UNIT)
         host.write("consul", Path(CONSUL).read_bytes())
-        host.run(f"useradd --system consul\n{INSTALL}")
+        host.run("useradd --system consul; install -d -o consul /opt/consul")
+        host.run(INSTALL)
     wait_until_healthy(hosts)
     return hosts
 
@@ -185,7 +192,8 @@ def wait_until_healthy(hosts):
     """)
 
 
-def check_cluster(hosts, load, identity, revision):
+def check_cluster(hosts, load, identity, revision=None):
+    """Without a revision, the hosts must run Consul."""
     load.wait_for_writes(100)
     wait_until_healthy(hosts)
     for host in hosts.values():
@@ -194,7 +202,10 @@ def check_cluster(hosts, load, identity, revision):
             /proc/$(pidof consul)/exe version
             curl -s localhost:8500/v1/kv/held
         """)
-        assert output.startswith(f"Consul v{zips.CONSUL.version(revision)}\n")
+        if revision:
+            assert output.startswith(f"Consul v{zips.CONSUL.version(revision)}\n")
+        else:
+            assert "+py" not in output
         assert "Permission denied" in output
         host.run("journalctl -u consul | fails grep Traceback")
     until(
@@ -205,12 +216,19 @@ def check_cluster(hosts, load, identity, revision):
     print(f"{load.check()} acknowledged writes are kept, and {load.failures} failed")
 
 
+def install_on_all(hosts, program):
+    for host in hosts.values():
+        host.write("consul", Path(program).read_bytes())
+    with ThreadPoolExecutor(len(hosts)) as pool:
+        list(pool.map(lambda host: host.run(INSTALL), hosts.values()))
+
+
 def test_the_program_replaces_consul_one_host_at_a_time(
     hosts, load, identity, download
 ):
     program = download(revision=1)
     for name in SERVER_NAMES:
-        hosts[name].run("eventually 'ls /var/lib/consul/raft/snapshots/*/meta.json'")
+        hosts[name].run("eventually 'ls /opt/consul/raft/snapshots/*/meta.json'")
     for host in hosts.values():
         host.upload(program)
         host.run(INSTALL)
@@ -220,9 +238,38 @@ def test_the_program_replaces_consul_one_host_at_a_time(
 
 
 def test_an_upgrade_can_restart_all_hosts_together(hosts, load, identity, download):
-    program = download(revision=2)
-    for host in hosts.values():
-        host.upload(program)
-    with ThreadPoolExecutor(len(hosts)) as pool:
-        list(pool.map(lambda host: host.run(INSTALL), hosts.values()))
+    install_on_all(hosts, download(revision=2))
     check_cluster(hosts, load, identity, revision=2)
+
+
+@needs_hand_back
+def test_go_back_one_host_at_a_time(hosts, load, identity):
+    offer = "consul migrate status -rollback | tee /dev/stderr | grep Hand.the.data"
+    hosts["s1"].run(f"{SHELL}eventually '{offer}'")
+    for name, host in hosts.items():
+        host.write("consul", Path(CONSUL).read_bytes())
+        if name in SERVERS:
+            host.run(CONVERT)
+            host.run(SHELL + INSTALL + WAIT)
+        else:
+            host.run(INSTALL)
+        load.wait_for_writes(50)
+    check_cluster(hosts, load, identity)
+
+
+@needs_hand_back
+def test_go_back_after_the_installer_ran_too_early(hosts, load, identity, download):
+    install_on_all(hosts, program := download(revision=3))
+    check_cluster(hosts, load, identity, revision=3)
+    install_on_all(hosts, CONSUL)
+    for host in map(hosts.get, SERVER_NAMES):
+        host.run("""
+            rm /usr/local/bin/pyconsul
+            eventually 'journalctl -u consul | grep "invalid database"'
+            grep -F './consul migrate hand-back' /opt/consul/raft/raft.db
+        """)
+        host.upload(program)
+        host.run(f"chmod +x consul\n{REPAIR}")
+    for name in SERVER_NAMES:
+        hosts[name].run("systemctl start consul")
+    check_cluster(hosts, load, identity)

@@ -19,9 +19,7 @@ def test_the_first_cluster_runs_every_tool(tmp_path):
     [remote] = script(
         blocks("docs/how-to/tools/replicate.md", "Replicate from a secured cluster")
     )
-    # A reader can interrupt the page's loops, but a test needs a deadline.
-    text = "sleep() { [ $SECONDS -lt 85 ] || exit 1; command sleep $1; }\n"
-    text += f"""{"".join(steps)}
+    text = f"""{"".join(steps)}
         until_ok grep {b64encode(b"bonjour").decode()} changes.json
         {remote.replace("10.0.0.1", "127.0.0.11")}
         cp dc1/keep/tls/{{ca,cert,key}}.pem .

@@ -110,13 +110,14 @@ def run(top, *parts):
 
 def test_replace_the_program_and_return_to_the_backup(tmp_path):
     machine(tmp_path, 1, bootstrap=True, retry_join=[])
-    check, start, peers = steps("Replace the program")
+    check, start, wait = steps("Replace the program")
+    wait = wait.replace("-voters=3", "-voters=1")
     [hand_back] = steps("Hand the data back to Consul")
     start_consul, _ = steps("Roll back to Consul")
     stop, ready = "kill $!; wait $! || true", "soon upgraded 1"
     output = run(
         tmp_path,
-        *("on 1", start_consul, ready, FILL, check, stop, start, "intact", peers),
+        *("on 1", start_consul, ready, FILL, wait, check, stop, start, wait, "intact"),
         *("soon shows discovery-chain/web 240.0.0.", stop),
         "timeout 60 consul agent -config-dir=consul.d 2>&1 || true",
         f"{hand_back.strip()} 2>&1 || true",
@@ -125,6 +126,7 @@ def test_replace_the_program_and_return_to_the_backup(tmp_path):
         *(start_consul, ready, "intact"),
     )
     assert "The server will import consul/raft/raft.db" in output
+    assert "You can replace these servers one at a time" in output
     assert "invalid database" in output
     # Consul 1.7 has no virtual IPs, so pyconsul has assigned them by its own rules.
     assert "Consul would change the virtual IPs of web" in output
