@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from .api.event import EventApi
     from .api.health import HealthApi
     from .api.kv import KVApi
+    from .api.override import OverrideApi
     from .api.peering import PeeringApi
     from .api.query import PreparedQueryApi
     from .api.session import SessionApi
@@ -177,6 +178,13 @@ class Client:
         from .api.txn import TxnApi
 
         return TxnApi(self._caller)
+
+    @cached_property
+    def override(self) -> OverrideApi:
+        """The calls for overrides."""
+        from .api.override import OverrideApi
+
+        return OverrideApi(self._caller)
 
     @cached_property
     def peering(self) -> PeeringApi:

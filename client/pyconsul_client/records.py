@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from .override_names import draining_rules
+
 # The flags and the name that mark the keys of locks; see ``lock_keys.py``.
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
@@ -161,6 +163,11 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     create_index: int = 0
     modify_index: int = 0
 
+    @property
+    def overrides(self) -> list[str]:
+        """The names of the overrides that added this check to drain an instance."""
+        return draining_rules(self.check_id, self.output)
+
 
 class ServiceEntry(Record, frozen=True, kw_only=True):
     """A service instance with its node and the node's and instance's health checks."""
@@ -192,6 +199,63 @@ class NodeServices(Record, frozen=True, kw_only=True):
 
     node: CatalogNode
     services: dict[str, AgentService] | None = None
+
+
+class Override(Record, frozen=True, kw_only=True):
+    """A rule that drains instances, or changes their tags or weights."""
+
+    name: str = ""
+    service: str = ""
+    node: str = ""
+    service_id: str = msgspec.field(name="ServiceID", default="")
+    tag: str = ""
+    drain: bool = False
+    add_tags: list[str] = []
+    remove_tags: list[str] = []
+    weight: int = 0
+    reason: str = ""
+    matches: int = 0
+    modify_time: str = ""
+    create_index: int = 0
+    modify_index: int = 0
+
+
+class InstanceView(Record, frozen=True, kw_only=True):
+    """What overrides can change in an instance."""
+
+    drained: bool = False
+    tags: list[str] = []
+    weight: int = 0
+
+
+class InstanceChange(Record, frozen=True, kw_only=True):
+    """An override's effect on one instance."""
+
+    node: str
+    service_id: str = msgspec.field(name="ServiceID")
+    service_name: str
+    before: InstanceView
+    after: InstanceView
+
+
+class UnavailableService(Record, frozen=True, kw_only=True):
+    """A service, or one of its tags, without a healthy instance."""
+
+    service: str = ""
+    tag: str = ""
+
+
+class OverrideResult(Record, frozen=True, kw_only=True):
+    """The result of writing an override, which is false if ``cas`` did not match."""
+
+    applied: bool = False
+    override: Override | None = None
+    changed: int = 0
+    changes: list[InstanceChange] = []
+    unavailable: list[UnavailableService] = []
+
+    def __bool__(self) -> bool:
+        return self.applied
 
 
 class Session(Record, frozen=True, kw_only=True):

@@ -72,6 +72,7 @@ _TITLES = {
     "event": "Events",
     "kv": "KV store",
     "kv-history": "KV history",
+    "override": "Overrides",
     "peering": "Cluster peering",
     "query": "Prepared queries",
     "session": "Sessions",
@@ -82,6 +83,7 @@ _INTROS = {
     "internal": "User interfaces use these endpoints. They are not a stable API."
 }
 _SAME_PAGE = {
+    "overrides": "override",
     "peerings": "peering",
     "exported-services": "peering",
     "imported-services": "peering",

@@ -129,6 +129,7 @@ INNER = {
         "catalog_writes": "context",
         "mesh_enabled": "context",
         "kv": "context",
+        "overrides": "context",
         "leader": "context catalog_writes",
         "federation": "context leader mesh_enabled",
         "acl": "authmethod context federation",

@@ -34,6 +34,8 @@ from ..records import (
     HealthCheck,
     KVPair,
     NodeServices,
+    Override,
+    OverrideResult,
     Peering,
     ServiceEntry,
     Session,
@@ -677,6 +679,76 @@ class SyncKVApi(Group):
         return self._call("delete", timeout, key, recurse=recurse, cas=cas, dc=dc)
 
 
+class SyncOverrideApi(Group):
+    """Drains instances, or changes their tags or weights, through any agent."""
+
+    def set(
+        self,
+        name: str,
+        *,
+        service: str = "",
+        node: str = "",
+        service_id: str = "",
+        tag: str = "",
+        drain: bool = False,
+        add_tags: Sequence[str] = (),
+        remove_tags: Sequence[str] = (),
+        weight: int = 0,
+        reason: str = "",
+        cas: int | None = None,
+        dry_run: bool = False,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> OverrideResult:
+        """Create or replace a rule. ``cas`` is its ``modify_index``, or 0 if new."""
+        return self._call(
+            "set",
+            timeout,
+            name,
+            service=service,
+            node=node,
+            service_id=service_id,
+            tag=tag,
+            drain=drain,
+            add_tags=add_tags,
+            remove_tags=remove_tags,
+            weight=weight,
+            reason=reason,
+            cas=cas,
+            dry_run=dry_run,
+            dc=dc,
+        )
+
+    def delete(
+        self,
+        name: str,
+        *,
+        cas: int | None = None,
+        dry_run: bool = False,
+        dc: str = "",
+        timeout: float | None = None,
+    ) -> OverrideResult:
+        """Delete a rule, if it exists."""
+        return self._call("delete", timeout, name, cas=cas, dry_run=dry_run, dc=dc)
+
+    def get(
+        self, name: str, how: Read = PLAIN, *, timeout: float | None = None
+    ) -> Found[Override | None]:
+        """Return a rule, or ``None``."""
+        return self._call("get", timeout, name, how)
+
+    def list(
+        self,
+        *,
+        service: str = "",
+        node: str = "",
+        how: Read = PLAIN,
+        timeout: float | None = None,
+    ) -> Found[list[Override]]:
+        """Return all rules, or those that concern a service or node."""
+        return self._call("list", timeout, service=service, node=node, how=how)
+
+
 class SyncPeeringApi(Group):
     """Creates, lists and deletes the peerings with other clusters."""
 
@@ -921,6 +993,7 @@ class GeneratedClient(Group):
         self.event = SyncEventApi(portal, path + "event.")
         self.health = SyncHealthApi(portal, path + "health.")
         self.kv = SyncKVApi(portal, path + "kv.")
+        self.override = SyncOverrideApi(portal, path + "override.")
         self.peering = SyncPeeringApi(portal, path + "peering.")
         self.prepared_query = SyncPreparedQueryApi(portal, path + "prepared_query.")
         self.session = SyncSessionApi(portal, path + "session.")

@@ -135,6 +135,10 @@ OPERATOR_READ, OPERATOR_WRITE = requires("operator:read"), requires("operator:wr
 PEERING_READ, PEERING_WRITE = requires("peering:read"), requires("peering:write")
 SERVICE_READ, SERVICE_WRITE = requires("service:read"), requires("service:write")
 SESSION_WRITE = requires("session:write")
+OVERRIDE_WRITE = requires(
+    conditional="service:write node:write",
+    note="the latter for a rule without `Service`",
+)
 BY_INTENTION = filtered_by("intention:read")
 BY_KEY = filtered_by("key:read")
 BY_NODE = filtered_by("node:read")

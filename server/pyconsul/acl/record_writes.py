@@ -21,6 +21,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.envoy_overrides import Overrides, envoy_overrides
 from pyconsul.entry_kinds.registry import kind_named
 from pyconsul.types.catalog_keys import node_key
+from pyconsul.types.overrides.records import Override
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import HealthCheck, NodeService
 from pyconsul.types.tagged_addresses import VIRTUAL, receives_mesh_traffic
@@ -65,6 +66,8 @@ class RecordKind(IntEnum):  # A plain enum is slow to hash.
     """
     VIRTUAL_IP = auto()
     """An assigned virtual IP, which ACL rules match by the name of its service."""
+    OVERRIDE = auto()
+    """An override, which ACL rules match as ``override_owner`` describes."""
 
 
 class RecordKey(msgspec.Struct, frozen=True, gc=False):
@@ -303,6 +306,29 @@ class RecordWrites:
         return all(
             map(self._authz.query_write, self._owners(RecordKind.QUERY, query.id))
         )
+
+    def override(self, name: str) -> bool:
+        """Return whether the token may replace or delete an override, if it exists."""
+        owners = (one.partition(":") for one in self._owners(RecordKind.OVERRIDE, name))
+        return all(
+            self.node(owner) if resource == "node" else self._authz.service_write(owner)
+            for resource, _, owner in owners
+        )
+
+    def set_override(self, rule: Override, spellings: Collection[str]) -> bool:
+        """Return whether the token may write an override.
+
+        ``spellings`` are the names under which the rule's service is registered.
+        """
+        self._claim(override_owner(rule), RecordKind.OVERRIDE, rule.name)
+        return self.override(rule.name) and all(
+            map(self._authz.service_write, spellings)
+        )
+
+
+def override_owner(rule: Override) -> str:
+    """Return ``service:NAME`` for an override, or ``node:NAME`` without a service."""
+    return f"service:{rule.service}" if rule.service else f"node:{rule.node}"
 
 
 def query_owners(query: PreparedQuery) -> tuple[str, ...]:

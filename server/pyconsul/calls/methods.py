@@ -26,6 +26,7 @@ from pyconsul.acl.permissions import (
     NODE_WRITE,
     OPERATOR_READ,
     OPERATOR_WRITE,
+    OVERRIDE_WRITE,
     PEERING_READ,
     PEERING_WRITE,
     SERVICE_READ,
@@ -203,6 +204,12 @@ from pyconsul.types.operator import (
     ServerIdentity,
     UsageRequest,
 )
+from pyconsul.types.overrides.records import (
+    ListedOverride,
+    OverrideQuery,
+    OverrideRequest,
+    OverrideResult,
+)
 from pyconsul.types.passthrough import PassthroughRequest
 from pyconsul.types.peering.calls import (
     EstablishRequest,
@@ -232,6 +239,7 @@ from pyconsul.types.records import (
 )
 from pyconsul.types.timeline.records import (
     Changes,
+    ChangesRequest,
     ChartsRequest,
     HistoryCopy,
     HistoryCopyRequest,
@@ -667,7 +675,7 @@ _TABLE = (
     ),
     _read(
         "Internal.Changes",
-        DCSpecificRequest,
+        ChangesRequest,
         WithMeta(Changes),
         _BY_CHANGE,
     ),
@@ -842,6 +850,14 @@ _TABLE = (
         RaftTransferLeaderRequest,
         Custom("bool"),
         OPERATOR_WRITE,
+    ),
+    _write("Override.Apply", OverrideRequest, OverrideResult, OVERRIDE_WRITE),
+    _read(
+        "Override.List",
+        OverrideQuery,
+        Field("Overrides", list[ListedOverride]),
+        BY_INSTANCE,
+        LAZY,
     ),
     _write("Peering.Delete", PeeringDeleteRequest, bool, PEERING_WRITE),
     _write("Peering.Establish", EstablishRequest, bool, PEERING_WRITE),

@@ -276,7 +276,7 @@ def node_services(
     """``Catalog.NodeServices``: return a node with its services, or ``None``."""
     # An invalid filter is reported even if the node does not exist.
     selects = compile_filter(args.filter, NODE_SERVICE) if args.filter else None
-    read = server.state.node_services(args.node_key)
+    read = server.state.node_services(args.node_key, args.overridden)
     node = read.value
     if node is None:
         return read

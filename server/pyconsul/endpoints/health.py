@@ -38,7 +38,7 @@ def _readable(read: Read, authz: Authorizer) -> Read:
 @scoped
 def node_checks(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Health.NodeChecks``: return a node's checks as ``HealthCheck`` rows."""
-    read = _readable(server.state.node_checks(args.node_key), authz)
+    read = _readable(server.state.node_checks(args.node_key, args.overridden), authz)
     return apply_filter(read, args.filter, HEALTH_CHECK)
 
 

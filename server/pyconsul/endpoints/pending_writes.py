@@ -21,12 +21,13 @@ from pyconsul.acl.record_writes import (
     Claims,
     RecordKey,
     RecordKind,
+    override_owner,
     query_owners,
 )
 from pyconsul.lib.futures import when_done
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.prepared_queries import SCHEMA as QUERIES
-from pyconsul.types.catalog_keys import node_key
+from pyconsul.types.catalog_keys import LOCAL, node_key
 from pyconsul.types.records import NodeService
 
 
@@ -102,6 +103,9 @@ class PendingWrites:
             case RecordKind.QUERY:
                 query = state.table(QUERIES).find(key.name)
                 return query_owners(query) if query else ()
+            case RecordKind.OVERRIDE:
+                rule = state.catalog(LOCAL).overrides.find(key.name)
+                return (override_owner(rule),) if rule else ()
             case RecordKind.VIRTUAL_IP:
                 holder = state.virtual_ips.holder(key.name)
                 return (holder.name,) if holder else ()

@@ -119,6 +119,7 @@ from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.endpoints.newer_fields import check_call
+from pyconsul.endpoints.overrides import handlers as overrides
 from pyconsul.endpoints.peering import handlers as peering
 from pyconsul.endpoints.peering.manager import PeeringManager
 from pyconsul.endpoints.pending_writes import PendingWrites
@@ -215,6 +216,7 @@ _HANDLERS: dict[str, Any] = {
     **kvs.HANDLERS,
     **manual_virtual_ips.HANDLERS,
     **operator.HANDLERS,
+    **overrides.HANDLERS,
     **peering.HANDLERS,
     **prepared_query.HANDLERS,
     **service_config.HANDLERS,

@@ -60,7 +60,7 @@ _BUILD = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 _WITH_PEERING = 2
 """The value of the feature flag ``nf`` since pyconsul supports cluster peering."""
-FEATURE_LEVEL: Final = 4
+FEATURE_LEVEL: Final = 5
 """This release's value of the feature flag ``nf``, which Consul does not send.
 
 A release that adds to ``state/features.py`` raises it. pyconsul 0.2 sends 1.

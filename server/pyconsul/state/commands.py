@@ -36,6 +36,7 @@ from pyconsul.types.messages import (
     TxnRequest,
 )
 from pyconsul.types.operator import AutopilotSetConfigRequest
+from pyconsul.types.overrides.records import OverrideCommand
 from pyconsul.types.prepared_queries import PreparedQueryRequest
 from pyconsul.types.records import DirEntry, NodeService, Weights
 
@@ -52,12 +53,14 @@ SYSTEM_METADATA = 31
 MANUAL_VIRTUAL_IPS = 43
 KV_HISTORY = 125
 """The type byte of the command that selects prefixes, and trims or purges history."""
+OVERRIDE = 124
+"""The type byte of the command that sets or deletes an override."""
 VIRTUAL_IPS = 126
 """The type byte of the command that assigns and releases virtual IPs."""
 LOG_RULES = 127
 """The type byte of the command that upgrades the rules for applying Raft commands.
 
-Consul lacks this command type and the two before it. They are always written with the
+Consul lacks this command type and the three before it. They are always written with the
 ``IGNORE_UNKNOWN`` flag, so that Consul servers skip them.
 """
 
@@ -183,6 +186,11 @@ def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
 def encode_kv_history(command: HistoryCommand) -> bytes:
     """Return the command that changes KV history itself."""
     return _record_command(KV_HISTORY | IGNORE_UNKNOWN, command)
+
+
+def encode_override(command: OverrideCommand) -> bytes:
+    """Return the command that sets or deletes an override."""
+    return _record_command(OVERRIDE | IGNORE_UNKNOWN, command)
 
 
 def encode_session(request: SessionRequest) -> bytes:

@@ -26,6 +26,7 @@ from pyconsul.entry_kinds.sameness_group import uses_groups
 from pyconsul.serf.consul import ServerInfo
 from pyconsul.state.tables.declared import AUTH_METHODS, SYSTEM_METADATA
 from pyconsul.types.acl import OIDC_KEY_NAME
+from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.consul_versions import Version, entry_kind_since
 from pyconsul.types.field_table import FieldFeature
@@ -184,6 +185,13 @@ SAMENESS_GROUPS = Feature(
     replicated=True,
     predates_support=True,
 )
+OVERRIDES = Feature(
+    name="An override",
+    level=5,
+    is_used_by={"Override.Apply": lambda args: not args.delete},
+    is_stored_in=lambda state: state.catalog(LOCAL).overrides.rows,
+    loss="the overrides",
+)
 CLOCK_RECORDS = Feature(
     name="A KV history that records clock jumps",
     level=4,
@@ -235,6 +243,7 @@ FEATURES: list[Feature] = [
         loss="the KV history",
     ),
     CLOCK_RECORDS,
+    OVERRIDES,
     Feature(
         name="A null in a list of the proxy-defaults Config",
         level=0,

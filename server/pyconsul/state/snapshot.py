@@ -23,7 +23,7 @@ from pyconsul.state.memdb.schema import (
 )
 from pyconsul.state.rules.versions import RULES, Rules
 from pyconsul.state.snapshot_records import split_state
-from pyconsul.state.tables import kv_history, virtual_ips
+from pyconsul.state.tables import kv_history, overrides, virtual_ips
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.catalog import CONNECT, EXTINCTION, SERVICE, Catalog
 from pyconsul.state.unused_records import (
@@ -43,6 +43,7 @@ from pyconsul.types.gomsgpack import (
     unpack,
 )
 from pyconsul.types.messages import Row
+from pyconsul.types.overrides.records import Override
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 
 INDEX, CHUNKING = 16, 29
@@ -78,6 +79,7 @@ class Snapshot:
         "_groups",
         "_header",
         "_indexes",
+        "_overrides",
         "_parts",
         "_service_names",
         "_virtual_ips",
@@ -104,6 +106,7 @@ class Snapshot:
             for key, group in catalog.groups.items()
         }
         self._groups = tables.config.snapshot_header()
+        self._overrides = tables.catalog.overrides.all()
         self._chunks = tables.chunks.to_plain()
         parts: dict[int, Callable[[], Iterator[bytes]]] = {
             REGISTER: _nodes(tables),
@@ -125,6 +128,8 @@ class Snapshot:
     def chunks(self) -> Iterator[bytes]:
         """Yield ``state.bin`` in slices of about a thousand records."""
         header = {"LastIndex": self.last_index, **self._header, **self._virtual_ips()}
+        if self._overrides:
+            header[overrides.HEADER_FIELD] = [*map(to_plain, self._overrides)]
         parts = [pack(header | self._groups())]
         for record in self._records():
             parts.append(record)
@@ -157,7 +162,7 @@ def _nodes(tables: Tables) -> Callable[[], Iterator[bytes]]:
     nodes: list[_NodeParts] = [
         (
             entry.row.record,
-            [instance.svc for instance in entry.instances.values()],
+            [instance.registered for instance in entry.instances.values()],
             list(entry.checks.values()),
         )
         for catalog in tables.catalogs.values()
@@ -266,6 +271,7 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     last = header.get("LastIndex")
     last = last if isinstance(last, int) else 0
     tables.virtual_ips.load_header(header, last)
+    _load_overrides(tables, header.get(overrides.HEADER_FIELD, []))
     loader = _Loader(tables, last)
     for number, packed in records:
         try:
@@ -277,6 +283,15 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     except MALFORMED_ERRORS as error:
         raise MsgpackError(f"sameness groups in the snapshot: {error}") from error
     loader.finish()
+
+
+def _load_overrides(tables: Tables, plain: Any) -> None:
+    """Load the rules, which then apply to each instance that is loaded."""
+    try:
+        for rule in (from_plain(item, Override) for item in plain):
+            tables.catalog.overrides.put(rule.name, rule)
+    except MALFORMED_ERRORS as error:
+        raise MsgpackError(f"overrides in the snapshot: {error}") from error
 
 
 class _Loader:

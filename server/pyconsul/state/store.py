@@ -77,6 +77,7 @@ from pyconsul.types.messages import (
     TxnResponse,
 )
 from pyconsul.types.operator import AutopilotConfig
+from pyconsul.types.overrides.records import OverrideCommand
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
 
@@ -131,6 +132,7 @@ class StateStore:
             commands.KV_HISTORY: self._kv_history,
             commands.REGISTER: self._register,
             commands.DEREGISTER: self._deregister,
+            commands.OVERRIDE: self._override,
             commands.KVS: self._kvs,
             commands.SESSION: self._session,
             commands.TOMBSTONE: self._tombstone,
@@ -256,6 +258,9 @@ class StateStore:
         request = decode(body, DeregisterRequest)
         self._catalog_of(request.peer_name).deregister(index, request)
         return True
+
+    def _override(self, index: int, body: memoryview) -> object:
+        return self._catalog.apply_override(index, decode(body, OverrideCommand))
 
     def _kvs(self, index: int, body: memoryview) -> object:
         op, entry = commands.decode_kvs(body)
@@ -587,9 +592,9 @@ class StateStore:
         for gateway in read.depend_on(self._config.terminating_gateways(service)):
             read.value += read.depend_on(instances(service_key(gateway)))
 
-    def node_services(self, node: NodeKey) -> Read:
+    def node_services(self, node: NodeKey, overridden: bool = False) -> Read:
         """Read a node's ``NodeServices`` or ``None``; an ID prefix also finds it."""
-        return self._reads_of(node).node_services(node)
+        return self._reads_of(node).node_services(node, overridden)
 
     def node_service(self, name: str, node_id: str, service_id: str) -> Read:
         """Read a local node and one of its services, as a pair; each can be None."""
@@ -599,9 +604,9 @@ class StateStore:
         """Return the number of proxies and gateways on nodes without an agent."""
         return self._reads_in(LOCAL).agentless_proxies()
 
-    def node_checks(self, node: NodeKey) -> Read:
+    def node_checks(self, node: NodeKey, overridden: bool = False) -> Read:
         """Read a node's health checks, as ``HealthCheck`` rows."""
-        return self._reads_of(node).node_checks(node)
+        return self._reads_of(node).node_checks(node, overridden)
 
     def service_checks(self, service: ServiceKey, meta: Meta = None) -> Read:
         """Read the checks of a service's instances, as ``HealthCheck`` rows."""

@@ -25,6 +25,7 @@ from pyconsul.timeline import gaps, relabel
 from pyconsul.timeline.archive import Archive
 from pyconsul.timeline.change_log import LIMITS, ChangeLog, KeyBatch
 from pyconsul.types.durations import SECOND
+from pyconsul.types.overrides.records import Override
 from pyconsul.types.records import (
     CLOCK_TOLERANCE,
     DirEntry,
@@ -263,6 +264,8 @@ class ChangeHistory:
                 last = changes[-1]
                 is_implied = type(last[1]) is Node and last[1].node == node
                 self._instance(index, node, old, new, is_implied=is_implied)
+            elif type(record) is Override:
+                self._override(index, old, new)
         self._changed(index)
 
     def _stamp(self) -> int:
@@ -344,6 +347,22 @@ class ChangeHistory:
             previous=_version(old) if new else "",
             version=_version(instance),
             is_implied=is_implied,
+        )
+        self.logs["deployments"].add(change)
+
+    def _override(self, index: int, old: Override | None, new: Override | None) -> None:
+        if old and new and (old.service, old.node) != (new.service, new.node):
+            self._override(index, old, None)
+        rule = new or old
+        assert rule is not None
+        change = Change(
+            at=self._stamp(),
+            index=index,
+            kind="override",
+            state="written" if new else "deleted",
+            name=rule.name,
+            node=rule.node,
+            service=rule.service,
         )
         self.logs["deployments"].add(change)
 

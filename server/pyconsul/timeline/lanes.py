@@ -101,6 +101,8 @@ class Health:
             for row in node.checks.values()
             if row.record.status != "passing"
         ]
+        for node in catalog.nodes.values() if catalog.overrides.rows else ():
+            self._failing += (row.record for row in node.drains())
         self._spans: dict[Place, list[Span]] = defaultdict(list)
         self._flapped_at: dict[Place, int] = {}
         self._deployed: dict[str, list[Change]] = defaultdict(list)

@@ -24,6 +24,7 @@ def format_os_error(error: OSError, verb: str = "open") -> str:
 UNKNOWN_RPC_PREFIX = "rpc: can't find "
 NO_SERVICE = f"{UNKNOWN_RPC_PREFIX}service "
 INVALID_GROUP = "Invalid sameness group: "
+INVALID_OVERRIDE = "Invalid override: "
 UNKNOWN_METHOD_PREFIX = f"{UNKNOWN_RPC_PREFIX}method "
 """The error prefix with which a server rejects an RPC method that it lacks."""
 RELAY_PREFIX = "rpc error making call: "

@@ -120,6 +120,8 @@ class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
 
     node: str = ""
     merge_central_config: _NewerFlag = False
+    overridden: _NewerFlag = False
+    """Whether to apply overrides. Anti-entropy would try to undo them."""
 
     @property
     def node_key(self) -> NodeKey:

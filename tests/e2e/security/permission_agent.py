@@ -143,6 +143,8 @@ class SeededAgent:
         self.put("kv/app/database-url", b"stored-value")
         self.put("health/connect/billing", method="GET")
         self.put("event/fire/deployed")
+        live = {"Service": "orders", "Node": "db-node", "AddTags": ["switched"]}
+        self.put("override/orders-live", live)
         self.put("coordinate/update", {"Node": "db-node", "Coord": COORD})
         gateway = {"Node": {"Node": "far-node"}, "Service": {"Service": "far-gateway"}}
         state = {"Datacenter": "dc9", "MeshGateways": [gateway]}
@@ -304,6 +306,16 @@ class Variables:
     @cached_property
     def unknown(self):
         return str(uuid.uuid4())
+
+    @cached_property
+    def service_override(self):
+        self._put(f"override/{self.name}", {"Service": self.name, "Drain": True})
+        return self.name
+
+    @cached_property
+    def node_override(self):
+        self._put(f"override/{self.name}", {"Node": self.name, "Drain": True})
+        return self.name
 
     @cached_property
     def _peering_token(self):

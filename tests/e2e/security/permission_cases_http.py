@@ -202,6 +202,14 @@ _CATALOG = [
     ),
     Case("PUT query/$query", NEW_QUERY),
     Case("DELETE query/$query"),
+    Case("GET overrides", shows="switched"),
+    Case("GET override/orders-live", shows="switched"),
+    Case(
+        "PUT override/$name", {"Service": "$name", "Weight": 2}, needs="service:write"
+    ),
+    Case("PUT override/$name", {"Node": "$name", "Drain": True}, needs="node:write"),
+    Case("DELETE override/$service_override", needs="service:write"),
+    Case("DELETE override/$node_override", needs="node:write"),
 ]
 
 _KV = [

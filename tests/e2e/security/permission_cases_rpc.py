@@ -261,6 +261,15 @@ RPC_CASES = [
     Case("Operator.ServerIdentities"),
     Case("Operator.ServerHealth"),
     Case("Operator.TransferLeader", error=NO_OTHER_SERVER),
+    *(
+        Case(
+            "Override.Apply",
+            {"Rule": {"Name": "$name", kind: "$name", "Drain": True}},
+            needs=f"{kind.lower()}:write",
+        )
+        for kind in ("Service", "Node")
+    ),
+    Case("Override.List", shows="switched"),
     Case("PreparedQuery.Apply", {"Op": "create", "Query": NEW_QUERY}),
     Case("PreparedQuery.Execute", {"QueryIDOrName": "$query"}, shows="orders-instance"),
     Case("PreparedQuery.ExecuteRemote", {"Query": NEW_QUERY}, shows="orders-instance"),

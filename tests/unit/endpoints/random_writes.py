@@ -22,6 +22,7 @@ from pyconsul.types.coordinates import Coord, Coordinate
 from pyconsul.types.gomsgpack import to_plain
 from pyconsul.types.kv.history import HistoryCommand, Retention
 from pyconsul.types.operator import AutopilotConfig, AutopilotSetConfigRequest
+from pyconsul.types.overrides.records import Override, OverrideCommand
 from pyconsul.types.peering.commands import (
     PeeringDelete,
     PeeringTerminate,
@@ -92,6 +93,7 @@ class RandomWrites(Generator):
             [self.imported] * 6
             + [self.register, self.register, self.permissions, self.peering, self.group]
         )
+        topics.append([*catalog, self.txn, self.gateway] + [self.override] * 4)
         self.topic = topics[seed % len(topics)]
 
     def setup(self):
@@ -188,6 +190,34 @@ class RandomWrites(Generator):
             node=self.node_name(), peer_name=peer, **part
         )
         return commands.encode_deregister(request)
+
+    def override(self):
+        service, node = self.spelled(*SERVICES, "exit"), self.node_name()
+        selectors = self.pick(
+            *[{"service": service}] * 3,
+            {"node": node},
+            {"service": service, "node": node},
+            {"service": service, "node": node, "service_id": self.spelled("s1", "s2")},
+        )
+        actions = {"drain": True}
+        if "service" in selectors:
+            actions = {
+                "drain": self.pick(False, True),
+                "add_tags": self.some("V1", "live") or None,
+                "remove_tags": self.some("v1", "V2") or None,
+                "weight": self.pick(0, 2, 7),
+            }
+        rule = Override(
+            name=self.spelled("r1", "r2", "r3", "r4", "r5"),
+            tag=self.pick("", "", "v1", "V2"),
+            reason=self.pick("", "disk"),
+            **selectors,
+            **actions,
+        )
+        is_deletion = self.pick(False, False, False, True)
+        return commands.encode_override(
+            OverrideCommand(rule=rule, delete=is_deletion, group_max=9, total_max=9)
+        )
 
     def coordinates(self):
         return commands.encode_coordinates(

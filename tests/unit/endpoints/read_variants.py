@@ -76,6 +76,7 @@ MERGED = {"merge_central_config": True}
 A, B = {"service_name": "a"}, {"service_name": "B"}
 GATEWAYS = [{"service_name": "exit"}, {"service_name": "door"}]
 NODES = [{"node": "n1"}, {"node": "N2"}]
+OVERRIDDEN = {"node": "n1", "overridden": True}
 INSTANCES = [
     A,
     B,
@@ -120,7 +121,7 @@ VARIANTS = {
     "Catalog.ListNodes": [PLAIN, META, NEAR, {"filter": "Meta.env == prod"}],
     "Catalog.ListServices": SERVICE_LISTS,
     "Catalog.NodeServiceList": [{"node": "n1"}, {"node": "n1"} | MERGED],
-    "Catalog.NodeServices": NODE_SERVICES,
+    "Catalog.NodeServices": [*NODE_SERVICES, OVERRIDDEN],
     "Catalog.ServiceList": SERVICE_LISTS,
     "Catalog.ServiceNodes": [*INSTANCES, {"service_address": "10.1.1.1"}],
     "Catalog.VirtualIPForService": [A, B],
@@ -146,7 +147,7 @@ VARIANTS = {
         {"state": "any"} | META,
         {"state": "any", "filter": "v1 in ServiceTags"},
     ],
-    "Health.NodeChecks": NODES,
+    "Health.NodeChecks": [*NODES, OVERRIDDEN],
     "Health.ServiceChecks": [A, B, A | META],
     "Health.ServiceNodes": [
         *INSTANCES,
@@ -211,6 +212,7 @@ VARIANTS = {
     "Internal.ExportedServicesForPeer": [{"peer_name": "west"}],
     "Internal.PeeredUpstreams": [PLAIN],
     "Operator.AutopilotGetConfiguration": [PLAIN],
+    "Override.List": [PLAIN, {"name": "r1"}, {"service": "a"}, {"node": "n1"}],
     "Peering.ExportedServices": [PLAIN, {"name": "west"}],
     "Peering.ImportedServices": [PLAIN],
     "Peering.List": [PLAIN, {"name": "west"}],
@@ -270,6 +272,7 @@ URLS = [
     "/v1/kv/k/d/?recurse",
     "/v1/kv/k/?recurse&limit=1",
     "/v1/kv/k?raw",
+    "/v1/overrides",
     "/v1/session/list",
 ]
 """The HTTP requests whose responses are offered to the response cache."""

@@ -786,6 +786,8 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
         # tests/e2e/cluster/test_secured_features.py calls these through a client agent.
         *(name for name in METHODS if name.startswith("KVS.History")),
         *("KVS.Diff", "KVS.Rollback"),
+        # tests/e2e/cluster/test_overrides.py calls these through a client agent.
+        *("Override.Apply", "Override.List"),
         *ASKED_BY_CONSUL,
     }
 

@@ -22,7 +22,7 @@ from pyconsul.types.field_table import Details, FieldFeature
 from pyconsul.types.messages import KVSRequest
 from pyconsul.types.records import DirEntry, Record
 
-CURRENT = {**EARLIER, "ft_nf": "4"}
+CURRENT = {**EARLIER, "ft_nf": "5"}
 WRITE = KVSRequest(op="set", dir_ent=DirEntry(key="sample"))
 
 

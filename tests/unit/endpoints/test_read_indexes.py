@@ -46,7 +46,7 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import Reply, Row, TombstoneRequest
 
-SEEDS = range(scaled(7, 200))
+SEEDS = range(scaled(8, 200))
 if "INDEX_SEED" in os.environ:
     SEEDS = [int(os.environ["INDEX_SEED"])]
 WRITES = 80
@@ -348,7 +348,7 @@ def test_a_changed_result_has_a_higher_index_and_is_in_no_cache():
         counts += world.counts
         failures = world.failures | failures
     assert not failures, "\n".join(f"{k} ({v:.300})" for k, v in failures.items())
-    if len(SEEDS) >= 7:  # The writes of seven seeds change every table.
+    if len(SEEDS) >= 8:  # The writes of eight seeds change every table.
         hits = ("RPC cache hits", "HTTP cache hits", "DNS cache hits")
         imported = {
             f"{method} of a peer"

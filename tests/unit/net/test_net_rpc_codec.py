@@ -88,6 +88,8 @@ LATER = AREAS | {
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",
+    "Override.Apply",
+    "Override.List",
     "Status.LargeReply",
     "Status.Identity",
     "Status.LogRules",

@@ -66,7 +66,7 @@ def recorded(vector_id: str) -> tuple[SerfEvent, dict[str, Any]]:
 
 
 def test_server_tags_are_those_of_a_real_server() -> None:
-    assert lan_tags(SERVER) == TAGS["s1"] | {"ft_nf": "4"}
+    assert lan_tags(SERVER) == TAGS["s1"] | {"ft_nf": "5"}
 
 
 def test_client_tags_are_those_of_a_real_client() -> None:

@@ -25,7 +25,7 @@ from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import DeregisterRequest, KVSRequest, RegisterRequest
 from pyconsul.types.records import DirEntry, HealthCheck, NodeService
-from pyconsul.types.timeline.records import TimelineRequest
+from pyconsul.types.timeline.records import ChangesRequest, TimelineRequest
 
 HOUR = 3600 * SECOND
 SAVED = Path(__file__).parents[2] / "data/timeline"
@@ -233,7 +233,10 @@ def test_key_names_need_the_list_permission_if_listings_do(world):
         authz = token(f'key_prefix "app/" {{ policy = "{policy}" }}')
         result = world.read(authz=authz, limit=1000)
         assert sum(result.marks["kv"]) == count
-        for shown in (result, recent_changes(world.server, None, authz).value):
+        for shown in (
+            result,
+            recent_changes(world.server, ChangesRequest(), authz).value,
+        ):
             assert ("app/" in repr(shown)) == bool(count)
 
 

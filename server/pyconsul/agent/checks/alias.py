@@ -202,6 +202,7 @@ class RemoteAlias:
         def args() -> NodeSpecificRequest:
             return NodeSpecificRequest(
                 node=self._node,
+                overridden=True,
                 token=self._token(),
                 max_query_time=WAIT_NS,
                 allow_stale=True,

@@ -19,15 +19,16 @@ from pyconsul.timeline.history import BY_TIME
 from pyconsul.timeline.lanes import LANES_MAX, Health, Slots
 from pyconsul.types.catalog_keys import LOCAL, node_key, service_key
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.messages import DCSpecificRequest
 from pyconsul.types.timeline.records import (
     KINDS,
     Change,
     Changes,
+    ChangesRequest,
     Gap,
     Timeline,
     TimelineRequest,
 )
+from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
 from pyconsul_support.limits import Limit
 
 PAGE_BYTES = Limit(512 << 10, "history_page_bytes")
@@ -40,10 +41,10 @@ _SMALL = 500
 """A timeline of up to this many changes and nodes is computed in one step."""
 
 
-def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+def changes(server: Context, args: ChangesRequest, authz: Authorizer) -> Read:
     """``Internal.Changes``: return the readable recent changes, newest first."""
     history = server.history
-    recent, since = history.recent(), history.since
+    recent, since = [c for c in history.recent() if _is_listed(args, c)], history.since
     if not authz.allows_all:
         can_read = _change_filter(server, authz)
         recent = [_redacted(authz, change) for change in recent if can_read(change)]
@@ -54,6 +55,10 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
         }
     value = Changes(started=history.started, since=since, changes=recent)
     return Read(value, history.index, (history.cell,))
+
+
+def _is_listed(args: ChangesRequest, change: Change) -> bool:
+    return not change.is_implied and (args.shows_overrides or change.kind != "override")
 
 
 def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
@@ -129,7 +134,7 @@ def _timeline(
     for name, log in logs.items():
         shown[name] = yield from _select(
             log,
-            lambda change: args.since <= change.at < until and not change.is_implied,
+            lambda change: args.since <= change.at < until and _is_listed(args, change),
         )
     listed = [shown[args.category]] if args.category else shown.values()
     page, next_until = _page(list(chain(*listed)) if args.limit else [], args.limit)
@@ -222,6 +227,12 @@ def _can_read_path(server: Context, authz: Authorizer, path: str) -> bool:
     """Return whether the check ``NODE/ID`` exists and the token may read it."""
     node, _, check_id = path.partition("/")
     check = server.state.get_check(node_key(node), check_id)
+    if check is None and check_id.startswith(DRAIN_CHECK_PREFIX):
+        service_id = check_id.removeprefix(DRAIN_CHECK_PREFIX)
+        entry = server.state.catalog(LOCAL).nodes.get(node_key(node))
+        instance = entry.instance(service_id) if entry else None
+        drain = instance.shown_drain() if instance else None
+        check = drain.record if drain else None
     return check is not None and _can_read_instance(
         authz, check.node, check.service_name
     )
@@ -253,6 +264,8 @@ def _can_read(authz: Authorizer, key_level: Level, change: Change) -> bool:
         return is_allowed(change.name)
     if change.kind == "leader":
         return True
+    if change.kind == "override" and not change.node:
+        return authz.service_read(change.service)
     if change.kind == "node":
         return authz.node_read(change.name)
     return _can_read_instance(authz, change.node, change.service)

@@ -23,10 +23,10 @@ from pyconsul.http.routes import (
     kv,
     kv_history,
     operator,
+    overrides,
     peering,
     session,
     status,
-    topology,
     txn,
 )
 from pyconsul.http.routes import prepared_query as query
@@ -34,6 +34,7 @@ from pyconsul.http.routes.agent.api import AgentApi
 from pyconsul.http.routes.ui import data as ui_data
 from pyconsul.http.routes.ui import files as ui_files
 from pyconsul.http.routes.ui import timeline as ui_timeline
+from pyconsul.http.routes.ui import topology
 from pyconsul.http.routing import Routes
 
 
@@ -57,6 +58,7 @@ def build_routes(
     connect_ca.add_routes(routes)
     discovery_chain.add_routes(routes)
     health.add_routes(routes)
+    overrides.add_routes(routes)
     intentions.add_routes(routes)
     status.add_routes(routes)
     coordinate.add_routes(routes, disabled=options.disable_coordinates)

@@ -339,6 +339,7 @@ def connect(request: Request) -> HandlerResult:
 def _node_request(request: Request) -> NodeSpecificRequest:
     return NodeSpecificRequest(
         node=required_argument(request, "Missing node name"),
+        overridden=True,
         merge_central_config=_MERGE in request.query,
         **read_options(request, discovery=True, filtered=True, peered=True),
     )

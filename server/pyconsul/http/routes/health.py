@@ -103,6 +103,7 @@ def node_checks(request: Request) -> HandlerResult:
     """Return the checks of a node."""
     args = NodeSpecificRequest(
         node=required_argument(request, "Missing node name"),
+        overridden=True,
         **read_options(request, discovery=True, filtered=True, peered=True),
     )
     return read(request, "Health.NodeChecks", args, _checks, discovery=True)

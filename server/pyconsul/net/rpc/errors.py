@@ -14,6 +14,7 @@ from pyconsul.lib.lengths import TOO_LONG
 from pyconsul.types.errors import (
     ACL_NOT_FOUND,
     INVALID_GROUP,
+    INVALID_OVERRIDE,
     NO_SERVICE,
     RELAY_PREFIX,
     UNKNOWN_METHOD_PREFIX,
@@ -85,6 +86,7 @@ _BAD_REQUEST = (
     "Invalid limit: ",
     "Invalid max-",
     "Invalid OIDC state: ",
+    INVALID_OVERRIDE,
     "Invalid period: ",
     "Invalid prefix: ",
     "Invalid service: ",

@@ -25,9 +25,10 @@ from msgspec.structs import astuple
 from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul.state.memdb.journal import Journal, RecordChange
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
-from pyconsul.state.memdb.watch import Cell, Read, ReadCell
+from pyconsul.state.memdb.watch import Cell, InstanceKey, Read, ReadCell
 from pyconsul.state.rules.consul.catalog import with_ignored_fields
 from pyconsul.state.rules.versions import Rules
+from pyconsul.state.tables import overrides
 from pyconsul.state.tables.case_conflicts import (
     CaseConflict,
     DroppedRecord,
@@ -41,9 +42,11 @@ from pyconsul.state.tables.catalog_rows import (
     upstream_keys,
 )
 from pyconsul.state.tables.coordinates import CoordinateTable
+from pyconsul.state.tables.overrides import Deriver, OverrideTable, RuleChange
 from pyconsul.types.catalog_keys import LOCAL, NodeKey, Scope, ServiceKey
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest, Row
+from pyconsul.types.overrides.records import Override, OverrideCommand
 from pyconsul.types.records import HealthCheck, Node, NodeService, Session, Weights
 
 if TYPE_CHECKING:
@@ -65,7 +68,7 @@ _Groups = dict[ServiceKey, InstanceGroup]
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
 _RECORDED_INSTANCES_MAX = 1000
-"""The instances of a deleted node that the change history records, in about 5 ms."""
+"""The instances of a deleted node or a drain that the history records, in 5 ms."""
 _META_KEY_SIZE = 128
 _META_VALUE_SIZE = 512
 
@@ -109,6 +112,7 @@ class Catalog:
         "journal",
         "names",
         "nodes",
+        "overrides",
         "rules",
         "scope",
         "sessions",
@@ -126,6 +130,7 @@ class Catalog:
         self.coordinates: CoordinateTable | None = None
         self.nodes: dict[NodeKey, NodeEntry] = {}
         self.by_id: dict[str, NodeEntry] = {}
+        self.overrides = OverrideTable()
         self.groups: _Groups = {}
         self.names: dict[str, list[str]] = {}
         """The last listing of all service names with their tags."""
@@ -150,10 +155,10 @@ class Catalog:
         return entry.node if entry is not None else None
 
     def get_service(self, node: NodeKey, service_id: str) -> NodeService | None:
-        """Return a node's service instance, or ``None``."""
+        """Return a node's service instance as it was registered, or ``None``."""
         entry = self.nodes.get(node)
         instance = entry.instance(service_id) if entry is not None else None
-        return instance.svc if instance is not None else None
+        return instance.registered if instance is not None else None
 
     def get_check(self, node: NodeKey, check_id: str) -> HealthCheck | None:
         """Return a node's health check, or ``None``."""
@@ -215,7 +220,7 @@ class Catalog:
             for key, old in [*entry.instances.items()]:
                 if rules.fold(old.svc.id) != key:
                     del entry.instances[key]
-                    self.load_service(entry, old.svc)
+                    self.load_service(entry, old.registered)
                     self._remove_from_groups(old)
             entry.rekey_checks()
 
@@ -330,6 +335,8 @@ class Catalog:
             journal.put(self.nodes, key, entry)
         else:
             self._set_node_row(entry, Row(stored))
+            if self.overrides.rows and entry.drains():  # They have the node's name.
+                journal.bump("checks", index)
         if entry.node.id:
             journal.put(self.by_id, stored.id.lower(), entry)
         journal.bump(self.scope.prefix + "nodes", index)
@@ -400,7 +407,7 @@ class Catalog:
         for instance in instances:
             self._remove_from_groups(instance)
             self._notify_trackers(instance)
-        services = [instance.svc for instance in instances]
+        services = [instance.registered for instance in instances]
         for key in {self._service_key(service.service) for service in services}:
             self._on_instance_removed(index, key)
         for destination in {
@@ -410,10 +417,11 @@ class Catalog:
         for service in {service.kind: service for service in services}.values():
             self._bump_kind(index, service)
         self._free_virtual_ips(index, services)
-        if entry.checks:
+        drains = entry.drains()[:_RECORDED_INSTANCES_MAX] if self.overrides.rows else ()
+        if entry.checks or drains:
             journal.bump(self.scope.prefix + "checks", index)
         journal.bump(self.scope.prefix + "nodes", index)
-        checks = [("", row.record, None) for row in entry.checks.values()]
+        checks = [("", row.record, None) for row in (*entry.checks.values(), *drains)]
         removed = [
             (entry.node.node, service, None)
             for service in services[:_RECORDED_INSTANCES_MAX]
@@ -457,16 +465,18 @@ class Catalog:
             service = self.virtual_ips.on_register(index, self, service)
         created = index
         if old is not None:
-            if self._is_unchanged(old.svc, service):
-                return old.svc
+            if self._is_unchanged(old.registered, service):
+                return old.registered
             created = old.svc.create_index
         stored = msgspec.structs.replace(
             service, create_index=created, modify_index=index
         )
-        instance = Instance(entry, stored)
+        instance = self._new_instance(entry, stored)
         journal = self.journal
         journal.put(entry.instances, entry.fold(stored.id), instance)
-        self._record_changes((entry.node.node, old and old.svc, stored))
+        self._record_changes((entry.node.node, old and old.registered, stored))
+        if instance.drain or (old and old.drain):
+            self._drain_changed(index, _drain_of(old), _drain_of(instance))
         if old is not None:
             self._unlink_instance(index, old, stored)
         self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
@@ -482,7 +492,9 @@ class Catalog:
             return
         for check in entry.checks_of(service_id):
             self.delete_check(index, node, check.check_id)
-        self._record_changes((entry.node.node, instance.svc, None))
+        if instance.drain:
+            self._drain_changed(index, _drain_of(instance), None)
+        self._record_changes((entry.node.node, instance.registered, None))
         self.journal.remove(entry.instances, entry.fold(service_id))
         self._unlink_instance(index, instance, None)
         self._bump_kind(index, instance.svc)
@@ -566,6 +578,86 @@ class Catalog:
         watch = self.journal.watch
         watch.touch(watch.tables, DOWNSTREAMS_CELL_PREFIX + upstream)
 
+    # -- overrides -------------------------------------------------------
+
+    def apply_override(self, index: int, command: OverrideCommand) -> RuleChange | None:
+        """Set or delete a rule; return ``None`` if the check-and-set fails."""
+        change = self.overrides.plan(index, command)
+        if change is not None and change.old is not change.new:
+            self.overrides.put(command.rule.name, change.new)
+            self.journal.bump(overrides.TABLE, index)
+            self._record_changes(("", change.old, change.new))
+            self._derive(index, self.override_candidates(*change).values())
+        return change
+
+    def override_candidates(
+        self, *rules: Override | None
+    ) -> dict[InstanceKey, Instance]:
+        """Return a superset of the instances that any of the rules matches."""
+        found: dict[InstanceKey, Instance] = {}
+        for rule in filter(None, rules):
+            key = self._service_key(rule.service)
+            groups = [
+                by[key].members for by in (self.groups, self.connect) if key in by
+            ]
+            entry = self.nodes.get(self._node_key(rule.node))
+            on_node = entry.instances.values() if entry else ()
+            if rule.node and (not rule.service or len(on_node) < sum(map(len, groups))):
+                groups = [{instance.key: instance for instance in on_node}]
+            for members in groups:
+                found |= members
+        return found
+
+    def _new_instance(self, entry: NodeEntry, service: NodeService) -> Instance:
+        instance = Instance(entry, service)
+        if self.overrides.rows:
+            deriver = Deriver(self.overrides)
+            instance.svc, instance.drain = deriver.shown(entry.key, service)
+        return instance
+
+    def _derive(self, index: int, instances: Iterable[Instance]) -> None:
+        """Apply the current rules to instances, and wake the queries of the changed."""
+        shown, changes = Deriver(self.overrides).shown, self.journal.changes
+        changed: list[Instance] = []
+        edited: dict[InstanceKey, NodeService] = {}
+        for instance in instances:
+            service, drain = shown(instance.key[0], instance.registered)
+            if service != instance.svc:
+                instance.svc = edited[instance.key] = service
+            elif drain == instance.drain:
+                continue
+            changed.append(instance)
+            is_recorded = drain != instance.drain and (
+                len(changes) <= _RECORDED_INSTANCES_MAX
+            )
+            old = _drain_of(instance) if is_recorded else None
+            instance.drain = drain
+            instance.invalidate_rows()
+            if is_recorded:
+                self._drain_changed(index, old, _drain_of(instance))
+        self._bump_instances(index, changed)
+        for service in {(s.service, s.kind): s for s in edited.values()}.values():
+            self.groups[self._service_key(service.service)].invalidate_tags()
+            self._note_change(service.service)
+            self._bump_kind(index, service)
+        for upstream, proxies in self.downstreams.items() if edited else ():
+            if not edited.keys().isdisjoint(proxies.members.keys()):
+                self._touch_callers(upstream)
+
+    def _drain_changed(
+        self, index: int, old: HealthCheck | None, new: HealthCheck | None
+    ) -> None:
+        if old != new:
+            self.journal.bump("checks", index)
+            self._record_changes(("", old, new))
+
+    def _drain_named(self, entry: NodeEntry, check: HealthCheck) -> HealthCheck | None:
+        """Return the drain with an absent check's ID, which continues its history."""
+        if not self.overrides.rows:
+            return None
+        drain = _drain_of(entry.instance(check.service_id))
+        return drain if drain and drain.check_id == check.check_id else None
+
     # -- checks ----------------------------------------------------------
 
     def set_check(self, index: int, check: HealthCheck) -> HealthCheck:
@@ -593,7 +685,7 @@ class Catalog:
             or old.status != stored.status
             or old.service_name != stored.service_name
         ):
-            self._record_changes(("", old, stored))
+            self._record_changes(("", old or self._drain_named(entry, stored), stored))
         self._put_check(entry, stored.check_id, Row(stored))
         self.journal.bump(self.scope.prefix + "checks", index)
         self._check_changed(index, entry, stored)
@@ -615,7 +707,7 @@ class Catalog:
                 raise _UnknownInstanceError(
                     f'Missing service registration on node "{check.node}"'
                 )
-            name, tags = instance.svc.service, instance.svc.tags
+            name, tags = instance.registered.service, instance.registered.tags
         return msgspec.structs.replace(
             check,
             status=check.status or "critical",
@@ -629,8 +721,8 @@ class Catalog:
         check = entry.check(check_id) if entry is not None else None
         if entry is None or check is None:
             return
-        self._record_changes(("", check, None))
         self._put_check(entry, check_id, None)
+        self._record_changes(("", check, self._drain_named(entry, check)))
         self.journal.bump(self.scope.prefix + "checks", index)
         self._check_changed(index, entry, check)
         if self.sessions is not None:
@@ -758,10 +850,10 @@ class Catalog:
         if service.ports:  # Consul stores such a service with port 0.
             service = msgspec.structs.replace(service, port=service.default_port)
         service = self._in_scope(service)
-        instance = Instance(entry, service)
+        instance = self._new_instance(entry, service)
         old = entry.instances.get(instance.key[1])
         if old is not None:
-            if self._drop_older(entry, old.svc, service) is service:
+            if self._drop_older(entry, old.registered, service) is service:
                 return
             self._remove_from_groups(old)
         entry.instances[instance.key[1]] = instance
@@ -793,6 +885,11 @@ class Catalog:
             conflict = CaseConflict(kind, entry.node.node, first, second)
             self.dropped.append(DroppedRecord(conflict, older))
         return older
+
+
+def _drain_of(instance: Instance | None) -> HealthCheck | None:
+    row = instance.shown_drain() if instance else None
+    return row.record if row else None
 
 
 def _join_group(groups: _Groups, service: ServiceKey, instance: Instance) -> None:

@@ -6,7 +6,7 @@ notifications (``Cell`` objects), which wake blocking queries when the result ch
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
@@ -194,15 +194,16 @@ class CatalogReads:
             chosen = [i for i in chosen if wanted <= _lower_tags(i)]
         return chosen
 
-    def node_services(self, node: NodeKey) -> Read:
-        """Return a node together with its services.
+    def node_services(self, node: NodeKey, overridden: bool) -> Read:
+        """Return a node together with its registered or overridden services.
 
         The name in ``node`` can also be a unique prefix of the node's ID.
         """
         entry = self._catalog.nodes.get(node) or self._by_id_prefix(name_of(node))
         if entry is None:
             return self._read(None, "nodes")
-        services = [instance.svc for instance in entry.sorted_instances()]
+        view = attrgetter("svc" if overridden else "registered")
+        services = [*map(view, entry.sorted_instances())]
         value = NodeServices(node=entry.node, services=services)
         return self._read(value, "nodes", "services")
 
@@ -217,7 +218,7 @@ class CatalogReads:
         instance = entry.instance(service_id) if entry else None
         if entry is None or instance is None:
             return self._read((entry and entry.node, None), "nodes", "services")
-        node, service = entry.node, instance.svc
+        node, service = entry.node, instance.registered
         cells = catalog.service_read(None, catalog.scope.service_key(service.service))
         index = max(node.modify_index, service.modify_index)
         return Read((node, service), index, cells.cells, cacheable=False)
@@ -246,20 +247,27 @@ class CatalogReads:
         ]
         return entries[0] if len(entries) == 1 else None
 
-    def node_checks(self, node: NodeKey) -> Read:
-        """Return the checks of a node."""
+    def node_checks(self, node: NodeKey, overridden: bool) -> Read:
+        """Return the checks of a node; ``overridden`` adds those of drains."""
         entry = self._catalog.nodes.get(node)
-        return self._read(entry.sorted_checks() if entry else [], "checks")
+        checks_of = self._shown_checks() if overridden else NodeEntry.sorted_checks
+        return self._read(checks_of(entry) if entry else [], "checks")
+
+    def _shown_checks(self) -> Callable[[NodeEntry], list[Row]]:
+        """Return the function that lists the checks that readers see on a node."""
+        has_rules = self._catalog.overrides.rows
+        return NodeEntry.checks_and_drains if has_rules else NodeEntry.sorted_checks
 
     def service_checks(self, service: ServiceKey, meta: Meta) -> Read:
         """Return the checks of a service's instances."""
         group, name = self._catalog.groups.get(service), name_of(service)
         instances = group.ordered() if group else ()
+        checks_of = self._shown_checks()
         rows = [
             row
             for entry in dict.fromkeys(instance.node_entry for instance in instances)
             if _matches(entry.node, meta)
-            for row in entry.sorted_checks()
+            for row in checks_of(entry)
             if _is_check_of(entry, row.record, name)
         ]
         read = self._catalog.service_read(rows, service)
@@ -271,22 +279,25 @@ class CatalogReads:
         """Return the checks with the status ``state``; ``any`` selects all checks."""
         rows: list[Row] = []
         statuses = FAILED_STATUSES if state == "critical" else (state,)
+        checks_of = self._shown_checks()
         for entry in self._entries():
             if _matches(entry.node, meta):
-                for row in entry.sorted_checks():
+                for row in checks_of(entry):
                     if state == "any" or row.record.status in statuses:
                         rows.append(row)  # noqa: PERF401
         return self._read(rows, "checks", *(("nodes",) if meta else ()))
 
     def node_dump(self) -> Read:
         """Return all nodes with their services and checks."""
-        nodes = [_node_info(entry) for entry in self._entries()]
+        checks_of = self._shown_checks()
+        nodes = [_node_info(entry, checks_of(entry)) for entry in self._entries()]
         return self._read(nodes, "nodes", "services", "checks")
 
     def node_info(self, node: NodeKey) -> Read:
         """Return a node with its services and checks, in a list that can be empty."""
         entry = self._catalog.nodes.get(node)
-        nodes = [] if entry is None else [_node_info(entry)]
+        checks_of = self._shown_checks()
+        nodes = [] if entry is None else [_node_info(entry, checks_of(entry))]
         return self._read(nodes, "nodes", "services", "checks")
 
     def names_of_kind(self, kind: str) -> Read:
@@ -313,7 +324,7 @@ class CatalogReads:
         return sorted(self._catalog.nodes.values(), key=attrgetter("key"))
 
 
-def _node_info(entry: NodeEntry) -> NodeInfo:
+def _node_info(entry: NodeEntry, checks: list[Row]) -> NodeInfo:
     node = entry.node
     return NodeInfo(
         id=node.id,
@@ -322,7 +333,7 @@ def _node_info(entry: NodeEntry) -> NodeInfo:
         tagged_addresses=node.tagged_addresses,
         meta=node.meta,
         services=[instance.svc for instance in entry.sorted_instances()],
-        checks=[row.record for row in entry.sorted_checks()],
+        checks=[row.record for row in checks],
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from pyconsul.lib.shared_strings import shared
 from pyconsul.state.memdb.watch import InstanceKey
+from pyconsul.state.tables.overrides import Drain
 from pyconsul.types.catalog_keys import NodeKey, Scope, ServiceKey
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
@@ -26,6 +27,7 @@ from pyconsul.types.records import (
     NodeService,
     ServiceInstance,
 )
+from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
 
 TRANSPARENT = "*"
 """The placeholder upstream name under which transparent proxies are grouped."""
@@ -82,7 +84,7 @@ class NodeEntry:
         changed.
         """
         for instance in self.instances.values():
-            instance.catalog_row = instance.health_row = None
+            instance.invalidate_rows()
 
     def put_check(self, check_id: str, row: Row | None) -> None:
         """Add or replace a health check, or remove it if ``row`` is ``None``."""
@@ -148,6 +150,19 @@ class NodeEntry:
         """Return the rows of all checks on this node, sorted by ID."""
         return [self.checks[check_id] for check_id in sorted(self.checks)]
 
+    def drains(self) -> list[Row]:
+        """Return the rows of the checks that overrides add to this node's instances."""
+        instances = self.instances.values()
+        return [row for one in instances if one.drain and (row := one.shown_drain())]
+
+    def checks_and_drains(self) -> list[Row]:
+        """Return the rows of ``sorted_checks`` and ``drains``, sorted by ID."""
+        rows = self.sorted_checks()
+        if drains := self.drains():
+            rows += drains
+            rows.sort(key=lambda row: self.fold(row.record.check_id))
+        return rows
+
     def sorted_instances(self) -> list[Instance]:
         """Return all service instances on this node, sorted by ID."""
         return [self.instances[service_id] for service_id in sorted(self.instances)]
@@ -156,16 +171,70 @@ class NodeEntry:
 class Instance:
     """A service instance in the catalog, with its node and its cached query results."""
 
-    __slots__ = ("_passing", "catalog_row", "health_row", "key", "node_entry", "svc")
+    __slots__ = (
+        "_drain_row",
+        "_passing",
+        "catalog_row",
+        "drain",
+        "health_row",
+        "key",
+        "node_entry",
+        "registered",
+        "svc",
+    )
 
     def __init__(self, home: NodeEntry, service: NodeService) -> None:
         self.node_entry = home
+        self.registered = service
+        """The stored record, which writes, snapshots and anti-entropy use."""
         self.svc = service
+        """The record that readers see, with the tags and weights of overrides."""
+        self.drain: Drain | None = None
+        self._drain_row: Row | None = None
         self.key = (home.key, home.fold(service.id))
         """The instance's unique key, which is also its sort key in results."""
         self.catalog_row: Row | None = None
         self.health_row: Row | None = None
         self._passing: bool | None = None
+
+    def invalidate_rows(self) -> None:
+        """Discard the cached query results."""
+        self.catalog_row = self.health_row = self._drain_row = None
+
+    def shown_drain(self) -> Row | None:
+        """Return the row of the check that overrides add, if there is one.
+
+        It is not among the node's checks, where a write could replace it. The agent's
+        own maintenance check has the same ID and effect, and hides it.
+        """
+        if self.drain is None:
+            return None
+        home, service = self.node_entry, self.registered
+        check_id = DRAIN_CHECK_PREFIX + service.id
+        own = home.check(check_id)
+        if (
+            own
+            and own.status == "critical"
+            and home.fold(own.service_id) == self.key[1]
+        ):
+            return None
+        if self._drain_row is None:
+            check = HealthCheck(
+                node=home.node.node,
+                check_id=check_id,
+                name="Service Maintenance Mode",
+                status="critical",
+                notes=self.drain.notes,
+                output=self.drain.output,
+                service_id=service.id,
+                service_name=service.service,
+                service_tags=service.tags,
+                type="maintenance",
+                create_index=self.drain.modify_index,
+                modify_index=self.drain.modify_index,
+            )
+            self._drain_row = Row(check)
+        return self._drain_row
 
     def service_row(self) -> Row:
         """Return the ``ServiceInstance`` row, building and caching it if needed."""
@@ -181,6 +250,8 @@ class Instance:
         if row is None:
             home, service = self.node_entry, self.svc
             checks = home.checks_with(service.id)
+            if self.drain and (drain := self.shown_drain()):
+                checks.append(drain.record)
             record = CheckServiceNode(
                 node=home.row.record, service=service, checks=checks
             )
@@ -190,6 +261,8 @@ class Instance:
 
     def is_passing(self) -> bool:
         """Return whether all node and service checks of this instance are passing."""
+        if self.drain:
+            return False
         row = self.health_row or self.check_row()
         if self._passing is None:
             checks: list[HealthCheck] = row.record.checks
@@ -231,6 +304,10 @@ class InstanceGroup:
         """Remove an instance from the group."""
         self.members.pop(instance.key, None)
         self._ordered = self._tags = None
+
+    def invalidate_tags(self) -> None:
+        """Discard the cached tags, after an override has changed an instance's tags."""
+        self._tags = None
 
     def ordered(self) -> list[Instance]:
         """Return the instances, sorted by node name and service ID."""

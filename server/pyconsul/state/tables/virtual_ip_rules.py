@@ -122,7 +122,7 @@ class VirtualIPRules:
             if service_key(name) not in catalog.connect:
                 self._free(index, catalog, service_key(name))
         for instance in instances:
-            service = instance.svc
+            service = instance.registered
             tags = service.tagged_addresses or {}
             kept = {
                 tag: address

@@ -21,7 +21,7 @@ One failure and its recovery are only two changes.
 
 KINDS = {
     "health": ("check",),
-    "deployments": ("service", "node"),
+    "deployments": ("service", "node", "override"),
     "kv": ("key", "lock"),
     "elections": ("leader",),
 }
@@ -35,8 +35,8 @@ DOWN, FLAPPING, DEGRADED, WARNING, MAINTENANCE, UNKNOWN, PASSING, ABSENT = LEVEL
 class Change(Record, frozen=True, kw_only=True):
     """One entry in a server's history of cluster changes.
 
-    - ``kind`` says what changed: ``check``, ``service``, ``node``, ``key``, ``lock`` or
-      ``leader``.
+    - ``kind`` says what changed: ``check``, ``service``, ``node``, ``override``,
+      ``key``, ``lock`` or ``leader``.
     - ``state`` is a check's new status, or says what happened: ``registered``,
       ``updated``, ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or
       ``elected``.
@@ -99,7 +99,14 @@ class Gap(Record, frozen=True, kw_only=True):
     last_index: int = 0
 
 
-class TimelineRequest(QueryOptions, frozen=True, kw_only=True):
+class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``Internal.Changes``."""
+
+    shows_overrides: bool = False
+    """Whether the caller supports that kind; older agents show it as an election."""
+
+
+class TimelineRequest(ChangesRequest, frozen=True, kw_only=True):
     """Request for the changes from ``since`` to just before ``until``, unless it is 0.
 
     ``limit`` is the most changes to list. With ``slots``, the period is divided into

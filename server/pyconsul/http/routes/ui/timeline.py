@@ -12,11 +12,12 @@ from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import time_text
-from pyconsul.types.messages import DCSpecificRequest, Reply
+from pyconsul.types.messages import Reply
 from pyconsul.types.timeline.records import (
     FLAP_CHANGES_MIN,
     Change,
     Changes,
+    ChangesRequest,
     Timeline,
     TimelineRequest,
 )
@@ -54,7 +55,7 @@ def add_routes(routes: Routes) -> None:
 
 def changes(request: Request) -> HandlerResult:
     """Return the queried server's history of recent catalog, health and KV changes."""
-    args = DCSpecificRequest(**read_options(request))
+    args = ChangesRequest(shows_overrides=True, **read_options(request))
     return read(request, "Internal.Changes", args, _changes)
 
 
@@ -71,6 +72,7 @@ def timeline(request: Request) -> HandlerResult:
         **read_options(request),
         since=since,
         ago=ago,
+        shows_overrides=True,
         wants_now=True,
         until=int(cursor),
         service=request.query.get("service"),

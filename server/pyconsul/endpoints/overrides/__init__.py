@@ -1,0 +1,1 @@
+"""Endpoints for overrides, which drain instances or change their tags or weights."""

@@ -1,0 +1,168 @@
+"""The ``Override`` endpoints, which list, set and delete rules."""
+
+from __future__ import annotations
+
+from asyncio import Future
+from typing import cast
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.overrides.report import describe_change, matching
+from pyconsul.endpoints.overrides.validation import (
+    GROUP_RULES_MAX,
+    RULES_MAX,
+    check_rule,
+)
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.timeslice import SlicedWork, mapped, run_sliced, value_or_lazy
+from pyconsul.state import commands
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.catalog import Catalog
+from pyconsul.state.tables.catalog_rows import Instance
+from pyconsul.state.tables.overrides import TABLE, RuleChange
+from pyconsul.types.catalog_keys import LOCAL
+from pyconsul.types.errors import (
+    INVALID_OVERRIDE,
+    BadRequestError,
+    CommandError,
+    PermissionDeniedError,
+)
+from pyconsul.types.messages import Reply
+from pyconsul.types.overrides.records import (
+    ListedOverride,
+    Override,
+    OverrideCommand,
+    OverrideQuery,
+    OverrideRequest,
+    OverrideResult,
+    selected_as,
+)
+
+
+def list_rules(server: Context, args: OverrideQuery, authz: Authorizer) -> Read:
+    """``Override.List``: return the readable rules with their numbers of matches."""
+    catalog = server.state.catalog(LOCAL)
+    table = catalog.overrides
+    if not table.rows:
+        return catalog.table_read([], TABLE)
+    named = table.find(args.name)
+    rules = [
+        rule
+        for rule in ([named] if named else [] if args.name else table.all())
+        if _overlaps(rule.service, args.service)
+        and _overlaps(rule.node, args.node)
+        and _overlaps(rule.service_id, args.service_id)
+        and (authz.allows_all or _can_read(authz, rule))
+    ]
+    listed = value_or_lazy(_listed(catalog, rules, args, authz))
+    return catalog.table_read(listed, TABLE, "services", "nodes")
+
+
+def _overlaps(first: str, second: str) -> bool:
+    return not (first and second) or first.lower() == second.lower()
+
+
+def _can_read(authz: Authorizer, rule: Override) -> bool:
+    return (not rule.service or authz.service_read(rule.service)) and (
+        not rule.node or authz.node_read(rule.node)
+    )
+
+
+def _listed(
+    catalog: Catalog, rules: list[Override], args: OverrideQuery, authz: Authorizer
+) -> SlicedWork[list[ListedOverride]]:
+    """Keep the rules that name all that a query asks for, or match such an instance."""
+
+    def is_wanted(instance: Instance) -> bool:
+        node, service = instance.node_entry.node.node, instance.registered
+        return (
+            _overlaps(node, args.node)
+            and _overlaps(service.service, args.service)
+            and _overlaps(service.id, args.service_id)
+            and authz.node_read(node)
+            and authz.service_read(service.service)
+        )
+
+    listed: list[ListedOverride] = []
+    wanted = args.service, args.node, args.service_id
+    for rule in rules:
+        instances = yield from matching(catalog, rule)
+        pairs = zip((rule.service, rule.node, rule.service_id), wanted, strict=True)
+        if all(has or not asks for has, asks in pairs) or any(
+            map(is_wanted, instances)
+        ):
+            listed.append(ListedOverride(rule=rule, matches=len(instances)))
+        yield
+    return listed
+
+
+def apply(
+    server: Context, args: OverrideRequest, authz: Authorizer
+) -> Reply | Future[Reply]:
+    """``Override.Apply``: set or delete a rule, and report what that changes."""
+    check_rule(args.rule, name_only=args.delete)
+    catalog, writes = server.state.catalog(LOCAL), RecordWrites(authz, server.pending)
+    command = _command(args, server.clock.now_ns())
+    if not (
+        writes.override(args.rule.name)
+        if args.delete
+        else writes.set_override(args.rule, _spellings(catalog, args.rule))
+    ):
+        raise PermissionDeniedError
+
+    def at_limit(error: BaseException) -> BaseException:
+        if not str(error).startswith(INVALID_OVERRIDE):
+            return error
+        is_full = len(catalog.overrides.rows) >= RULES_MAX
+        (RULES_MAX if is_full else GROUP_RULES_MAX).reached()
+        return BadRequestError(str(error))
+
+    try:
+        planned = catalog.overrides.plan(0, command)
+    except CommandError as error:
+        raise at_limit(error) from None
+
+    def report(change: object) -> Reply | Future[Reply]:
+        if change is None:
+            return Reply(OverrideResult())
+        current = server.state.catalog(LOCAL)
+        work = describe_change(current, cast(RuleChange, change), authz)
+        return run_sliced(mapped(work, Reply))
+
+    # No permission covers a missing rule, so its deletion must not reach the log.
+    if args.dry_run or planned == (None, None):
+        return then_shielded(server.log.verify_leader(), lambda _: report(planned))
+    proposal = server.log.propose(commands.encode_override(command))
+    server.pending.track(proposal, writes.claims)
+    return then(then_shielded(proposal, lambda change: change), report, at_limit)
+
+
+def _command(args: OverrideRequest, now: int) -> OverrideCommand:
+    rule = args.rule
+    if args.delete:
+        rule = Override(name=rule.name, modify_index=rule.modify_index)
+    return OverrideCommand(
+        rule=replace(
+            rule,
+            add_tags=rule.add_tags or None,
+            remove_tags=rule.remove_tags or None,
+            modify_time=now,
+        ),
+        delete=args.delete,
+        cas=args.cas,
+        group_max=int(GROUP_RULES_MAX),
+        total_max=int(RULES_MAX),
+    )
+
+
+def _spellings(catalog: Catalog, rule: Override) -> set[str]:
+    """Return the registered spellings of a rule's service, because ACLs heed case."""
+    instances = catalog.override_candidates(Override(service=rule.service)).values()
+    names = {selected_as(instance.registered)[0] for instance in instances}
+    return {name for name in names if name.lower() == rule.service.lower()}
+
+
+HANDLERS = {"Override.Apply": apply, "Override.List": list_rules}

@@ -1,0 +1,205 @@
+"""The stored overrides, and the derivation of what readers see of an instance.
+
+Rules never change a registered record, so deleting one needs no repair. What an
+instance shows is a function of its registration and of the current rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pyconsul.types.catalog_keys import NodeKey
+from pyconsul.types.errors import INVALID_OVERRIDE, CommandError
+from pyconsul.types.overrides.records import Override, OverrideCommand, selected_as
+from pyconsul.types.records import NodeService, Weights
+from pyconsul_client.override_names import drain_output
+
+TABLE = "overrides"
+HEADER_FIELD = "Overrides"
+"""The field of a snapshot's header that has the rules. Consul ignores it."""
+_NOTES_CHARS_MAX = 2048
+_DEFAULT_WEIGHTS = Weights()
+
+_GroupKey = tuple[str, str]
+"""A rule's lowercase service and node; one of them can be empty."""
+
+
+class Drain(NamedTuple):
+    """The content of the maintenance check that rules add to an instance."""
+
+    notes: str
+    output: str
+    modify_index: int
+
+
+class RuleChange(NamedTuple):
+    """A rule before and after a command; ``None`` means that it does not exist."""
+
+    old: Override | None
+    new: Override | None
+
+
+class _Effect(NamedTuple):
+    drain: Drain | None
+    tags: list[str] | None
+    """The tags to show, or ``None`` for the registered ones."""
+    weight: int
+
+
+class OverrideTable:
+    """The rules by lowercase name, and grouped by the service and node they select."""
+
+    __slots__ = ("groups", "rows")
+
+    def __init__(self) -> None:
+        self.rows: dict[str, Override] = {}
+        self.groups: dict[_GroupKey, tuple[Override, ...]] = {}
+
+    def find(self, name: str) -> Override | None:
+        """Return the rule with this name, ignoring case."""
+        return self.rows.get(name.lower())
+
+    def all(self) -> list[Override]:
+        """Return the rules, sorted by name."""
+        return [self.rows[name] for name in sorted(self.rows)]
+
+    def group_of(self, rule: Override) -> tuple[Override, ...]:
+        """Return the stored rules with the same service and node as ``rule``."""
+        return self.groups.get(_group_key(rule), ())
+
+    def plan(self, index: int, command: OverrideCommand) -> RuleChange | None:
+        """Return what a command changes, or ``None`` if its check-and-set fails.
+
+        Raises ``CommandError`` if there would be too many rules.
+        """
+        rule, old = command.rule, self.find(command.rule.name)
+        if command.delete and old is None:
+            return RuleChange(None, None)
+        if command.cas and rule.modify_index != (old.modify_index if old else 0):
+            return None
+        if command.delete:
+            return RuleChange(old, None)
+        if old is not None and _content(old) == _content(rule):
+            return RuleChange(old, old)
+        group = self.group_of(rule)
+        if old is None and len(self.rows) >= command.total_max:
+            raise _too_many(f"the datacenter already has {len(self.rows)} rules")
+        if old not in group and len(group) >= command.group_max:
+            raise _too_many(f"{len(group)} rules already have this Service and Node")
+        created = old.create_index if old else index
+        return RuleChange(old, replace(rule, create_index=created, modify_index=index))
+
+    def put(self, name: str, rule: Override | None) -> None:
+        """Store a rule, or delete it if ``rule`` is ``None``."""
+        if (old := self.rows.pop(name.lower(), None)) is not None:
+            group = self.groups.pop(_group_key(old))
+            if others := tuple(other for other in group if other is not old):
+                self.groups[_group_key(old)] = others
+        if rule is not None:
+            self.rows[name.lower()] = rule
+            self.groups[_group_key(rule)] = (*self.group_of(rule), rule)
+
+    def with_rule(self, name: str, rule: Override | None) -> OverrideTable:
+        """Return a copy in which one rule is replaced."""
+        table = OverrideTable()
+        table.rows, table.groups = self.rows.copy(), self.groups.copy()
+        table.put(name, rule)
+        return table
+
+
+def _group_key(rule: Override) -> _GroupKey:
+    return rule.service.lower(), rule.node.lower()
+
+
+def _content(rule: Override) -> Override:
+    return replace(rule, modify_time=0, create_index=0, modify_index=0)
+
+
+def _too_many(problem: str) -> CommandError:
+    return CommandError(f"{INVALID_OVERRIDE}{problem}; delete one first")
+
+
+def selects(rule: Override, node: NodeKey, service: NodeService) -> bool:
+    """Return whether all selectors of a rule match a registered instance."""
+    name, service_id = selected_as(service)
+    return (
+        rule.service.lower() in ("", name.lower())
+        and rule.node.lower() in ("", node)
+        # A sidecar without a destination ID can lead to any instance of its node.
+        and (not service_id or rule.service_id.lower() in ("", service_id.lower()))
+        and (not rule.tag or rule.tag.lower() in map(str.lower, service.tags or ()))
+    )
+
+
+class Deriver:
+    """Applies a table's rules to instances. It is valid until the table changes.
+
+    Most instances of a service have the same tags, so they share one evaluation.
+    """
+
+    __slots__ = ("_effects", "_groups")
+
+    def __init__(self, table: OverrideTable) -> None:
+        self._groups = table.groups
+        self._effects: dict[tuple[str, ...], _Effect] = {}
+
+    def shown(
+        self, node: NodeKey, service: NodeService
+    ) -> tuple[NodeService, Drain | None]:
+        """Return the record that readers see of a registration, and its drain."""
+        groups, name = self._groups, selected_as(service)[0].lower()
+        of_node = groups.get(("", node), ()) + groups.get((name, node), ())
+        key = (name, *(service.tags or ()))
+        if of_node or (effect := self._effects.get(key)) is None:
+            rules = groups.get((name, ""), ()) + of_node
+            if not rules:
+                return service, None
+            matching = {r.name.lower(): r for r in rules if selects(r, node, service)}
+            effect = _effect(
+                [matching[n] for n in sorted(matching)], service.tags or []
+            )
+            if not of_node:
+                self._effects[key] = effect
+        drain, tags, weight = effect
+        if tags is not None:
+            service = replace(service, tags=tags)
+        if weight:
+            warning = min((service.weights or _DEFAULT_WEIGHTS).warning, weight)
+            service = replace(service, weights=Weights(passing=weight, warning=warning))
+        return service, drain
+
+
+def _effect(rules: Sequence[Override], registered: list[str]) -> _Effect:
+    removed = {tag.lower() for rule in rules for tag in rule.remove_tags or ()}
+    tags = [tag for tag in registered if tag.lower() not in removed]
+    present = {tag.lower() for tag in tags}
+    for rule in rules:
+        for tag in rule.add_tags or ():
+            if tag.lower() not in present:
+                present.add(tag.lower())
+                tags.append(tag)
+    weighted = [rule for rule in rules if rule.weight]
+    return _Effect(
+        _drain([rule for rule in rules if rule.drain]),
+        None if tags == registered else tags,
+        min(weighted, key=_precedence).weight if weighted else 0,
+    )
+
+
+def _precedence(rule: Override) -> tuple[int, int]:
+    selectors = rule.service, rule.node, rule.service_id, rule.tag
+    return selectors.count(""), rule.weight
+
+
+def _drain(rules: Sequence[Override]) -> Drain | None:
+    if not rules:
+        return None
+    reasons = dict.fromkeys(rule.reason for rule in rules if rule.reason)
+    return Drain(
+        "; ".join(reasons)[:_NOTES_CHARS_MAX],
+        drain_output(rule.name for rule in rules),
+        max(rule.modify_index for rule in rules),
+    )

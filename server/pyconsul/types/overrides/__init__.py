@@ -1,0 +1,1 @@
+"""The records of overrides, and their descriptions for people."""

@@ -1,0 +1,159 @@
+"""The HTTP API of overrides, on an in-memory server."""
+
+import asyncio
+
+import pytest
+from catalog_api import old_server, proxy, with_api
+
+from pyconsul.types.errors import BadRequestError
+
+WEB = {"Service": "web"}
+DRAIN = WEB | {"Drain": True}
+
+
+async def add_web(api):
+    for node, colour in ("n1", "blue"), ("n2", "green"):
+        weights = {"Passing": 10, "Warning": 4}
+        service = WEB | {"ID": "web1", "Tags": [colour], "Weights": weights}
+        await api.register(node, Service=service)
+
+
+async def healthy(api, path="service/web?passing"):
+    return [entry["Node"]["Node"] for entry in await api.get(f"health/{path}")]
+
+
+@pytest.mark.parametrize(
+    ("path", "rule", "error"),
+    [
+        ("", DRAIN, "Missing override name"),
+        ("a,b", DRAIN, "the name must start"),
+        ("a" * 129, DRAIN, "at most 128"),
+        ("r", DRAIN | {"Name": "other"}, "Name must match"),
+        ("r?cas=", DRAIN, "Invalid cas"),
+        ("r?dry-run=maybe", DRAIN, "dry-run"),
+        ("r", DRAIN | {"Tags": ["blue"]}, 'unknown field "Tags"'),
+        ("r", {"Tag": "blue", "Drain": True}, "select instances with"),
+        ("r", DRAIN | {"ServiceID": "web1"}, "needs both Service and Node"),
+        ("r", WEB, "at least one of"),
+        ("r", {"Node": "n1", "Weight": 2}, "can only drain"),
+        ("r", WEB | {"Weight": 65536}, "between 1 and 65535"),
+        ("r", WEB | {"Weight": -1}, "between 1 and 65535"),
+        ("r", WEB | {"AddTags": [""]}, "empty tag"),
+        ("r", WEB | {"AddTags": ["t"] * 17}, "at most 16 tags"),
+        ("r", DRAIN | {"Reason": "x" * 2048}, "at most 2048 bytes"),
+    ],
+)
+def test_an_invalid_rule_is_rejected(path, rule, error):
+    @with_api
+    async def _(api):
+        status, text = await api.request(f"PUT override/{path}", rule)
+        assert (status, error in text) == (400, True), text
+        assert await api.get("overrides") == []
+
+
+def test_a_drain_covers_the_sidecar_and_survives_catalog_writes():
+    @with_api
+    async def _(api):
+        await add_web(api)
+        await api.register(Service=proxy(DestinationServiceID="web1"))
+        rule = DRAIN | {"Node": "N1", "ServiceID": "WEB1", "Reason": "disk"}
+        result = await api.ok("PUT override/r", rule)
+        assert (result["Changed"], result["Override"]["Matches"]) == (2, 1)
+        _, check = await api.get("health/node/n1")
+        assert (check["Output"], check["Notes"]) == ("Drained by override: r", "disk")
+        same_id = {"Node": "n1", "CheckID": "_service_maintenance:web1"}
+        await api.ok("PUT catalog/deregister", same_id)
+        await api.register(Check=same_id | {"ServiceID": "web1", "Status": "passing"})
+        assert await healthy(api) == ["n2"]
+        assert await healthy(api, "connect/web?passing") == []
+
+        await api.ok("DELETE override/R")
+        assert await healthy(api) == ["n1", "n2"]
+        assert (await api.request("GET override/r"))[0] == 404
+
+
+def test_a_rule_for_the_name_of_a_sidecar_cannot_change_its_destination():
+    @with_api
+    async def _(api):
+        await api.register(Service=proxy())
+        await api.ok("PUT override/r", DRAIN | {"Service": "web-proxy"})
+        assert await healthy(api, "connect/web?passing") == ["n1"]
+
+
+def test_the_most_specific_weight_wins_and_caps_the_warning_weight():
+    @with_api
+    async def _(api):
+        await add_web(api)
+        await api.ok("PUT override/all", WEB | {"Weight": 2})
+        await api.ok("PUT override/green", WEB | {"Tag": "green", "Weight": 50})
+        await api.ok("PUT override/n2", WEB | {"Node": "n2", "Weight": 30})
+        found = await api.get("catalog/service/web")
+        assert [[*one["ServiceWeights"].values()] for one in found] == [[2, 2], [30, 4]]
+
+
+def test_a_dry_run_reports_the_same_changes_and_writes_nothing():
+    @with_api
+    async def _(api):
+        await add_web(api)
+        live = WEB | {"AddTags": ["live"]}
+        await api.ok("PUT override/live", live | {"Tag": "blue"})
+        index = api.log.index
+        planned = await api.ok("PUT override/live?dry-run", live | {"Tag": "green"})
+        typo = await api.ok("PUT override/live?dry-run", live | {"Tag": "gren"})
+        drain = await api.ok("PUT override/all?dry-run", DRAIN)
+        assert (await api.ok("DELETE override/missing"))["Override"] is None
+        assert api.log.index == index
+        assert typo["Unavailable"] == [WEB | {"Tag": "live"}]
+        assert drain["Unavailable"] == [WEB | {"Tag": ""}]
+
+        done = await api.ok("PUT override/live", live | {"Tag": "green"})
+        assert (done["Changes"], done["Unavailable"]) == (planned["Changes"], [])
+        tags = [change["After"]["Tags"] for change in done["Changes"]]
+        assert tags == [["blue"], ["green", "live"]]
+
+
+def test_check_and_set_and_an_unchanged_rule():
+    @with_api
+    async def _(api):
+        rule = (await api.ok("PUT override/r?cas=0", DRAIN))["Override"]
+        index = rule["ModifyIndex"]
+        assert not (await api.ok("PUT override/r?cas=0", DRAIN))["Applied"]
+        assert not (await api.ok(f"DELETE override/r?cas={index + 1}"))["Applied"]
+        assert (await api.ok(f"PUT override/r?cas={index}", rule))["Applied"]
+        assert await api.get("override/r") == rule
+        assert (await api.ok(f"DELETE override/r?cas={index}"))["Override"] == rule
+
+
+def test_concurrent_writes_cannot_exceed_the_limit():
+    @with_api
+    async def _(api):
+        writes = (api.request(f"PUT override/r{n}", DRAIN) for n in range(40))
+        outcomes = await asyncio.gather(*writes, return_exceptions=True)
+        assert {*map(type, outcomes[32:])} == {BadRequestError}
+        assert len(await api.get("overrides")) == 32
+        assert (await api.request("PUT override/r33", DRAIN))[0] == 400
+        await api.ok("PUT override/r0", WEB | {"Weight": 2})
+        await api.ok("PUT override/other", DRAIN | {"Node": "n1"})
+
+
+def test_a_list_selects_by_name_or_by_matching_instance():
+    @with_api
+    async def _(api):
+        await add_web(api)
+        await api.ok("PUT override/a", DRAIN | {"Tag": "green"})
+        await api.ok("PUT override/b", {"Node": "n1", "Drain": True})
+        await api.ok("PUT override/c", DRAIN | {"Service": "db"})
+        cases = {"service=WEB": "ab", "service=db": "c", "node=n1": "b", "node=n2": "a"}
+        for query, names in cases.items():
+            assert [r["Name"] for r in await api.get(f"overrides?{query}")] == [*names]
+
+
+def test_an_older_server_blocks_new_rules_but_not_their_deletion():
+    @with_api
+    async def _(api):
+        await api.ok("PUT override/r", DRAIN)
+        api.server.older_servers.on_members(old_server())
+        status, text = await api.request("PUT override/other?dry-run", DRAIN)
+        assert (status, 'server "old" runs Consul' in text) == (400, True)
+        await api.ok("DELETE override/r")
+        assert await api.get("overrides") == []
