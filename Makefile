@@ -241,6 +241,7 @@ soak: $(VENV)/.fuzz
 	$(CONFORMANCE) --agent follower --area=acl --area=acl-enforce
 	$(CONFORMANCE) --agent client --area=acl --area=acl-enforce
 	$(SCRIPT) tests/simulation/autopilot_sim.py
+	$(SCRIPT) tests/simulation/mixed_histories.py
 	$(SCRIPT) tests/simulation/soak.py $(ARGS)
 	$(SCRIPT) tests/bench/churn.py
 	$(SCRIPT) tests/bench/freshness.py --against none

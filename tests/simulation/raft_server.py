@@ -168,7 +168,8 @@ class Server:
         # Only what is on disk already may be cut there.
         installing = any(ready.snapshot for _, ready in self.syncing)
         index = min(core.log.applied, self.disk.last)
-        if installing or index - core.log.snapshot_index < self.snapshot_threshold:
+        is_due = index - core.log.snapshot_index >= self.snapshot_threshold
+        if installing or not (is_due or core.needs_snapshot()):
             return
         if index != core.log.applied:
             return

@@ -11,10 +11,13 @@ index, leadership transfer, non-voters and single-server membership changes.
 
 from __future__ import annotations
 
+import contextlib
+
 from pyconsul.raft import elections, follower
 from pyconsul.raft.codec import encode_configuration
 from pyconsul.raft.messages import (
     CONFIGURATION,
+    NOOP,
     AppendRequest,
     AppendResponse,
     Configuration,
@@ -34,6 +37,9 @@ from pyconsul.raft.messages import (
     VoteResponse,
 )
 from pyconsul.raft.node import Node, Role
+
+PADDING_MAX = 1 << 16
+"""The most no-ops that a leader appends to reach the end of a follower's log."""
 
 _NOTHING = Ready()
 _LEADER_REQUESTS = (AppendRequest, HeartbeatRequest, SnapshotRequest)
@@ -111,6 +117,32 @@ class Raft(Node):
         ``message`` is a snapshot request from the leader.
         """
         return self.install is message
+
+    def needs_snapshot(self) -> bool:
+        """Return whether a follower waits for a snapshot that can now be taken."""
+        lead, log = self.leadership, self.log
+        return lead is not None and any(
+            log.snapshot_index < index <= log.applied
+            for index in lead.awaited_snapshots().values()
+        )
+
+    def blocked_followers(self) -> dict[str, int]:
+        """Return the followers whose snapshot must reach an index that cannot commit.
+
+        Either the quorum needs such a follower, or its log is too long for padding.
+        """
+        if (lead := self.leadership) is None:
+            return {}
+        log, since = self.log, self.now - self.settings.lease_timeout
+        return {
+            peer: index
+            for peer, index in lead.awaited_snapshots().items()
+            if lead.followers[peer].snapshot_sent_at < since
+            and (
+                log.committed < index <= log.stable
+                or index > log.last_index + PADDING_MAX
+            )
+        }
 
     def applied_meta(self) -> SnapshotMeta | None:
         """Return the metadata for a snapshot of the FSM's current state.
@@ -488,7 +520,7 @@ class Raft(Node):
         The peer is probed again after its next heartbeat response.
         """
         if self.leadership and (progress := self.leadership.followers.get(peer)):
-            progress.begin_probe()
+            self.leadership.probe_again(progress)
             progress.probe_sent = True
 
     # --- leader ---------------------------------------------------------------------
@@ -506,6 +538,16 @@ class Raft(Node):
             if probe is not None:
                 self.messages.append(probe)
             self.reads.extend(lead.confirmed_reads())
+            if index := lead.awaited_snapshots().get(message.sender):
+                self._pad_log(index)
+
+    def _pad_log(self, index: int) -> None:
+        """Append no-ops, so that a snapshot can reach ``index`` without any writes."""
+        missing = index - self.log.last_index
+        if 0 < missing <= PADDING_MAX:
+            with contextlib.suppress(NotLeaderError):
+                count = min(missing, self.settings.max_append_entries)
+                self.propose_many([b""] * count, NOOP)
 
     def _maybe_commit(self) -> None:
         lead = self.leadership

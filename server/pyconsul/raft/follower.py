@@ -41,6 +41,7 @@ def _respond(
             index=index,
             hint_index=hint,
             commit=commit,
+            epoch=message.epoch if isinstance(message, AppendRequest) else 0,
         )
     )
 

@@ -103,13 +103,14 @@ class AppendRequest(Message, frozen=True, kw_only=True):
     """Raft's AppendEntries request.
 
     It carries the entries that follow the entry at ``prev_index`` and ``prev_term``,
-    and the leader's commit index.
+    and the leader's commit index. A rejection repeats its ``epoch``.
     """
 
     prev_index: int
     prev_term: int
     entries: list[Entry] = msgspec.field(default_factory=list[Entry])
     commit: int = 0
+    epoch: int = 0
 
 
 class AppendResponse(Message, frozen=True, kw_only=True):
@@ -124,6 +125,7 @@ class AppendResponse(Message, frozen=True, kw_only=True):
     index: int
     hint_index: int = 0
     commit: int = 0
+    epoch: int = 0
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True):

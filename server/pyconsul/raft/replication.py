@@ -197,7 +197,7 @@ class Leadership:
                 continue
             del self._departing[peer]
             if progress.flow is ReplicationMode.REPLICATE:
-                message = self._append(peer, progress, now, None)
+                message = self._append(peer, progress, now)
                 if message is not None:
                     out.append(message)
         return out
@@ -225,33 +225,55 @@ class Leadership:
                 probing = progress.flow is ReplicationMode.PROBE
                 if not behind and not stale_commit and not probing:
                     break
-                message = self._append(peer, progress, now, snapshot)
-                if message is None:
-                    break
-                out.append(message)
+                if message := self._append(peer, progress, now):
+                    out.append(message)
+            if (
+                progress.flow is ReplicationMode.AWAIT_SNAPSHOT
+                and snapshot is not None
+                and snapshot.index >= progress.snapshot_index
+            ):
+                progress.begin_snapshot(snapshot.index, now)
+                out.append(
+                    SnapshotRequest(
+                        sender=self.id, target=peer, term=self.term, meta=snapshot
+                    )
+                )
         return out
 
-    def _append(
-        self,
-        peer: str,
-        progress: Progress,
-        now: float,
-        snapshot: SnapshotMeta | None,
-    ) -> Message | None:
+    def awaited_snapshots(self) -> dict[str, int]:
+        """Return the index that a new snapshot must reach for each waiting follower."""
+        return {
+            peer: progress.snapshot_index
+            for peer, progress in self.followers.items()
+            if progress.flow is ReplicationMode.AWAIT_SNAPSHOT
+        }
+
+    def probe_again(self, progress: Progress) -> None:
+        """Find out whether a follower needs a snapshot, and how far it must reach."""
+        progress.begin_probe(max(self.log.snapshot_index, progress.match, 1))
+
+    def _append(self, peer: str, progress: Progress, now: float) -> Message | None:
+        """Return the next append, or prepare a snapshot if no append is possible."""
         log = self.log
         prev = progress.next - 1
         prev_term = log.term(prev)
-        if prev_term is None or progress.next < log.first_index:
-            if snapshot is None:
-                return None
-            progress.begin_snapshot(snapshot.index, now)
-            return SnapshotRequest(
-                sender=self.id, target=peer, term=self.term, meta=snapshot
-            )
+        if (
+            prev_term is None
+            or progress.next < log.first_index
+            or prev < progress.match
+        ):
+            if progress.is_end_current:
+                progress.await_snapshot(now)
+            else:
+                self.probe_again(progress)
+                progress.probe_sent = progress.next - 1 == progress.lowest_rejected
+            return None
+        # Stepping back can take thousands of probes, so they must be small.
+        is_stepping_back = prev < progress.reported_end
         entries = log.entries(
             progress.next,
             log.last_index,
-            self.settings.max_append_entries,
+            1 if is_stepping_back else self.settings.max_append_entries,
             self.settings.max_append_bytes,
         )
         progress.sent(prev + len(entries), len(entries))
@@ -264,6 +286,7 @@ class Leadership:
             prev_term=prev_term,
             entries=entries,
             commit=log.committed,
+            epoch=progress.epoch,
         )
 
     def on_append_response(self, message: AppendResponse) -> bool:
@@ -274,7 +297,8 @@ class Leadership:
         if message.success:
             progress.known_commit = max(progress.known_commit, message.commit)
             return progress.accepted(min(message.index, self.log.last_index))
-        progress.rejected(message.index, message.hint_index)
+        if message.epoch == progress.epoch:
+            progress.rejected(message.index, message.hint_index, self.log.last_index)
         return False
 
     def on_heartbeat_response(
@@ -291,7 +315,12 @@ class Leadership:
         progress.round = max(progress.round, min(message.round, self.round))
         if progress.flow is ReplicationMode.SNAPSHOT:
             if now - progress.snapshot_sent_at >= self.settings.snapshot_retry:
-                progress.begin_probe()
+                self.probe_again(progress)
+            return None
+        if progress.flow is ReplicationMode.AWAIT_SNAPSHOT:
+            # The follower might have restarted with another log.
+            if now - progress.snapshot_sent_at >= self.settings.election_timeout:
+                self.probe_again(progress)
             return None
         progress.probe_sent = False
         if progress.flow is ReplicationMode.PROBE:
@@ -313,4 +342,5 @@ class Leadership:
             prev_index=prev,
             prev_term=prev_term,
             commit=self.log.committed,
+            epoch=progress.epoch,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from enum import Enum
 
@@ -15,23 +16,30 @@ class ReplicationMode(Enum):
     """The follower's log position is known: pipeline the appends."""
     SNAPSHOT = "snapshot"
     """The follower needs compacted entries: wait until it installs a snapshot."""
+    AWAIT_SNAPSHOT = "await-snapshot"
+    """The follower needs a newer snapshot than the leader has: wait for one."""
 
 
 class Progress:
     """The leader's replication state for one follower.
 
     ``match`` is the highest index known to be stored on the follower. ``next`` is the
-    first index of the next append, and is always greater than ``match``.
+    first index of the next append. It is at most ``match`` only if the follower has
+    rejected every position, so that it needs a snapshot.
     """
 
     __slots__ = (
+        "epoch",
         "flow",
         "inflight",
+        "is_end_current",
         "known_commit",
+        "lowest_rejected",
         "match",
         "max_inflight",
         "next",
         "probe_sent",
+        "reported_end",
         "round",
         "sent_commit",
         "snapshot_index",
@@ -50,6 +58,13 @@ class Progress:
         self.known_commit = 0
         self.snapshot_index = 0
         self.snapshot_sent_at = 0.0
+        self.epoch = 1
+        """Counts the changes of position, which outdate the rejections in flight."""
+        self.lowest_rejected = sys.maxsize
+        self.reported_end = -1
+        """The end of the follower's log, according to its latest rejection."""
+        self.is_end_current = False
+        """Whether the follower cannot have stored anything since that rejection."""
 
     def paused(self) -> bool:
         """Return whether the leader must await a response to send more entries."""
@@ -63,6 +78,7 @@ class Progress:
         """Record a sent append of ``count`` entries that ends at index ``last``."""
         if self.flow is ReplicationMode.PROBE:
             self.probe_sent = True
+            self.is_end_current = False
         elif count:
             self.inflight.append(last)
             self.next = last + 1
@@ -78,45 +94,54 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         while self.inflight and self.inflight[0] <= index:
             self.inflight.popleft()
-        if self.flow is ReplicationMode.PROBE or (
-            self.flow is ReplicationMode.SNAPSHOT and self.match >= self.snapshot_index
+        if self.flow is not ReplicationMode.REPLICATE and (
+            self.flow is not ReplicationMode.SNAPSHOT
+            or self.match >= self.snapshot_index
         ):
+            self.lowest_rejected, self.reported_end = sys.maxsize, -1
             self._enter(ReplicationMode.REPLICATE)
             self.next = self.match + 1
         return moved
 
-    def rejected(self, prev_index: int, retry_after: int) -> bool:
-        """Record that the follower rejected the entries that follow ``prev_index``.
+    def rejected(self, prev_index: int, end: int, leader_end: int) -> None:
+        """Choose the next position after a rejection of the one at ``prev_index``.
 
-        ``retry_after`` is the last index at which the two logs might match, so the
-        leader resends the entries after it. Return ``False``, and change nothing, if
-        the rejection is outdated. The follower's ``match`` index can decrease, because
-        a follower that lost its disk no longer has the entries it acknowledged.
+        ``end`` is the follower's last index, or the last one that might match. The
+        leader tries that position once, and otherwise steps back. ``match`` can
+        decrease, because a follower that lost its disk no longer has its entries.
         """
-        if self.flow is ReplicationMode.SNAPSHOT:
-            return False
-        if self.flow is ReplicationMode.REPLICATE:
-            if prev_index <= self.match and retry_after >= self.match:
-                return False
-            self._enter(ReplicationMode.PROBE)
-        elif self.next - 1 != prev_index:
-            return False
-        self.match = min(self.match, retry_after)
-        self.next = max(min(prev_index, retry_after + 1), self.match + 1)
-        self.probe_sent = False
-        return True
+        is_probe = self.flow is ReplicationMode.PROBE
+        self._enter(ReplicationMode.PROBE)
+        # Later appends in the pipeline might succeed, unless they start past the end.
+        self.is_end_current = is_probe or end < prev_index
+        self.match = min(self.match, end)
+        self.lowest_rejected = min(self.lowest_rejected, prev_index)
+        # Consul rejects compacted positions, so a later one can still match.
+        is_untried = end not in (self.reported_end, prev_index) and end <= leader_end
+        position = end if is_untried else min(self.lowest_rejected - 1, end)
+        self.reported_end = end
+        # Position 0 verifies nothing, so it suits only an empty follower.
+        self.next = position + 1 if position or not end else 0
 
     def lost(self, *, retry: bool) -> None:
         """Record that AppendEntries requests to this follower were lost.
 
-        Unless a snapshot is being sent, the leader switches to the ``PROBE`` mode, in
-        which it searches for the follower's log position. If ``retry`` is true, the
-        next request is sent immediately instead of after a heartbeat response.
+        A probe keeps its position, because ``match`` is 0 until one has succeeded. If
+        ``retry`` is true, the next request is sent immediately instead of after a
+        heartbeat response.
         """
-        if self.flow is not ReplicationMode.SNAPSHOT:
-            self._enter(ReplicationMode.PROBE)
-            self.next = self.match + 1
-            self.probe_sent = not retry
+        if self.flow is ReplicationMode.REPLICATE:
+            self.begin_probe(self.match)
+        self.probe_sent = not retry
+
+    def await_snapshot(self, now: float) -> None:
+        """Wait for a snapshot that reaches the end of the follower's log.
+
+        Consul installs an older one too, and then loses entries and members.
+        """
+        self._enter(ReplicationMode.AWAIT_SNAPSHOT)
+        self.snapshot_index = max(self.reported_end, self.match + 1)
+        self.snapshot_sent_at = now
 
     def begin_snapshot(self, index: int, now: float) -> None:
         """Record that a snapshot up to ``index`` was sent at time ``now``."""
@@ -124,16 +149,14 @@ class Progress:
         self.snapshot_index = index
         self.snapshot_sent_at = now
 
-    def begin_probe(self) -> None:
-        """Switch to the ``PROBE`` mode, in which the leader seeks the follower's log
-        position.
-
-        This happens, for example, after sending a snapshot has failed.
-        """
+    def begin_probe(self, position: int) -> None:
+        """Search for the follower's log position, starting at ``position``."""
         self._enter(ReplicationMode.PROBE)
-        self.next = self.match + 1
+        self.next = position + 1
 
     def _enter(self, flow: ReplicationMode) -> None:
         self.flow = flow
+        self.epoch += 1
+        self.is_end_current = False
         self.probe_sent = False
         self.inflight.clear()

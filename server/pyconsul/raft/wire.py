@@ -34,10 +34,11 @@ from pyconsul.raft.messages import (
 )
 from pyconsul_support.limits import Limit
 
-_HEARTBEAT_COMMIT = b"XCommitIndex"
-"""pyconsul's own heartbeat field, which Consul and pyconsul 0.2 ignore.
+_FULL_COMMIT = b"XCommitIndex"
+"""pyconsul's own field for the commit index, which tells a follower how far it lags.
 
-A request with ``LeaderCommitIndex`` would be an append, and could commit entries.
+Consul ignores it. ``LeaderCommitIndex`` ends at the request's last entry, because
+Consul commits up to that index even if the request has not verified those entries.
 """
 
 APPEND = 0
@@ -93,6 +94,7 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
     commit: int = 0
     round: int = 0
     heartbeat: bool = False
+    epoch: int = 0
 
 
 class Incoming(msgspec.Struct, frozen=True):
@@ -249,7 +251,10 @@ class Encoder:
                 (
                     self._response_head,
                     uint(last),
-                    b"\xaeNoRetryBackoff\xc2\xafProtocolVersion\x03\xa7Success",
+                    # Otherwise Consul doubles its delay with each step back.
+                    b"\xaeNoRetryBackoff",
+                    b"\xc2" if success else b"\xc3",
+                    b"\xafProtocolVersion\x03\xa7Success",
                     b"\xc3" if success else b"\xc2",
                     b"\xa4Term",
                     uint(message.term),
@@ -290,21 +295,23 @@ class Encoder:
 
     def _heartbeat(self, message: HeartbeatRequest) -> bytes:
         empty = AppendRequest(
-            sender="", target="", term=message.term, prev_index=0, prev_term=0
+            sender="",
+            target="",
+            term=message.term,
+            prev_index=0,
+            prev_term=0,
+            commit=message.commit,
         )
-        data = self._append(empty, b"\xc0")
-        if not message.commit:
-            return data
-        head = bytes((APPEND, data[1] + 1))  # The map gets one more field.
-        return head + data[2:] + raw(_HEARTBEAT_COMMIT) + uint(message.commit)
+        return self._append(empty, b"\xc0")
 
     def _append(self, message: AppendRequest, entries: bytes) -> bytes:
-        return b"".join(
+        verified = min(message.commit, message.prev_index + len(message.entries))
+        data = b"".join(
             (
                 self._append_head,
                 entries,
                 self._append_middle,
-                uint(message.commit),
+                uint(verified),
                 b"\xacPrevLogEntry",
                 uint(message.prev_index),
                 b"\xabPrevLogTerm",
@@ -313,6 +320,10 @@ class Encoder:
                 uint(message.term),
             )
         )
+        if verified == message.commit:
+            return data
+        head = bytes((APPEND, data[1] + 1))  # The map gets one more field.
+        return head + data[2:] + raw(_FULL_COMMIT) + uint(message.commit)
 
     def _map(self, kind: int | None, fields: dict[str, Any]) -> bytes:
         if self._identify:
@@ -328,7 +339,14 @@ def request_context(message: Message) -> RequestContext:
     if isinstance(message, AppendRequest):
         last = message.prev_index + len(message.entries)
         return RequestContext(
-            APPEND, me, peer, term, message.prev_index, last, min(message.commit, last)
+            APPEND,
+            me,
+            peer,
+            term,
+            message.prev_index,
+            last,
+            min(message.commit, last),
+            epoch=message.epoch,
         )
     if isinstance(message, HeartbeatRequest):
         return RequestContext(
@@ -393,6 +411,8 @@ def decode_response(context: RequestContext, plain: object) -> Message:
         index=context.last if success else context.prev,
         hint_index=_number(fields, b"LastLog"),
         commit=context.commit if success else 0,
+        # An epoch has a meaning only in its own term.
+        epoch=context.epoch if term == context.term else 0,
     )
 
 
@@ -463,7 +483,7 @@ def _read_append(
             target=target,
             term=term,
             tag=tag,
-            commit=_number(fields, _HEARTBEAT_COMMIT),
+            commit=_number(fields, _FULL_COMMIT),
         )
     entries: list[Entry] = []
     if logs:
@@ -498,7 +518,7 @@ def _read_append(
         prev_index=prev,
         prev_term=prev_term,
         entries=entries,
-        commit=commit,
+        commit=max(commit, _number(fields, _FULL_COMMIT)),
     )
 
 

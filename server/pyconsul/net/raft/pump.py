@@ -578,6 +578,8 @@ class RaftPump:
             core.step(message, now)
         except (CorruptLogError, OSError) as error:
             self._crashed(error)
+        if type(message) is HeartbeatResponse:
+            self._snapshots.take_snapshot_if_needed(core)
         self.schedule()
 
     step = receive

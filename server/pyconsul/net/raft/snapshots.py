@@ -207,6 +207,21 @@ class RaftSnapshots:
             return
         self._taking = asyncio.get_running_loop().create_task(self._take(core))
 
+    def take_snapshot_if_needed(self, core: Raft) -> None:
+        """Start a snapshot that Raft waits for, or report why it cannot be taken."""
+        if self._taking is not None or core.held:
+            return
+        if core.needs_snapshot() and self._clock() - self._taken_at >= RETRY_S:
+            self._taking = asyncio.get_running_loop().create_task(self._take(core))
+        for peer, index in core.blocked_followers().items():
+            if server := core.configuration.get(peer):
+                self._sends.failed(
+                    server.address,
+                    f"its log conflicts up to index {index}, which is not committed: "
+                    "start the servers that are down, or else stop this peer, move "
+                    "its raft directory away and start it again",
+                )
+
     async def take_snapshot(self) -> None:
         """Take a snapshot of all entries applied so far."""
         await self._wait_for_taking()
@@ -250,6 +265,7 @@ class RaftSnapshots:
                 first_kept = self._first_kept(core, index)
                 core.compact(meta, first_kept)
                 self._store.compact(first_kept)
+                self._pump.schedule()
         except OSError as error:
             self.applied_bytes += counted
             self._takes.failed(error)

@@ -1,0 +1,119 @@
+"""pyconsul's Raft keeps a cluster with Consul servers safe and available."""
+
+from __future__ import annotations
+
+import mixed_histories
+import pytest
+from mixed_cluster import MixedCluster
+from scale import scaled
+
+from pyconsul.raft import wire
+
+stores = pytest.mark.parametrize("store", ["wal", "boltdb"])
+
+
+def led_by(cluster, name):
+    cluster.settle()
+    cluster.on_leader("transfer_leadership", name)
+    assert cluster.until(lambda: cluster.leader() == name)
+    cluster.settle()
+    return cluster
+
+
+def strand(cluster, name, entries):
+    """Stop a leader that has uncommitted entries, and wait for the next one."""
+    led_by(cluster, name).isolate(name)
+    cluster.write(entries)
+    cluster.until(lambda: not cluster.leads(name))
+    cluster.servers[name].crash()
+    cluster.settle()
+
+
+@pytest.mark.parametrize("first", range(0, scaled(500, 500, quick=300), 50))
+def test_generated_histories_keep_the_invariants(first):
+    for seed in range(first, first + 50):
+        cluster = mixed_histories.run(seed)
+        assert not cluster.faults, f"python tests/simulation/mixed_histories.py {seed}"
+        assert cluster.committed
+
+
+@stores
+def test_a_follower_with_uncommitted_entries_past_the_snapshot_catches_up(store):
+    cluster = MixedCluster(1, [store, "pyconsul", "pyconsul"])
+    strand(cluster, "n0", 60)
+    cluster.write(30)
+    cluster.settle()
+    cluster.heal()
+    cluster.settle()
+    assert not cluster.faults
+    assert cluster.snapshots_sent == 1
+
+
+@stores
+def test_a_follower_that_dies_in_the_first_append_after_a_snapshot_catches_up(store):
+    cluster = led_by(MixedCluster(1, [store, "pyconsul", "pyconsul"]), "n1")
+    consul = cluster.servers["n0"]
+    consul.crash()
+    cluster.write(30)
+    cluster.settle()
+    cluster.servers["n1"].snapshot_threshold = 1000
+    cluster.write(3)
+
+    def die(server, kind, request):
+        if server is consul and consul.last[0] > consul.snapshot.index > 0:
+            cluster.before_response = lambda *_: None
+            consul.crash()
+
+    cluster.before_response = die
+    cluster.heal()
+    assert cluster.until(lambda: consul.role == "down")
+    cluster.heal()
+    cluster.settle()
+    assert not cluster.faults
+    assert cluster.snapshots_sent == 1
+
+
+@pytest.mark.parametrize("trailing", [0, 5])
+def test_our_follower_with_uncommitted_entries_can_restore_the_quorum(trailing):
+    cluster = MixedCluster(1, ["pyconsul"] * 3, trailing=trailing)
+    strand(cluster, "n0", 60)
+    cluster.write(30)
+    led_by(cluster, "n1")
+    cluster.servers["n2"].crash()
+    deliver = cluster.deliver
+
+    def lose_the_first_snapshot(key, *args):
+        if key[2] != wire.SNAPSHOT:
+            return deliver(key, *args)
+        cluster.deliver = deliver
+        return cluster.disconnect(key)
+
+    cluster.deliver, cluster.cut = lose_the_first_snapshot, set()
+    cluster.servers["n0"].start()
+    cluster.write()
+    cluster.settle()
+    assert not cluster.faults
+    assert cluster.snapshots_sent == 2
+
+
+@stores
+def test_a_follower_that_no_snapshot_reaches_is_reported_and_left_intact(store):
+    cluster = MixedCluster(1, [store, "pyconsul", "pyconsul"])
+    strand(cluster, "n0", 60)
+    cluster.write(30)
+    core = led_by(cluster, "n1").raft("n1")
+    cluster.heal()
+    cluster.servers["n2"].crash()
+    assert cluster.until(core.blocked_followers) == {"n0": cluster.raft("n0").last[0]}
+    cluster.heal()
+    cluster.settle()
+    assert not cluster.faults
+
+
+def test_a_consul_leader_does_not_back_off_while_it_searches_our_log():
+    cluster = MixedCluster(1, ["pyconsul", "wal", "wal"], threshold=1000)
+    strand(cluster, "n0", 40)
+    cluster.write(40)
+    led_by(cluster, "n1" if cluster.leader() == "n2" else "n2").heal()
+    cluster.settle()
+    assert not cluster.faults
