@@ -425,6 +425,15 @@ class Components:
 
     # -- control
 
+    async def stop(self, status: int) -> None:
+        """Shut down without leaving the cluster. A leader first hands over."""
+        self._systemd.stopping()
+        try:
+            await self._delegate.prepare_to_stop()
+        finally:
+            if not self._end.event.is_set():
+                self._end.now(status)
+
     async def leave(self) -> None:
         """Leave the cluster gracefully, let requests drain, and shut down."""
         log.info("Requesting agent leave")

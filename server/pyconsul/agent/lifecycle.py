@@ -275,12 +275,12 @@ class Lifecycle:
             # A second signal forces an immediate exit.
             self._shutdown.now(1)
             return
-        if not graceful:
+        if graceful:
+            log.info("Gracefully shutting down agent...")
+            leaving = self._leave(starting.result())
+        else:
             log.info("Graceful shutdown disabled. Exiting")
-            self._shutdown.now(_stop_exit_code())
-            return
-        log.info("Gracefully shutting down agent...")
-        leaving = self._leave(starting.result())
+            leaving = starting.result().stop(_stop_exit_code())
         self._leaving = asyncio.get_running_loop().create_task(leaving)
 
     async def _leave(self, parts: Components) -> None:

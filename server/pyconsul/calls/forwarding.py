@@ -458,6 +458,10 @@ class ForwardedCalls:
         for call in parked:
             call.wake()
 
+    def writes(self) -> list[ForwardedCall]:
+        """Return the unfinished calls that their callers cannot safely retry."""
+        return [call for call in (*self.parked, *self.in_flight) if not call.retryable]
+
     def abandon_server(self, address: str) -> None:
         """Abandon the calls in flight to ``address``, because that server has left."""
         for call in [sent for sent in self.in_flight if sent.address == address]:

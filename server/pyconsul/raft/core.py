@@ -72,7 +72,7 @@ class Raft(Node):
     def has_lease(self, now: float) -> bool:
         """Return whether this server holds the leader lease at ``now``."""
         lead = self.leadership
-        if lead is None or lead.timeout_now_sent:
+        if lead is None or lead.transfer_target or lead.timeout_now_sent:
             # A transfer target can win an election while this leader is alive.
             return False
         return (
@@ -258,7 +258,7 @@ class Raft(Node):
         if not others:
             raise ConfigurationError("there is no other voter")
         chosen = target or max(others, key=lambda v: (lead.followers[v].match, v))
-        lead.transfer_target = chosen
+        lead.transfer_target, lead.is_target_notified = chosen, False
         lead.transfer_deadline = self.now + self.settings.election_timeout
         self._maybe_timeout_now()
         return chosen
@@ -475,6 +475,7 @@ class Raft(Node):
         self.log.stable_to(index, term)
         if self.leadership is not None:
             self._maybe_commit()
+            self._maybe_timeout_now()
 
     def applied_to(self, index: int) -> None:
         """Record that the FSM has applied all entries up to ``index``."""
@@ -567,11 +568,13 @@ class Raft(Node):
 
     def _maybe_timeout_now(self) -> None:
         lead = self.leadership
-        if lead is None or not lead.transfer_target:
+        # A second request would make the target start a second election.
+        if lead is None or not lead.transfer_target or lead.is_target_notified:
             return
-        progress = lead.followers.get(lead.transfer_target)
-        if progress is not None and progress.match == self.log.last_index:
-            lead.timeout_now_sent = True
+        progress, log = lead.followers.get(lead.transfer_target), self.log
+        # An uncommitted write would fail with an unknown outcome.
+        if progress is not None and progress.match == log.last_index == log.committed:
+            lead.is_target_notified = lead.timeout_now_sent = True
             self.messages.append(
                 TimeoutNow(sender=self.id, target=lead.transfer_target, term=self.term)
             )

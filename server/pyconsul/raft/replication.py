@@ -63,6 +63,7 @@ class Leadership:
         """When to send the commit index to followers if no append has carried it."""
         self.transfer_target = ""
         self.transfer_deadline = 0.0
+        self.is_target_notified = False
         self.timeout_now_sent = False
         """Whether a ``TimeoutNow`` was sent, which voids the lease for this term."""
         self._rounds: deque[tuple[int, float]] = deque()
@@ -101,6 +102,18 @@ class Leadership:
             return self.log.stable
         progress = self.followers.get(voter)
         return progress.match if progress else 0
+
+    def successors(self) -> list[str]:
+        """Return the voters that receive new entries, the most complete log first."""
+        return sorted(
+            (
+                peer
+                for peer, progress in self.followers.items()
+                if peer in self.voters and progress.flow is ReplicationMode.REPLICATE
+            ),
+            key=self._match,
+            reverse=True,
+        )
 
     # --- rounds: heartbeats, lease, reads -------------------------------
 

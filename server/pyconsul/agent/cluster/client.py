@@ -204,6 +204,9 @@ class ClientDelegate:
         self.caller.reconfigure(rate=limits.rpc_rate, burst=limits.rpc_max_burst)
         self.caller.times.reply_s = limits.rpc_client_timeout / SECOND
 
+    async def prepare_to_stop(self) -> None:
+        """Do nothing, because a client agent is never the leader."""
+
     async def prepare_to_leave(self) -> None:
         """Do nothing, because a client agent has no leadership to transfer."""
 

@@ -138,6 +138,10 @@ class AgentDelegate(Protocol):
         """Apply the limits in a reloaded configuration, such as RPC rate limits."""
         ...
 
+    async def prepare_to_stop(self) -> None:
+        """Give up the leadership before the agent stops without leaving."""
+        ...
+
     async def prepare_to_leave(self) -> None:
         """Transfer leadership to another server before this agent leaves."""
         ...

@@ -70,6 +70,7 @@ from pyconsul.net.disk.writer import DiskStore
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.peering.dialer import dial
 from pyconsul.net.raft.driver import RaftDriver
+from pyconsul.net.raft.hand_over import hand_over
 from pyconsul.net.raft.recovery import PEERS_FILE
 from pyconsul.net.raft.snapshots import SnapshotLimits
 from pyconsul.net.raft.transport import RaftTransport
@@ -98,6 +99,9 @@ RESET_FILE = "acl-bootstrap-reset"
 LEAVE_RAFT_S = 5.0
 """Seconds that a leaving server waits to be removed from the Raft configuration."""
 _LEAVE_POLL_S = 0.05
+HAND_OVER_S = 1.5
+"""Seconds that a stopping leader waits for another server to take over."""
+_LAST_WRITES_S = 0.4
 
 
 def request_limits(limits: Limits) -> RequestLimits:
@@ -695,20 +699,14 @@ class ServerDelegate:
     async def prepare_to_leave(self) -> None:
         """Leave the network areas and transfer leadership before this server leaves."""
         await self.areas.leave()
-        if not self.driver.is_leader:
-            return
-        voters = self.driver.configuration.voters()
-        if len(voters) < 2:
-            return
-        try:
-            self.driver.transfer_leadership()
-        except ConsulError as error:
-            log.warning('failed to transfer leadership: error="%s"', error)
-            return
-        for _ in range(int(LEAVE_RAFT_S / _LEAVE_POLL_S)):
-            if not self.driver.is_leader and self.driver.leader_address:
-                return
-            await asyncio.sleep(_LEAVE_POLL_S)
+        await hand_over(self.driver, LEAVE_RAFT_S)
+
+    async def prepare_to_stop(self) -> None:
+        """Transfer leadership, and finish the writes that arrived during that."""
+        if await hand_over(self.driver, HAND_OVER_S) and (
+            writes := self.server.forwarded_calls.writes()
+        ):
+            await asyncio.wait(writes, timeout=_LAST_WRITES_S)
 
     async def drain(self) -> None:
         """After leaving, wait for ``leave_drain_time`` and then for removal from Raft.

@@ -268,6 +268,7 @@ class RaftDriver(RaftPump):
         core = self.core
         if core is None:
             raise NoLeaderError
+        self._flush_batch(core)
         core.tick(self._clock())
         try:
             chosen = core.transfer_leadership(target)
