@@ -122,6 +122,14 @@ class ConsulPeer:
         self.snapshot_data = msgspec.json.encode(self.applied)
         self.compact()
 
+    def recover(self, members):
+        """Apply the whole log, and replace it with a snapshot, as for peers.json."""
+        self.commit_to(self.last[0])
+        self.take_snapshot()
+        self.snapshot = msgspec.structs.replace(self.snapshot, configuration=members)
+        self.store = {}
+        self.start()
+
     def compact(self):
         end = min(self.snapshot.index, self.last_log[0] - self.trailing_logs)
         self.store = {i: entry for i, entry in self.store.items() if i > end}

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import mixed_histories
 import pytest
-from mixed_cluster import MixedCluster
+from mixed_cluster import MixedCluster, peer_of
 from scale import scaled
 
 from pyconsul.raft import wire
+from pyconsul.raft.messages import Configuration, SnapshotMeta
 
 stores = pytest.mark.parametrize("store", ["wal", "boltdb"])
 
@@ -108,6 +109,37 @@ def test_a_follower_that_no_snapshot_reaches_is_reported_and_left_intact(store):
     cluster.heal()
     cluster.settle()
     assert not cluster.faults
+
+
+@pytest.mark.parametrize("missed", [0, 1, 5, 40])
+@pytest.mark.parametrize("survivors", ["wal pyconsul", "pyconsul wal", "pyconsul " * 2])
+def test_the_longer_log_wins_a_recovery(survivors, missed):
+    for seed in range(4):
+        cluster = led_by(MixedCluster(seed, survivors.split() + ["wal"] * 3), "n0")
+        cluster.servers["n1"].crash()
+        cluster.write(missed)
+        cluster.settle()
+        for server in cluster.servers.values():
+            server.crash()
+        members = Configuration(servers=(peer_of("n0"), peer_of("n1")))
+        for name in ("n0", "n1"):
+            cluster.servers[name].start()
+            raft = cluster.raft(name)
+            if cluster.is_consul(name):
+                raft.recover(members)
+            else:
+                index, term = raft.log.last_index, raft.log.last_term
+                raft.recover(
+                    SnapshotMeta(index=index, term=term, configuration=members)
+                )
+        cluster.settle()
+        assert not cluster.faults
+        for name in ("n0", "n1"):
+            assert cluster.is_consul(name) or cluster.raft(name).is_recovery_stored()
+            assert len(cluster.servers[name].applied) == missed
+            cluster.servers[name].crash()
+            cluster.servers[name].start()
+            assert cluster.members(name) == members
 
 
 def test_a_consul_leader_does_not_back_off_while_it_searches_our_log():

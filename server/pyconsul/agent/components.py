@@ -427,7 +427,6 @@ class Components:
 
     async def stop(self, status: int) -> None:
         """Shut down without leaving the cluster. A leader first hands over."""
-        self._systemd.stopping()
         try:
             await self._delegate.prepare_to_stop()
         finally:

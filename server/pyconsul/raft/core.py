@@ -119,8 +119,14 @@ class Raft(Node):
         return self.install is message
 
     def needs_snapshot(self) -> bool:
-        """Return whether a follower waits for a snapshot that can now be taken."""
+        """Return whether a follower or a recovery needs a snapshot of this state."""
         lead, log = self.leadership, self.log
+        if self.configuration is self.recovered:
+            # Unlike pyconsul, a Consul leader does not log the recovered membership.
+            return (
+                log.applied > self.configuration_index
+                and log.term(log.applied) == self.term
+            )
         return lead is not None and any(
             log.snapshot_index < index <= log.applied
             for index in lead.awaited_snapshots().values()

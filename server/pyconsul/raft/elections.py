@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from pyconsul.raft.codec import encode_configuration
 from pyconsul.raft.messages import (
+    CONFIGURATION,
+    Configuration,
     TimeoutNow,
     TimeoutNowResponse,
     VoteRequest,
@@ -71,6 +74,9 @@ def _become_leader(node: Node) -> None:
     lead = Leadership(node.id, node.term, node.log, node.settings, node.now)
     lead.adopt(node.configuration, node.now)
     node.leadership = lead
+    if (members := node.configuration) is node.recovered:
+        index = node.propose(encode_configuration(members), CONFIGURATION)
+        node.adopt(index, Configuration(servers=members.servers))
     for type in node.settings.first_entries:
         node.propose(b"", type)
     node.messages.extend(lead.begin_round(node.now))

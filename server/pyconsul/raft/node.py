@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+from bisect import insort
 from collections.abc import Sequence
 from enum import Enum
+from operator import itemgetter
 
 from pyconsul.raft.freshness import Freshness
 from pyconsul.raft.log import RaftLog
@@ -63,6 +65,8 @@ class Node:
         self.elections = 0
         """The number of elections started; a pre-vote and its vote count as one."""
         self._configurations = list(configurations) or [(0, Configuration())]
+        self.recovered: Configuration | None = None
+        """The membership from an outage recovery, until the log or snapshot has it."""
         self._rng = rng
         self.now = now
         self.votes: dict[str, bool] = {}
@@ -192,8 +196,30 @@ class Node:
     def truncate_from(self, index: int) -> None:
         """Delete log entries from ``index`` on, and undo their membership changes."""
         self.log.truncate_from(index)
-        while self._configurations[-1][0] >= index:
-            self._configurations.pop()
+        self._configurations = [
+            (min(at, index - 1), members)
+            for at, members in self._configurations
+            if at < index or members is self.recovered
+        ]
+
+    def recover(self, recovery: SnapshotMeta) -> None:
+        """Use the membership that an operator set when the log ended at ``recovery``.
+
+        It is not a log entry, because that would need a new term, in which a shorter
+        log could win the election. Later membership entries replace it.
+        """
+        log, self.recovered = self.log, recovery.configuration
+        if log.snapshot_index <= recovery.index and log.snapshot_term <= recovery.term:
+            index, _ = log.last_at_most(recovery.index, recovery.term)
+            insort(self._configurations, (index, self.recovered), key=itemgetter(0))
+
+    def is_recovery_stored(self) -> bool:
+        """Return whether a restart no longer needs the call to ``recover``."""
+        if self.snapshot is not None and self.snapshot.configuration is self.recovered:
+            return True
+        return not self.installing and not any(
+            members is self.recovered for _, members in self._configurations
+        )
 
     def replace_log(self, meta: SnapshotMeta) -> None:
         """Reset the log and the Raft configuration to match an installed snapshot."""

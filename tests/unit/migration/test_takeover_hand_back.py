@@ -258,7 +258,9 @@ def test_writes_with_the_same_effect_need_no_snapshot(tmp_path, written):
 def test_a_pending_recovery_and_a_full_disk_are_refused(tmp_path, monkeypatch):
     (peers := pyconsul_directory(tmp_path) / "peers.json").write_text("[]")
     assert_refused(peers.parent, "peers.json exists")
-    peers.unlink()
+    begun = peers.rename(peers.with_name("recovered-peers"))
+    assert_refused(peers.parent, "has not finished")
+    begun.unlink()
     usage = shutil.disk_usage(tmp_path)._replace(free=5 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert_refused(peers.parent, "too full")

@@ -11,6 +11,7 @@ import random
 import time
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from pyconsul.lib.futures import EagerFuture, then
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.pump import RaftPump, Transport
+from pyconsul.net.raft.recovery import end_recovery
 from pyconsul.net.raft.snapshots import (
     Fsm,
     FsmSnapshot,
@@ -37,7 +39,7 @@ from pyconsul.types.errors import ConsulError, NoLeaderError
 
 
 class RaftDriver(RaftPump):
-    """Runs Raft on one server; ``docs/design/state.md`` describes the design.
+    """Runs Raft on one server; ``docs/design/raft.md`` describes the design.
 
     If the ``bootstrap`` argument is true, a server with an empty log forms a
     single-voter cluster. Otherwise it waits for a leader or for a call to
@@ -64,6 +66,8 @@ class RaftDriver(RaftPump):
         super().__init__(store, fsm, node_id, transport, limits, clock)
         self.address = address
         self._has_caught_up = False
+        if peers_file is not None:
+            self._on_recovery_stored = partial(end_recovery, peers_file.parent)
         self._startup = StartupState(
             node_id=node_id,
             address=address,

@@ -111,6 +111,7 @@ class RaftPump:
         """
         self.on_failure: list[Callable[[], None]] = []
         """Called when Raft stops because of an error that it cannot recover from."""
+        self._on_recovery_stored: Callable[[], None] = lambda: None
         self.is_leader = False
         """Whether this server is the leader and has applied all entries of earlier
         terms.
@@ -268,6 +269,15 @@ class RaftPump:
         self._arm_timer(core)
         if self._failed is None:
             self._lag.update(core)
+            if core.recovered is not None:
+                self._store_recovery(core)
+
+    def _store_recovery(self, core: Raft) -> None:
+        if core.is_recovery_stored():
+            core.recovered = None
+            self._on_recovery_stored()
+        else:
+            self._snapshots.take_snapshot_if_needed(core)
 
     def _can_submit(self, core: Raft) -> bool:
         return len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held

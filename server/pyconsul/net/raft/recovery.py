@@ -1,21 +1,25 @@
 """Outage recovery after a lost quorum, using ``raft/peers.json`` at startup.
 
 The operator stops all servers, puts the same file on each remaining server and starts
-them. The servers in the file become the new cluster membership.
+them. The servers in the file become the new cluster membership, which is kept in
+``raft/recovered-peers`` until the log or a snapshot has it.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
-from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer
+from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer, SnapshotMeta
 from pyconsul.types.errors import StartError
+from pyconsul_support.system.atomic_files import replace_file, sync_directory
 from pyconsul_support.system.text_file import decoded
 
 PEERS_FILE = "peers.json"
+RECOVERY_FILE = "recovered-peers"
 INFO_FILE = "peers.info"
 MAX_BYTES = 1 << 20
 
@@ -107,6 +111,31 @@ def _id_of(address: str, ids: Mapping[str, str]) -> str:
             "specify its id"
         )
     return ids[address]
+
+
+def begin_recovery(peers_file: Path, recovery: SnapshotMeta) -> None:
+    """Replace ``peers.json`` with its membership and the current end of the log."""
+    data = msgspec.json.encode(recovery)
+    replace_file(peers_file.with_name(RECOVERY_FILE), data, lasting=True)
+    peers_file.unlink()
+    sync_directory(peers_file.parent)
+
+
+def read_recovery(directory: Path) -> SnapshotMeta | None:
+    """Return the unfinished recovery of an earlier start; raises ``StartError``."""
+    path = directory / RECOVERY_FILE
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=SnapshotMeta)
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        raise StartError(f"{path} is damaged: create {PEERS_FILE} again") from None
+
+
+def end_recovery(directory: Path) -> None:
+    """Delete the record of a finished recovery. If it stays, it has no effect."""
+    with contextlib.suppress(OSError):
+        (directory / RECOVERY_FILE).unlink()
 
 
 def write_peers_info(directory: Path) -> None:

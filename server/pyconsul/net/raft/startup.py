@@ -14,7 +14,13 @@ from msgspec.structs import replace
 
 from pyconsul.lib.futures import open_in_thread
 from pyconsul.net.disk.store import LogStore, RecoveredState
-from pyconsul.net.raft.recovery import read_peers_file, write_peers_info
+from pyconsul.net.raft.recovery import (
+    begin_recovery,
+    end_recovery,
+    read_peers_file,
+    read_recovery,
+    write_peers_info,
+)
 from pyconsul.raft.codec import decode_configuration, encode_configuration
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
@@ -27,6 +33,7 @@ from pyconsul.raft.messages import (
     HardState,
     Peer,
     Settings,
+    SnapshotMeta,
 )
 from pyconsul.types.errors import StartError, format_os_error
 
@@ -49,6 +56,8 @@ class StartupState(msgspec.Struct, kw_only=True):
     peers_file: Path | None
     settings: Settings
     rng: random.Random
+    recovery: SnapshotMeta | None = None
+    """The unfinished outage recovery, which ``open_store`` sets."""
 
 
 async def open_store(
@@ -56,36 +65,20 @@ async def open_store(
 ) -> RecoveredState:
     """Open the log store and return the Raft state recovered from it.
 
-    If ``peers.json`` exists, its membership is appended to the log. Otherwise an empty
-    log is bootstrapped if ``startup.bootstrap`` is set. Raises ``CorruptLogError`` or
-    ``StartError``.
+    If ``peers.json`` exists, a recovery begins. An empty log is bootstrapped if
+    ``startup.bootstrap`` is set. Raises ``CorruptLogError`` or ``StartError``.
     """
     peers_file = startup.peers_file
     try:
         if peers_file is not None:
             await asyncio.to_thread(write_peers_info, peers_file.parent)
         recovered = await open_in_thread(store.open, lambda _: store.close())
-        recovery: Configuration | None = None
+        me = Peer(id=startup.node_id, address=startup.address)
         if peers_file is not None:
-            me = Peer(id=startup.node_id, address=startup.address)
-            known = _members(recovered).with_server(me)
-            recovery = await asyncio.to_thread(read_peers_file, peers_file, known)
-            if recovery is None:
-                _reject_changed_id(_members(recovered), me)
-        empty = recovered.last_index == 0 and recovered.snapshot is None
-        if recovery is not None and peers_file is not None:
-            if empty:
-                raise StartError(
-                    "recovery failed: refused to recover cluster with no initial "
-                    "state, this is probably an operator error"
-                )
-            await _write_configuration(store, durably, recovered, recovery)
-            await asyncio.to_thread(peers_file.unlink)
-            _log.warning(
-                "raft: recovered from peers.json: index=%d", recovered.last_index
+            startup.recovery = await asyncio.to_thread(
+                _recovery, peers_file, recovered, me
             )
-        elif startup.bootstrap and empty:
-            me = Peer(id=startup.node_id, address=startup.address)
+        if startup.bootstrap and _is_empty(recovered):
             await _write_configuration(
                 store, durably, recovered, Configuration(servers=(me,))
             )
@@ -116,7 +109,7 @@ def make_core(
         snapshot_index=meta.index if meta else 0,
         snapshot_term=meta.term if meta else 0,
     )
-    return Raft(
+    core = Raft(
         startup.node_id,
         log,
         hard_state=found.hard_state,
@@ -127,6 +120,35 @@ def make_core(
         rng=startup.rng,
         now=now,
     )
+    if startup.recovery is not None:
+        core.recover(startup.recovery)
+    return core
+
+
+def _is_empty(found: RecoveredState) -> bool:
+    return found.last_index == 0 and found.snapshot is None
+
+
+def _recovery(peers_file: Path, found: RecoveredState, me: Peer) -> SnapshotMeta | None:
+    """Return the recovery that ``peers.json`` begins, or else an unfinished one."""
+    members = read_peers_file(peers_file, _members(found).with_server(me))
+    if members is None:
+        if _is_empty(found):
+            end_recovery(peers_file.parent)
+        if (unfinished := read_recovery(peers_file.parent)) is None:
+            _reject_changed_id(_members(found), me)
+        return unfinished
+    if _is_empty(found):
+        raise StartError(
+            "recovery failed: refused to recover cluster with no initial "
+            "state, this is probably an operator error"
+        )
+    base = found.snapshot or SnapshotMeta(index=0, term=0)
+    term = found.terms[-1][1] if found.last_index > base.index else base.term
+    recovery = SnapshotMeta(index=found.last_index, term=term, configuration=members)
+    begin_recovery(peers_file, recovery)
+    _log.warning("raft: recovered from peers.json: index=%d", recovery.index)
+    return recovery
 
 
 def _members(loaded: RecoveredState) -> Configuration:
@@ -159,7 +181,7 @@ async def _write_configuration(
     recovered: RecoveredState,
     configuration: Configuration,
 ) -> None:
-    """Append a Raft membership entry to the stored log, in a new term.
+    """Write the first membership entry of a new cluster.
 
     ``durably`` runs the write and waits until it is on disk. ``recovered`` is the Raft
     state that was loaded at startup, and is updated to include the new entry.

@@ -20,7 +20,7 @@ from pyconsul.cli.commands.migrate.stopped_server import StoppedServer
 from pyconsul.net.consul_store.errors import StoreError
 from pyconsul.net.consul_store.log import BOLT_FILE, Vote, write_log
 from pyconsul.net.consul_store.snapshots import write_snapshot
-from pyconsul.net.raft.recovery import PEERS_FILE
+from pyconsul.net.raft.recovery import PEERS_FILE, RECOVERY_FILE
 from pyconsul.raft.messages import COMMAND, NOOP, Entry
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
@@ -55,6 +55,11 @@ def export(directory: Path, version: Version) -> str:
             raise StoreError(
                 f"{directory / PEERS_FILE} exists, and Consul's recovery can fail on "
                 "this log. Start pyconsul to finish the recovery, or delete the file"
+            )
+        if (directory / RECOVERY_FILE).exists():
+            raise StoreError(
+                f"the recovery with {PEERS_FILE} has not finished. Start pyconsul, and "
+                "wait until the servers have a leader"
             )
         server = StoppedServer(directory, closing)
         _stage(conversion, server, version)
