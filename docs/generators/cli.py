@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from itertools import groupby
 
 from generators.text import ROOT, DescriptionError, anchor, code_list, page, table
+from pyconsul.cli.base import FORMAT_FLAG, NAMESPACE_FLAG
 from pyconsul.cli.main import COMMANDS, load_command, synopsis
 from pyconsul_client.commandline import (
     CLIENT_FLAGS,
@@ -39,8 +40,15 @@ Most `pyconsul` commands accept these flags.
 Commands whose requests go to the servers also accept these flags.
 
 {server}
+
+## Other shared flags
+
+A command's section says whether it accepts these flags.
+
+{other}
 """
 _SHARED = {"connection flags": CLIENT_FLAGS, "datacenter flags": SERVER_FLAGS}
+_OTHER = [FORMAT_FLAG, NAMESPACE_FLAG]
 
 
 def pages() -> dict[str, str]:
@@ -58,6 +66,7 @@ def pages() -> dict[str, str]:
         commands=table(("Command", "Description"), rows),
         client=_flag_table("pyconsul", [*CLIENT_FLAGS]),
         server=_flag_table("pyconsul", [*SERVER_FLAGS]),
+        other=_flag_table("pyconsul", _OTHER),
     )
     found["README"] = page("Commands and flags", overview)
     return {f"reference/cli/{name}.md": text for name, text in found.items()}
@@ -104,6 +113,10 @@ def _section(name: str, command: Command, level: str) -> Iterator[str]:
         if all(flag in flags for flag in shared):
             flags = [flag for flag in flags if flag not in shared]
             links.append(f"the [{title}](README.md#{anchor(title)})")
+    for flag in _OTHER:
+        if flag in flags:
+            flags = [other for other in flags if other != flag]
+            links.append(f"[`-{flag.label}`](README.md#other-shared-flags)")
     groups = sorted(
         {flag.group for flag in flags}, key=lambda g: (g != COMMAND_GROUP, g)
     )
@@ -114,7 +127,8 @@ def _section(name: str, command: Command, level: str) -> Iterator[str]:
     else:
         yield _flag_table(name, flags)
     if links:
-        yield f"The command accepts {' and '.join(links)}."
+        listed = filter(None, (", ".join(links[:-1]), links[-1]))
+        yield f"The command accepts {' and '.join(listed)}."
 
 
 def _flag_table(command: str, flags: list[Flag]) -> str:

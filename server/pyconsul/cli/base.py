@@ -22,12 +22,12 @@ from pyconsul_support.system.terminal import hint
 
 from .errors import CommandError
 
-_NAMESPACE = Flag(
+NAMESPACE_FLAG = Flag(
     "namespace",
     "Namespace of the request. Can also be set with CONSUL_NAMESPACE.",
     group=HTTP_GROUP,
 )
-_FORMAT = Flag(
+FORMAT_FLAG = Flag(
     "format",
     "Output format: pretty, or json for the HTTP API's format.",
     words("pretty", "json"),
@@ -62,9 +62,9 @@ class Command(commandline.Command):
         if server:
             all_flags += SERVER_FLAGS
         if namespaced:
-            all_flags.append(_NAMESPACE)
+            all_flags.append(NAMESPACE_FLAG)
         if listing:
-            all_flags.append(_FORMAT)
+            all_flags.append(FORMAT_FLAG)
         super().__init__(usage, run, all_flags, operand=operand)
 
     def invoke(self, ctx: click.Context) -> NoReturn:

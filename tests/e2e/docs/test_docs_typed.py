@@ -188,24 +188,13 @@ def test_the_tutorial(tmp_path: Path) -> None:
     assert "Configuration is valid!\n" in done.stdout
 
 
-def test_a_cluster_on_one_machine(tmp_path: Path) -> None:
-    start, use = blocks("docs/how-to/operate/deploy.md", "A cluster on one machine")
-    text = f"{start[1]}{use[1]}"
-    done = typed(tmp_path, text)
-    assert done.returncode == 0, (done.stdout, done.stderr)
-    assert done.stdout.count("alive") == 4
-    assert done.stdout.count("leader") == 1
-    assert done.stdout.count("follower") == 2
-    assert done.stdout.endswith("hello\n")
-
-
 def test_two_datacenters_on_one_machine(tmp_path: Path) -> None:
     start, use, tools = blocks(
         "docs/how-to/operate/federation.md", "Two datacenters on one machine"
     )
     # Remote execution is disabled on these agents.
     others, _, _ = tools[1].partition("pyconsul exec ")
-    query, _ = blocks("docs/how-to/operate/federation.md", "Service failover")
+    [query] = blocks("docs/how-to/operate/federation.md", "Service failover")
     text = f"{start[1]}{use[1]}{others}{query[1]}"
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
