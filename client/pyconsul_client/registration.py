@@ -246,7 +246,10 @@ class Registration:
         """Return whether a successor needs the mode that a deregistration would end."""
         if self._ttl is None or not (self._worker and self._worker.is_replaced()):
             return False
-        return self._maintenance_id in await self._client.agent.checks()
+        if self._maintenance_id not in await self._client.agent.checks():
+            return False
+        await self._worker.wait_for_master()
+        return self._worker.is_replaced()
 
     async def _deregister(self) -> None:
         agent = self._client.agent

@@ -23,6 +23,8 @@ from pyconsul_support.platform.files import lock_for_process, open_own_file
 RETRY_S = 0.02
 JOIN_S = 10.0
 """Seconds for which a process waits while the last one deregisters the service."""
+MASTER_S = 2.5
+"""Seconds for gunicorn's master to handle a signal. It can sleep for one of them."""
 
 
 def _link(path: str) -> str:
@@ -54,6 +56,18 @@ class Worker:
                 if os.readlink(path) == _link(f"/proc/self/fd/{socket.fileno()}"):
                     self._listeners[path] = _link(path)
 
+    async def wait_for_master(self) -> None:
+        """Let gunicorn's master begin a shutdown, if all processes got one signal."""
+        with anyio.move_on_after(MASTER_S):
+            while self._listeners and self.is_replaced() and not self._is_recycled():  # noqa: ASYNC110
+                await anyio.sleep(RETRY_S)
+
+    def _is_recycled(self) -> bool:
+        # uvicorn counts its own requests.
+        states = (getattr(each, "server_state", None) for each in self._owners)
+        counts = (getattr(state, "total_requests", 0) for state in states)
+        return max(self._gunicorn.nr, *counts) >= self._gunicorn.max_requests
+
     def is_replaced(self) -> bool:
         """Return whether a parent, such as uWSGI, is likely to start a successor."""
         uwsgi: Any = sys.modules.get("uwsgi")
@@ -65,10 +79,7 @@ class Worker:
             # A master that shuts down closes its sockets before it stops its workers.
             return any(_link(path) == link for path, link in self._listeners.items())
         if self._gunicorn is not None:
-            # Any other exit might be a shutdown. uvicorn counts its own requests.
-            states = (getattr(each, "server_state", None) for each in self._owners)
-            counts = (getattr(state, "total_requests", 0) for state in states)
-            return max(self._gunicorn.nr, *counts) >= self._gunicorn.max_requests
+            return self._is_recycled()  # Any other exit might be a shutdown.
         library: Any = sys.modules.get("multiprocessing")
         return library is not None and library.parent_process() is not None
 

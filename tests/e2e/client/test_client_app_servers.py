@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
@@ -16,6 +17,7 @@ from client_agents import KINDS, ROOT_TOKEN, default_deny, mutual_tls
 from foreign import eventually
 from running_agent import free_port
 from scale import scaled, soak_only
+from system_features import needs_proc
 
 GUNICORN = "gunicorn matrix_app:wsgi --workers 2 --bind 127.0.0.1:PORT -k"
 UWSGI = "uwsgi --module matrix_app:wsgi --processes 2 --http-socket 127.0.0.1:PORT"
@@ -60,7 +62,7 @@ def running(name, port, folder, agent):
         argv, cwd=folder, env=os.environ | variables, start_new_session=True
     ) as process:
         try:
-            yield
+            yield process
             if name == "uwsgi":
                 os.killpg(process.pid, signal.SIGINT)  # No master stops the workers.
             elif program == "uwsgi":
@@ -159,3 +161,17 @@ def test_only_recycling_keeps_maintenance_if_the_master_is_hidden(
         secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
         eventually(lambda: pid() != first)
         assert f"_service_maintenance:{name}" in secured.get("/v1/agent/checks")
+
+
+@needs_proc
+def test_a_signal_to_all_processes_ends_maintenance(secured, tmp_path, monkeypatch):
+    name = "stopped"
+    monkeypatch.setitem(SERVERS, name, "gunicorn matrix_app:wsgi --bind 127.0.0.1:PORT")
+    with running(name, free_port(), tmp_path, secured) as master:
+        eventually(lambda: secured.get(f"/v1/health/checks/{name}"))
+        secured.put(f"/v1/agent/service/maintenance/{name}?enable=true")
+        master.send_signal(signal.SIGSTOP)  # The worker reacts first.
+        os.killpg(master.pid, signal.SIGTERM)
+        time.sleep(0.5)
+        master.send_signal(signal.SIGCONT)
+    assert f"_service_maintenance:{name}" not in secured.get("/v1/agent/checks")
