@@ -125,6 +125,38 @@ def test_an_interrupted_command_needs_no_lasting_home(start, configure, tmp_path
     assert (tmp_path / "runs").read_text() == "xx"
 
 
+@pytest.mark.parametrize(
+    ("place", "kind"),
+    [("home", "notify"), ("attribute", "atomic_dir"), ("access time", "template")],
+)
+def test_a_resumed_command_is_fatal_once_and_stays_pending(
+    agent, start, configure, tmp_path, place, kind
+):
+    def codes(count):
+        home = str(tmp_path) if place == "home" else os.devnull
+        runs = (start("-once", "-config=c.json", HOME=home) for _ in range(count))
+        return [tool.process.wait(60) for tool in runs]
+
+    if place != "attribute":
+        (tmp_path / "d").mkdir()
+        fill_attributes(tmp_path / "d")
+    configure("test -e running && cat d/out >> loaded", kind)
+    assert codes(4) == [14, 14, 0, 0]
+    agent.put("/v1/kv/app/v", b"2")
+    assert codes(1) == [14]
+    (tmp_path / "running").touch()
+    assert codes(2) == [0, 0]
+    assert (tmp_path / "loaded").read_text() == "2"
+
+
+def test_a_resumed_command_lets_the_child_start(start, configure, tmp_path):
+    configure("test -e running && cp d/out live")
+    child = "-exec=touch running; exec sleep 99"
+    flags = "-config=c.json", "-command-error-fatal", child
+    assert [start(*flags).process.wait(60) for _ in range(2)] == [14, 14]
+    start(*flags).wrote("live", "1")
+
+
 def fill_attributes(directory):
     """Use up the space for attributes, so that the file system rejects another."""
     for size in (2000, 200, 0) if hasattr(os, "setxattr") else ():

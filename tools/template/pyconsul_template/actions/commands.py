@@ -77,6 +77,8 @@ class _ScheduledCommand(Struct):
     files: dict[Path, Change] = field(default_factory=dict[Path, Change])
     """A change of each file since the last success."""
     is_fatal: bool = False
+    was_retried: bool = True
+    """Whether all changes are resumed, and an earlier retry has ended the tool."""
     rolls_back: bool = False
     health: HealthPlan | None = None
     failures: int = 0
@@ -115,8 +117,9 @@ class Commands:
             return
         if error:
             self.errors[plan.command] = error
-        pending_marker.create(plan)
         due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
+        due.was_retried &= change.is_resumed and pending_marker.was_retried(plan)
+        pending_marker.create(plan)
         if not due.changes:  # A failed command returns to the configuration's order.
             self._due[plan.command] = self._due.pop(plan.command)
             due.plan, due.at = plan, 0.0
@@ -200,11 +203,15 @@ class Commands:
         for command, due in list(self._due.items()):
             if due.at <= now and await self._may_run(at_end):
                 error = await self._run(command, due)
-                if error and (due.is_fatal or self._once):
+                if error and self._is_fatal(due):
                     failed.append(error)
                 due.changes, due.is_fatal = [], False
         if failed:
             raise RunError(f"command {'; '.join(failed)}")
+
+    def _is_fatal(self, due: _ScheduledCommand) -> bool:
+        # The command might need a service that starts only after this run.
+        return (due.is_fatal or self._once) and not due.was_retried
 
     def next_retry(self) -> float | None:
         """Return the time at which the next failed command will be retried.
@@ -248,6 +255,8 @@ class Commands:
             for change in due.files.values():
                 # A rollback runs the command again, and then removes the marker.
                 pending_marker.create(change.plan, level, has_failed=not due.rolls_back)
+                if change.is_resumed and (due.was_retried or self._is_fatal(due)):
+                    pending_marker.mark_retried(change.plan)
             self.errors[command] = str(error)
             self.failures += 1
             due.failures += 1
@@ -255,8 +264,10 @@ class Commands:
             due.at = anyio.current_time() + delay
             if due.rolls_back:
                 await self._roll_back(command, due)
-            elif due.is_fatal or self._once:
+            elif self._is_fatal(due):
                 log.error("command %s", error)
+            elif self._once:
+                log.error("command %s, as in earlier runs; it stays pending", error)
             else:
                 log.error("command %s; retrying in %gs", error, delay)
             return str(error)

@@ -8,6 +8,9 @@ therefore stored in two places, either of which can be missing or temporary:
 - The output's directory has an extended attribute. If its file system rejects that, the
   output has a special access time. The last resort is a hidden, empty subdirectory.
   Some programs also try to load that, so it exists only between a failure and a retry.
+
+A second marker in the same places records that the command was resumed, failed again
+and ended the tool. Its later failures are not fatal, so that a service can start.
 """
 
 from __future__ import annotations
@@ -37,6 +40,15 @@ class _Marker:
         key = _digest(os.path.abspath(self.legacy_file))[:32]
         self.state_file = state_path(os.environ, "pending-commands", key)
 
+    def exists(self) -> bool:
+        """Return whether any place has the marker."""
+        return (
+            os.path.lexists(self.state_file or "")
+            or attributes.has(self.directory, self.attribute)
+            or attributes.has_time_mark(self.output, self.attribute)
+            or os.path.lexists(self.subdirectory)
+        )
+
     def create_state_file(self) -> bool:
         """Return whether the state directory now has the marker."""
         if (path := self.state_file) is None or is_foreign(os.environ, path):
@@ -60,22 +72,41 @@ def _digest(name: str) -> str:
     return hashlib.sha256(os.fsencode(name)).hexdigest()
 
 
-def _marker(plan: TemplatePlan) -> _Marker | None:
+def _marker(plan: TemplatePlan, *, is_second: bool = False) -> _Marker | None:
     if plan.command is None or plan.target is None:
         return None
+    suffix = "\0retried" if is_second else ""
     if plan.source.pattern and not plan.atomic_dir:
         directory = fixed_directory(plan.source.pattern)
-        return _Marker(directory, plan.source.pattern, directory)
+        return _Marker(directory, plan.source.pattern + suffix, directory)
     path = plan.target.path
-    return _Marker(path.parent, path.name, path)
+    return _Marker(path.parent, path.name + suffix, path)
+
+
+def _markers(plan: TemplatePlan) -> list[_Marker]:
+    return [*filter(None, (_marker(plan), _marker(plan, is_second=True)))]
 
 
 def create(
     plan: TemplatePlan, level: int = logging.DEBUG, *, has_failed: bool = False
 ) -> None:
     """Record that the command of ``plan`` must run; log a failure at ``level``."""
-    if (marker := _marker(plan)) is None:
-        return
+    if marker := _marker(plan):
+        _store(marker, level, has_failed=has_failed)
+
+
+def mark_retried(plan: TemplatePlan) -> None:
+    """Record that the failure of the resumed command has been fatal once."""
+    if marker := _marker(plan, is_second=True):
+        _store(marker, logging.DEBUG, has_failed=True)
+
+
+def was_retried(plan: TemplatePlan) -> bool:
+    """Return whether ``mark_retried`` was called since the command last succeeded."""
+    return (marker := _marker(plan, is_second=True)) is not None and marker.exists()
+
+
+def _store(marker: _Marker, level: int, *, has_failed: bool) -> None:
     is_stored = marker.create_state_file()
     if attributes.add(marker.directory, marker.attribute):
         return
@@ -96,7 +127,7 @@ def create(
 
 def hide(plan: TemplatePlan) -> None:
     """Remove the subdirectory before a retry."""
-    if marker := _marker(plan):
+    for marker in _markers(plan):
         with suppress(OSError):
             marker.subdirectory.rmdir()
 
@@ -110,22 +141,16 @@ def resume(plan: TemplatePlan) -> bool:
         with suppress(OSError):
             marker.legacy_file.unlink()
         return True
-    return (
-        os.path.lexists(marker.state_file or "")
-        or attributes.has(marker.directory, marker.attribute)
-        or attributes.has_time_mark(marker.output, marker.attribute)
-        or os.path.lexists(marker.subdirectory)
-    )
+    return marker.exists() or was_retried(plan)  # An access time holds only one.
 
 
 def remove(plan: TemplatePlan) -> None:
-    """Remove the marker of ``plan``, if it has one."""
-    if (marker := _marker(plan)) is None:
-        return
-    attributes.remove(marker.directory, marker.attribute)
-    attributes.remove_time_mark(marker.output, marker.attribute)
-    with suppress(OSError):
-        marker.subdirectory.rmdir()
-    if marker.state_file:
+    """Remove the markers of ``plan``, if it has any."""
+    for marker in _markers(plan):
+        attributes.remove(marker.directory, marker.attribute)
+        attributes.remove_time_mark(marker.output, marker.attribute)
         with suppress(OSError):
-            marker.state_file.unlink()
+            marker.subdirectory.rmdir()
+        if marker.state_file:
+            with suppress(OSError):
+                marker.state_file.unlink()
