@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+RELOAD_DATA_S = 10.0
+"""Seconds for which readiness after a reload waits for data."""
+RELOAD_MAX_S = 60.0
+"""The limit for the whole reload, which is below systemd's default timeout of 90 s."""
+RELOAD_POLL_S = 0.1
 
 
 @contextlib.asynccontextmanager
@@ -67,6 +72,9 @@ class Daemon(Lifecycle):
         self.reload_requested = asyncio.Event()
         self._signals: set[int] = set()
         self._interruptible: asyncio.Task[Any] | None = None
+        self.has_reloaded = False
+        """Whether a reload has begun since the tool was first ready."""
+        self._readiness: asyncio.Task[None] | None = None
 
     def handle_signals(
         self,
@@ -102,16 +110,47 @@ class Daemon(Lifecycle):
     def reloading(self) -> Generator[None]:
         """Consume the reload request, around the code that accepts or rejects it.
 
-        Readiness does not wait for the data of the new settings, because systemd
-        delivers no other reload before it, not even the one that corrects a typo.
+        Readiness follows immediately, unless that code calls ``delay_readiness``.
         """
         self.reload_requested.clear()
-        if not self.systemd.is_ready:  # The start is not complete yet.
+        self.has_reloaded |= self.systemd.is_ready
+        if not self.has_reloaded:
             yield
             return
+        if self._readiness is not None:
+            self._readiness.cancel()
+            self._readiness = None
         self.systemd.reloading()
         yield
-        self.systemd.ready()
+        self._end_reload()
+
+    def _end_reload(self) -> None:
+        if self._readiness is None:
+            self.systemd.ready()
+
+    def delay_readiness(
+        self,
+        is_blocked: Callable[[], bool],
+        is_working: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Let the tool report readiness when it has applied an accepted reload.
+
+        systemd delivers no other reload before that, not even the one that corrects a
+        typo. The wait therefore also ends if the tool is blocked, or at a time limit.
+        """
+
+        async def limit_wait() -> None:
+            started_at = worked_at = self._loop.time()
+            while not self.systemd.is_ready:
+                await asyncio.sleep(RELOAD_POLL_S)
+                now = self._loop.time()
+                worked_at = now if is_working() else worked_at
+                deadline = min(started_at + RELOAD_MAX_S, worked_at + RELOAD_DATA_S)
+                if now >= deadline or is_blocked():
+                    self.systemd.ready()
+
+        if self.has_reloaded and self.systemd.active:
+            self._readiness = self._loop.create_task(limit_wait())
 
     async def run(
         self, work: Coroutine[Any, Any, T], *, interruptible: bool = False

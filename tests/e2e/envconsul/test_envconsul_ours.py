@@ -488,3 +488,19 @@ def test_a_reload_ends_for_systemd_before_the_new_data_arrives(
         tool.process.send_signal(signal.SIGHUP)
         manager.until("RELOADING=1")
         manager.until("READY=1")
+
+
+def test_a_reload_ends_for_systemd_after_available_data(
+    agent, start, tmp_path, manager
+):
+    put(agent, app__A="1")
+    config = write(tmp_path, prefix={"path": "app"}, notify=True, log_level="info")
+    tool = start(config, "sh", "-c", LOOP, NOTIFY_SOCKET=manager.path)
+    manager.until("STATUS")
+    tool.process.send_signal(signal.SIGHUP)
+    manager.until("READY=1")
+    tool.process.send_signal(signal.SIGSTOP)  # It can log nothing after its readiness.
+    try:
+        tool.said("the environment changed")
+    finally:
+        tool.process.send_signal(signal.SIGCONT)

@@ -11,6 +11,7 @@ import time
 import urllib.request
 from pathlib import Path
 
+import pytest
 from running_agent import RunningAgent, free_port
 from shared_fixtures import start_template_with_key  # noqa: F401
 from template_process import Start, run, until, write
@@ -257,6 +258,45 @@ def test_readiness_waits_for_a_command_until_it_calls_systemctl(tmp_path, start)
         assert (tmp_path / "prepared").exists()
         (tmp_path / "ready").touch()
         one.said("finished")
+        assert one.end() == 0
+
+
+@pytest.mark.parametrize("obstacle", ["none", "missing key", "old pass", "systemctl"])
+def test_readiness_after_a_reload_follows_the_render(tmp_path, start, obstacle):
+    def configure(text, *others):
+        command = "sleep .4; cp out loaded; sh systemctl"
+        template = {"contents": text, "destination": "out", "command": command}
+        return write(tmp_path, template, *others)
+
+    def loaded_when_ready():
+        while manager.recv(4096) != b"READY=1":
+            pass
+        return (tmp_path / "loaded").read_text()
+
+    (tmp_path / "systemctl").write_text("while test -e blocked; do sleep .05; done")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(tmp_path / "notify"))
+        manager.settimeout(30)
+        one = start(configure("old"), NOTIFY_SOCKET=str(tmp_path / "notify"))
+        assert loaded_when_ready() == "old"
+        if obstacle in ("old pass", "systemctl"):
+            (tmp_path / "blocked").touch()
+        if obstacle == "old pass":
+            (tmp_path / "systemctl").write_text("exec sh hold")
+            (tmp_path / "hold").write_text("while test -e blocked; do sleep .05; done")
+            configure("between")
+            one.send(signal.SIGHUP)
+            one.wrote("loaded", "between")
+        typo = {"contents": "{{ key('typo') }}", "destination": "typo"}
+        configure("new", *[typo] * (obstacle == "missing key"))
+        one.send(signal.SIGHUP)
+        if obstacle == "old pass":
+            for _ in range(2):
+                while not manager.recv(4096).startswith(b"RELOADING=1"):
+                    pass
+            (tmp_path / "blocked").unlink()
+        assert loaded_when_ready() == "new"
+        (tmp_path / "blocked").unlink(missing_ok=True)
         assert one.end() == 0
 
 

@@ -4,10 +4,14 @@ import asyncio
 import os
 import signal
 
+import jumping_time
+import pytest
+
 from pyconsul_client.errors import SettingsError
 from pyconsul_support.runtime.daemon import Daemon
 from pyconsul_support.runtime.exits import STOPPED
 from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.runtime.notify import Notifier
 from pyconsul_support.runtime.status import StatusPage
 from pyconsul_toolkit.common import Common
 from pyconsul_toolkit.reloading import serve
@@ -60,3 +64,21 @@ def test_a_second_stop_signal_cancels_the_cleanup_of_interruptible_work():
         assert daemon.stopped.result() == signal.SIGTERM
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("is_blocked", "is_working", "seconds"),
+    [(True, False, 0), (False, False, 10), (False, True, 60)],
+)
+def test_a_reload_that_is_not_applied_ends(tmp_path, is_blocked, is_working, seconds):
+    async def main():
+        daemon = Daemon(systemd=Notifier({"NOTIFY_SOCKET": str(tmp_path / "unread")}))
+        daemon.systemd.ready()
+        with daemon.reloading():
+            daemon.delay_readiness(lambda: is_blocked, lambda: is_working)
+        await asyncio.sleep(max(seconds - 1, 0))
+        assert not daemon.systemd.is_ready
+        await asyncio.sleep(2)
+        assert daemon.systemd.is_ready
+
+    jumping_time.run(main)

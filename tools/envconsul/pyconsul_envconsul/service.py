@@ -363,7 +363,8 @@ class Service:
         while True:
             await daemon.reload_requested.wait()
             with daemon.reloading():
-                is_accepted = state.reload_settings()
+                if is_accepted := state.reload_settings():
+                    daemon.delay_readiness(lambda: bool(self._report.health()))
             if is_accepted:
                 state.counts["reloads"] += 1
                 self._awaits_consul = self._awaits_data = True
@@ -402,3 +403,4 @@ class Service:
             config.logger.info("the environment changed")
             self.child.changed(force=True)
         self._settle()
+        state.notifier.ready()

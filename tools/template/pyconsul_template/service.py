@@ -104,6 +104,8 @@ class Service:
         self._children: list[Child] = []
         self._rolling = RollingReloader(lambda: self._settings.options)
         self._runner: Runner | None = None
+        self._is_reloading = False
+        """Whether new settings are accepted, but ``_runner`` has the old ones."""
         self._connection: Connection | None = None
         self._providers = Providers(settings, self)
         self._coordination: Coordination | None = None
@@ -144,18 +146,23 @@ class Service:
             await self._providers.aclose()
 
     async def _unblock_systemctl(self) -> None:
-        """Report readiness early if one of the first commands waits in ``systemctl``.
+        """Report readiness early if a command waits in ``systemctl``.
 
         The unit that it starts can be ordered after this tool. Other commands delay
         readiness, because a later unit might need their result.
         """
         systemd = self._daemon.systemd
-        while systemd.active and not systemd.is_ready:
-            runner = self._runner
-            if runner and runner.is_passing and runner.engine.all_rendered():
+        is_waiting = False
+        while systemd.active:
+            runner, was_waiting, is_waiting = self._runner, is_waiting, False
+            if runner and runner.is_passing and not systemd.is_ready:
                 from pyconsul_support.platform.process_tree import has_descendant
 
-                if has_descendant("systemctl"):
+                is_waiting = has_descendant("systemctl")
+                # A start needs all files. A reload only lets a quick call finish.
+                is_reload = self._daemon.has_reloaded
+                is_due = was_waiting if is_reload else runner.engine.all_rendered()
+                if is_waiting and is_due:
                     systemd.ready()
             await asyncio.sleep(SYSTEMCTL_POLL_S)
 
@@ -405,9 +412,21 @@ class Service:
                         raise
                     log.error("%s; keeping the previous configuration", error)
                     continue
+                self._is_reloading = True
+                self._daemon.delay_readiness(self._lacks_data, self._is_working)
             if self._runner is not None:
                 await self._runner.pause()
             return settings
+
+    def _is_working(self) -> bool:
+        return self._is_reloading or bool(self._runner and self._runner.is_passing)
+
+    def _lacks_data(self) -> bool:
+        """Return whether a template is blocked, and all others have been applied."""
+        if (runner := self._runner) is None or self._is_working():
+            return False
+        engine, indexes = runner.engine, range(len(runner.states))
+        return not (engine.all_rendered() or any(map(engine.is_rendering, indexes)))
 
     def _after_pass(self, action: str) -> None:
         assert self._runner is not None
@@ -423,7 +442,8 @@ class Service:
             if not child.is_started:
                 child.start()
                 self._rolling.started(child)
-        self._daemon.systemd.ready()
+        if not self._is_reloading:
+            self._daemon.systemd.ready()
 
     async def _work(self, settings: Settings) -> int:
         is_reload = self._connection is not None
@@ -448,7 +468,7 @@ class Service:
         if self._runner is not None:
             runner.take_over(self._runner)
         runner.delivery.writer.shows_diff = sys.stdout.isatty()
-        self._runner = runner
+        self._runner, self._is_reloading = runner, False
         try:
             async with background(
                 self._supervised(runner, conn.client, conn.views)
