@@ -19,6 +19,7 @@ import psutil
 from .shell import is_shell
 
 SCRIPT_CHARACTERS = 128 * 1024
+_PF_FORKNOEXEC = 0x40  # A bit in the flags of proc_pid_stat(5)
 
 
 class Handling(NamedTuple):
@@ -79,6 +80,25 @@ class Member(psutil.Process):
     def is_shell(self) -> bool:
         """Whether the process is a shell, which can be running a script."""
         return any(map(is_shell, self.arguments[:1]))
+
+    @property
+    def is_fork(self) -> bool:
+        """Whether the process is known to have called no ``exec`` since its fork."""
+        with (
+            suppress(OSError, IndexError, ValueError),
+            open(f"/proc/{self.pid}/stat", "rb") as file,
+        ):
+            flags = int(file.read().rpartition(b")")[2].split()[6])
+            return bool(flags & _PF_FORKNOEXEC)
+        return False
+
+    @property
+    def input_path(self) -> str:
+        """The path of standard input, or ``""`` if it has none, like a plain pipe."""
+        with suppress(OSError):
+            path = os.readlink(f"/proc/{self.pid}/fd/0").removesuffix(" (deleted)")
+            return path if os.path.isabs(path) else ""
+        return ""
 
     @property
     def session_id(self) -> int:

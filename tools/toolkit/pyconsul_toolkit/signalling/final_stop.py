@@ -62,10 +62,12 @@ class FinalStop:
     async def ask_remaining(self, on_late: Callable[[], object]) -> None:
         """Signal the processes that have had no stop signal, and wait for them.
 
+        A program that has had its signal, or its worker, does not prolong the wait.
         ``on_late`` is called if the first stop signal could have reached one of them.
         """
         group, number = self._group, self._number
-        late = set(group.unasked(number))
+        overdue = group.asked_programs()
+        late = set(group.unasked(number)) - overdue
         if not (late and self._can_wait()):
             return
         # A script can run its trap only after its foreground command has exited. A
@@ -79,8 +81,17 @@ class FinalStop:
             return not members if waits_for_all else late.isdisjoint(members)
 
         # Without its log pipe's reader, a draining application would get SIGPIPE.
-        group.ask(late - pipe_readers(group.members()) or late, number)
-        await self._wait(EXTRA_S - FLUSH_S, is_done)
+        writers = late - pipe_readers(group.members())
+        group.ask(writers or late, number)
+        deadline = time.monotonic() + EXTRA_S - FLUSH_S
+        await self._wait(EXTRA_S - FLUSH_S, lambda: _have_exited(writers or late))
+        if writers:  # An overdue program can be a launcher that is about to exit.
+            limit_s = min(FLUSH_S, deadline - time.monotonic())
+            await self._wait(limit_s, lambda: _have_exited(overdue))
+        if _have_exited(overdue):
+            await self._wait(deadline - time.monotonic(), is_done)
+        else:
+            waits_for_all = False
         group.ask(late.intersection(group.unasked(number)), number)
         await self._wait(FLUSH_S, is_done)
 
@@ -90,3 +101,7 @@ class FinalStop:
         deadline = time.monotonic() + limit_s
         while self._can_wait() and time.monotonic() < deadline and not is_done():  # noqa: ASYNC110
             await asyncio.sleep(poll_s)
+
+
+def _have_exited(members: set[Member]) -> bool:
+    return not any(each.is_alive for each in members)

@@ -179,6 +179,15 @@ class ProcessGroup:
         members = (each for each in self.members() if each not in self._asked)
         return [each for each in members if not ignores(each, _usable(each, number))]
 
+    def asked_programs(self) -> set[Member]:
+        """Return the programs that have had a stop signal, and their forked workers."""
+        programs = [each for each in self.members() if not each.is_shell]
+        found = [each for each in programs if each in self._asked]
+        forks = {m: m.parent_pid for m in set(programs) - self._asked if m.is_fork}
+        for parent in found:
+            found += [each for each, pid in forks.items() if pid == parent.pid]
+        return set(found)
+
     def predates_stop(self, member: Member) -> bool:
         """Return whether a process was running when the child was told to stop."""
         return self._at_first_stop is None or member in self._at_first_stop
