@@ -160,6 +160,39 @@ def test_a_process_that_does_not_use_its_extra_time_is_killed(scene):
     until("the exit", lambda: not any(map(is_alive, tree)))
 
 
+MASTER = """
+import os, signal, time
+def note(text):
+    with open("events", "a") as file:
+        print(text, file=file)
+signal.signal(signal.SIGINT, lambda *_: note("signalled"))
+if os.fork() == 0:
+    note("started")
+time.sleep(120)
+"""
+
+
+@pytest.mark.parametrize("line", [f"exec {RUN}", f"{RUN} | cat"], ids=["plain", "log"])
+def test_the_kill_timeout_limits_a_master_and_its_workers(scene, line):
+    (scene.folder / "app.py").write_text(MASTER)
+    scene.script("master", {"master": f"#!/bin/sh\n{line}\n"})
+    process = scene.tool("envconsul", kill_timeout="1s")
+    tree = psutil.Process(process.pid).children(recursive=True)
+    process.send_signal(signal.SIGINT)
+    scene.until("signalled")
+    until("the kill", lambda: not any(map(is_alive, tree)), 5)
+    assert (process.wait(60), scene.events) == (12, ["started", "signalled"])
+
+
+def test_an_application_behind_an_unknown_launcher_gets_extra_time(scene):
+    launcher = "import signal, subprocess; signal.signal(2, print)"
+    launcher += f"; subprocess.call({RUN.split()})"
+    keys = {"command": ["python", "-c", launcher], "kill_timeout": "0.2s"}
+    process = scene.tool("envconsul", **keys)
+    process.send_signal(signal.SIGINT)
+    assert (process.wait(60), scene.events) == (12, ["started", "drained"])
+
+
 def is_alive(process):
     with contextlib.suppress(psutil.Error):
         return process.status() != psutil.STATUS_ZOMBIE
@@ -286,6 +319,29 @@ def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     assert scene.events == []
 
 
+IDLE_LOGS = [
+    'if [ "$LOG" ]; then exec > >(tee -a "$LOG") 2>&1; fi',
+    ": 2> >(sh filter.sh); wait $!",
+    "if false; then mkfifo log; cat < log & exec > log 2>&1; fi",
+]
+UPLOADS = [
+    "python dump.py",
+    f"mkfifo p; sh upload.sh < p & ({READY}) > p",
+    f"echo half | (sh upload.sh; :) & {READY}",
+]
+UNLOGGED = [
+    *(f"{log}\n{upload}" for log in IDLE_LOGS for upload in UPLOADS),
+    "log() { sort; }; false && exec > >(log) 2>&1\npython dump.py",
+]
+
+
+@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9))
+def test_an_unused_or_finished_log_spares_no_uploader(scene, job):
+    (scene.folder / "filter.sh").write_text("cat")
+    (scene.folder / "dump.py").write_text(f"{PIPING}; call('{READY}', shell=True)")
+    test_a_failed_job_of_lock_uploads_nothing(scene, f"{job}\nexit 1")
+
+
 def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
     """A test of the reader's speed would be a race, so the reader reports SIGCONT."""
     reader = "trap 'echo continued >> events' CONT; : > ready; cat; sleep 1 & wait"
@@ -301,6 +357,11 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
         "exec 2> >(sh filter.sh)",
         "exec 2> >(sh filter.sh $(date +%s)) 1> >(tee >(cat))",
         "mkfifo p; sh filter.sh < p & exec > p 2>&1",
+        'p=$(mktemp -u -p .); mkfifo "$p"; sh filter.sh < "$p" & exec &> "$p"; rm "$p"',
+        "stamp() { sh filter.sh; }; exec > >(stamp) 2>&1",
+        "STAMP='sh filter.sh'; exec > >($STAMP) 2>&1",
+        "exec > >(env nice sh -c 'sleep .3; cat > log') 2>&1",
+        "exec > >(cat | sh filter.sh) 2>&1",
     ],
 )
 def test_a_log_filter_of_an_included_file_finishes(scene, redirection):

@@ -32,11 +32,11 @@ _PROGRAM = re.compile(
 
 def log_pipes(text: str) -> int:
     """Return how many pipes can carry a script's log at the same time."""
-    if _REDIRECTION.search(text) is None and not _log_fifos(text):
+    if _REDIRECTION.search(text) is None and not log_fifos(text):
         return 0
     text = _SUBSTITUTION.sub(">()", text)
     streams = {each == "2" for each in _DESCRIPTOR.findall(text)}
-    return max(len(streams), len(_log_fifos(text)), 1)
+    return max(len(streams), len(log_fifos(text)), 1)
 
 
 def writes_data(text: str) -> bool:
@@ -52,17 +52,29 @@ def writes_data(text: str) -> bool:
     return False
 
 
+def custom_filters(text: str) -> list[str]:
+    """Return the log readers other than log programs, with ``""`` for ``dup2``."""
+    readers = (_SUBSTITUTION.findall(text) or [""]) if _REDIRECTION.search(text) else []
+    return [each for each in readers if not (each and _only_logs(each))]
+
+
+def programs_of(command: str) -> set[str]:
+    """Return the first word of each part of a command."""
+    command = _QUOTED.sub("_", command.replace("\\\n", " "))
+    return set(_PROGRAM.findall(command)) - {"done"}
+
+
 def _statements(text: str) -> list[str]:
     text = _MERGED_NEXT.sub(" 2>&1", text.replace("\\\n", " "))
     return re.split(r"[;\n]|&&|\|\|", text)
 
 
 def _only_logs(command: str) -> bool:
-    programs = _PROGRAM.findall(_QUOTED.sub("_", command.replace("\\\n", " ")))
-    return {each.rpartition("/")[2] for each in programs} - {"done"} <= LOG_PROGRAMS
+    return {each.rpartition("/")[2] for each in programs_of(command)} <= LOG_PROGRAMS
 
 
-def _log_fifos(text: str) -> set[str]:
+def log_fifos(text: str) -> set[str]:
+    """Return the paths, as written, of the named pipes that can carry the log."""
     fifos = _paths(" ".join(re.findall(r"\bmkfifo\b([^;&|>\n]*)", text)))
     found: set[str] = set()
     for statement in _statements(text) if fifos else ():
