@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from pyconsul_replicate.continuity import Position, discontinuity
+from pyconsul_replicate.continuity import Position, discontinuity, newest_key_age
 from pyconsul_replicate.model import (
     CONFLICT_DIR,
     LEADER_DIR,
@@ -228,3 +228,19 @@ def test_deletes_are_blocked_just_past_each_limit(change, reason):
 def test_each_sign_of_a_restore(stored, now, reason):
     found = discontinuity(Status(source_index=7, cluster="a", identity=stored), now)
     assert found.startswith(reason) if reason else not found
+
+
+@pytest.mark.parametrize(
+    ("seen_at", "passed_at", "watched_until", "age_s"),
+    [
+        (100, 0, 0, 900),
+        (700, 200, 300, 300),
+        (100, 800, 300, 200),
+        (100, 200, 900, 100),
+        (0, 0, 0, 1000),
+        (None, 200, 300, 0),
+        (100, 1050, 0, -50),  # The clock has stepped back.
+    ],
+)
+def test_the_latest_time_gives_the_age(seen_at, passed_at, watched_until, age_s):
+    assert newest_key_age(1000, seen_at, passed_at, watched_until) == age_s

@@ -67,6 +67,17 @@ def discontinuity(status: Status, now: Position) -> str:
     return ""
 
 
+def newest_key_age(
+    now: float, seen_at: float | None, passed_at: float, watched_until: float
+) -> float:
+    """Return the seconds since the source was last known to have its newest key.
+
+    The Unix times come from the status key, the last pass and the running watch.
+    """
+    # Version 0.4 stored no time, and took every fall for a restore.
+    return now - max(now if seen_at is None else seen_at, passed_at, watched_until)
+
+
 def missing_tombstone(status: Status, prefix_index: int, age_s: float) -> str:
     """Return why the prefix's index shows a restore, or ``""``.
 

@@ -32,6 +32,7 @@ from .continuity import (
     Position,
     discontinuity,
     missing_tombstone,
+    newest_key_age,
     position_of,
 )
 from .delete_guard import Decision, DeleteGuard, PassContext
@@ -376,11 +377,11 @@ class Job(BaseJob):
         held = {entry.key: entry for entry in there.entries}
         planned = plan(self.key_filter, here.entries, held)
         doubt = discontinuity(replace(status, identity=identity), position)
-        # Version 0.4 stored no time, and took every fall for a restore.
-        seen_at = time.time() if status.seen_at is None else status.seen_at
-        if here.prefix_index < status.newest:
-            seen_at = max(seen_at, self._last_pass.load(status.newest))
-        age_s = time.time() - max(seen_at, self.watched_until)
+        has_fallen = here.prefix_index < status.newest
+        passed_at = self._last_pass.load(status.newest) if has_fallen else 0.0
+        age_s = newest_key_age(
+            time.time(), status.seen_at, passed_at, self.watched_until
+        )
         # Deleting a tree that contains the prefix leaves no tombstone below the prefix.
         if here.entries and not doubt:
             doubt = missing_tombstone(status, here.prefix_index, age_s)
