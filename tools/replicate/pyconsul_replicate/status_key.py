@@ -9,8 +9,7 @@ import hashlib
 import os
 from contextlib import suppress
 
-from pyconsul_support.platform import mounts
-from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
+from pyconsul_toolkit.state_directory import is_lasting, prepare_write, state_path
 
 from .plan import Write
 from .store import Status, Store, status_of, status_value
@@ -64,12 +63,10 @@ class LastPass:
     def save(self, newest: int, at: float) -> None:
         """Record that the source still had the key with the index ``newest``."""
         self.at, self.is_stored = at, False
-        if (path := self._path) and not is_foreign(os.environ, path):
+        if (path := self._path) and prepare_write(os.environ, path):
             with suppress(OSError):
-                path.parent.mkdir(0o700, parents=True, exist_ok=True)
                 path.write_text(f"{newest} {at}\n")
-                is_lasting = not mounts.is_temporary(path)
-                self.is_stored = is_lasting or is_assigned(os.environ)
+                self.is_stored = is_lasting(os.environ, path)
 
     def load(self, newest: int) -> float:
         """Return the last known time at which the source had that key, or 0."""

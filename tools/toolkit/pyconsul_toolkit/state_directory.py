@@ -5,15 +5,23 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from pyconsul_support.platform import mounts
 from pyconsul_support.platform.permissions import effective_user_id
+
+
+def user_state_path(environ: Mapping[str, str], *names: str) -> Path:
+    """Return a path in the user's state directory, which ignores ``STATE_DIRECTORY``.
+
+    The files of ``kv sync`` and ``watch alerts`` are here even under systemd.
+    """
+    home = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(home, "pyconsul", *names)
 
 
 def state_path(environ: Mapping[str, str], *names: str) -> Path | None:
     """Return a path in the state directory, or ``None`` if the user has none."""
     directory = environ.get("STATE_DIRECTORY", "").partition(os.pathsep)[0]
-    if not directory:
-        home = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-        directory = os.path.join(home, "pyconsul")
+    directory = directory or user_state_path(environ)
     return Path(directory, *names) if os.path.isabs(directory) else None
 
 
@@ -22,7 +30,21 @@ def is_assigned(environ: Mapping[str, str]) -> bool:
     return bool(environ.get("STATE_DIRECTORY"))
 
 
-def is_foreign(environ: Mapping[str, str], path: Path) -> bool:
+def is_lasting(environ: Mapping[str, str], path: Path) -> bool:
+    """Return whether the next process on this host is likely to find a written file."""
+    return is_assigned(environ) or not mounts.is_temporary(path.parent)
+
+
+def prepare_write(environ: Mapping[str, str], path: Path) -> bool:
+    """Create the directory for a result of ``state_path``, unless it is unusable."""
+    if not _is_foreign(environ, path):
+        with suppress(OSError):
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            return True
+    return False
+
+
+def _is_foreign(environ: Mapping[str, str], path: Path) -> bool:
     """Return whether a result of ``state_path`` is in another user's home directory.
 
     An entry point that runs as root often has its application's ``HOME``. The

@@ -16,6 +16,7 @@ import msgspec
 from pyconsul_client.errors import ClientError, reason_of
 from pyconsul_client.options import Options
 from pyconsul_support.system.atomic_files import replace_file
+from pyconsul_toolkit.state_directory import user_state_path
 
 from ..model import Entry
 from ..plan import Delete, Plan, Write
@@ -49,9 +50,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def default_path(options: Options, prefix: str) -> Path:
     """Return the undo file of one prefix, agent address and datacenter."""
-    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     target = "\0".join((options.socket_path, options.url, options.datacenter, prefix))
-    return Path(home, "pyconsul", "kv-sync", f"{_digest(target)[:32]}.json")
+    return user_state_path(os.environ, "kv-sync", f"{_digest(target)[:32]}.json")
 
 
 def changes_of(planned: Plan, stored: Mapping[str, Entry]) -> dict[str, Change]:

@@ -21,9 +21,14 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from pyconsul_support.platform import attributes, mounts
+from pyconsul_support.platform import attributes
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
-from pyconsul_toolkit.state_directory import is_assigned, is_foreign, state_path
+from pyconsul_toolkit.state_directory import (
+    is_assigned,
+    is_lasting,
+    prepare_write,
+    state_path,
+)
 
 log = logging.getLogger("pyconsul_template")
 
@@ -51,10 +56,9 @@ class _Marker:
 
     def create_state_file(self) -> bool:
         """Return whether the state directory now has the marker."""
-        if (path := self.state_file) is None or is_foreign(os.environ, path):
+        if (path := self.state_file) is None or not prepare_write(os.environ, path):
             return False
         try:
-            path.parent.mkdir(0o700, parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)  # An exclusive create follows no link.
         except OSError:
@@ -65,7 +69,7 @@ class _Marker:
         """Return whether the state directory has the marker, and is likely to last."""
         if (path := self.state_file) is None or not os.path.lexists(path):
             return False
-        return not mounts.is_temporary(path.parent)
+        return is_lasting(os.environ, path)
 
 
 def _digest(name: str) -> str:

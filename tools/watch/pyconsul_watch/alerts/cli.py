@@ -202,8 +202,9 @@ def _state_file(flags: Flags, options: Options, receiver: Receiver) -> Path:
     import os
     from pathlib import Path
 
-    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    directory = flags.text("state-dir") or Path(home, "pyconsul", "alerts")
+    from pyconsul_toolkit.state_directory import user_state_path
+
+    directory = flags.text("state-dir") or user_state_path(os.environ, "alerts")
     prefix = flags.text("kv-prefix").strip("/")
     target = "\0".join((options.socket_path, options.url, options.datacenter, prefix))
     digest = hashlib.sha256(target.encode(errors="replace")).hexdigest()[:16]
