@@ -7,10 +7,12 @@ import shutil
 import signal
 import subprocess
 import time
+from pathlib import Path
 
 import psutil
 import pytest
 from envconsul_process import put
+from manual_policies import policy
 from scale import sampled
 from supervised_scene import APP, RUN, Scene
 from template_process import until
@@ -385,3 +387,34 @@ def test_a_log_filter_that_has_not_opened_its_input_finishes(scene):
     )
     assert scene.lock("bash job.sh").wait(60) == 2
     assert (scene.folder / "log").read_text() == "full\n"
+
+
+def test_the_manuals_log_filter_outside_lock_keeps_output_and_status(scene):
+    page = Path(__file__).parents[3] / "docs/reference/child-processes.md"
+    block = page.read_text().split("```")[1].partition("\n")[2]
+    (job := scene.folder / "backup.sh").write_text("echo full >&2; exit 1")
+    job.chmod(0o755)
+    rules = policy("docs/how-to/use/locks.md", containing='"jobs/backup/"')
+    scene.environ["CONSUL_HTTP_TOKEN"] = scene.agent.new_token(rules)
+    assert scene.run("bash", "-c", block).wait(60) == 2
+    assert (scene.folder / "log").read_text().startswith("full\n")
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        "exec 2> >(logger); echo half > >(cat > file)",
+        'python -c "import os, subprocess\n'
+        "p = subprocess.Popen(['bin/cat'], stdin=-1, stdout=open('file', 'w'))\n"
+        "os.dup2(p.stdin.fileno(), 2)\nexit('half')\"",
+    ],
+    ids=["two log programs", "dup2"],
+)
+def test_the_readers_that_the_manual_lists_are_spared(scene, job):
+    (programs := scene.folder / "bin").mkdir()
+    for name in ("cat", "logger"):  # These are still running when the job has failed.
+        (programs / name).write_text("#!/bin/sh\nsleep .5; /bin/cat")
+        (programs / name).chmod(0o755)
+    (scene.folder / "job.sh").write_text(f'PATH="$PWD/bin:$PATH"\n{job}\nexit 1')
+    assert scene.lock("bash job.sh").wait(60) == 2
+    assert (scene.folder / "file").read_text() == "half\n"
