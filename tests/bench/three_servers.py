@@ -2,7 +2,7 @@
 
     make bench-cluster                       everything
     make bench-cluster ARGS="puts reads"     some parts: failover puts reads
-                                             services idle
+                                             restart services idle
 
 Five rounds each, shown is the median; nothing here asserts a time. Wants wrk.
 Nothing is pinned: three servers and the load share the cores there are.
@@ -22,8 +22,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cluster import Cluster, Node
+from cluster import Cluster, Node, running
 from harness import cpu_s, rss_mb, wait_until
+from planned_restart import DEFAULT_TIMINGS, restart_leader
 from run import say
 
 ROUNDS = 5
@@ -210,7 +211,20 @@ def bench_idle() -> None:
         say(f"idle server of three: {rss_mb(process.pid):.0f} MB")
 
 
+def bench_restart() -> None:
+    """The longest pause of writes at the followers when the leader gets SIGTERM."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        running(Path(folder), settings=DEFAULT_TIMINGS) as made,
+    ):
+        made.wait_voters(3)
+        pauses = [restart_leader(made) * 1000 for _ in range(KILLS)]
+    median = statistics.median(pauses)
+    print(f"planned restart: median {median:.0f} ms, maximum {max(pauses):.0f} ms")
+
+
 PARTS = {
+    "restart": bench_restart,
     "puts": bench_puts,
     "reads": bench_reads,
     "failover": bench_failover,

@@ -101,7 +101,9 @@ LEAVE_RAFT_S = 5.0
 _LEAVE_POLL_S = 0.05
 HAND_OVER_S = 1.5
 """Seconds that a stopping leader waits for another server to take over."""
-_LAST_WRITES_S = 0.4
+_LATE_WRITES_S = 0.2
+"""Seconds in which a follower might still forward writes to the former leader."""
+_STOP_DELAY_MAX_S = 1.9
 
 
 def request_limits(limits: Limits) -> RequestLimits:
@@ -703,10 +705,12 @@ class ServerDelegate:
 
     async def prepare_to_stop(self) -> None:
         """Transfer leadership, and finish the writes that arrived during that."""
-        if await hand_over(self.driver, HAND_OVER_S) and (
-            writes := self.server.forwarded_calls.writes()
-        ):
-            await asyncio.wait(writes, timeout=_LAST_WRITES_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_STOP_DELAY_MAX_S):
+                if await hand_over(self.driver, HAND_OVER_S):
+                    await asyncio.sleep(_LATE_WRITES_S)
+                    if writes := self.server.forwarded_calls.writes():
+                        await asyncio.wait(writes)
 
     async def drain(self) -> None:
         """After leaving, wait for ``leave_drain_time`` and then for removal from Raft.
