@@ -11,7 +11,8 @@ PEM = serialization.Encoding.PEM
 
 
 def _name(text):
-    return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
+    kind = x509.NameOID.COMMON_NAME if text else x509.NameOID.ORGANIZATION_NAME
+    return x509.Name([x509.NameAttribute(kind, text or "no host")])
 
 
 class SiteCa:
@@ -29,10 +30,11 @@ class SiteCa:
         builder = builder.add_extension(extension, critical=True)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(PEM).decode()
 
-    def issue(self, name):
+    def issue(self, name="", *more):
         """Return a new certificate and its private key."""
         key = ec.generate_private_key(ec.SECP256R1())
-        names = x509.SubjectAlternativeName([x509.DNSName(name)])
+        hosts = [x509.DNSName(host) for host in (name, *more) if host]
+        names = x509.SubjectAlternativeName(hosts or [x509.RFC822Name("a@b.test")])
         plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         return self._sign(name, key, names), key.private_bytes(PEM, *plain).decode()
 

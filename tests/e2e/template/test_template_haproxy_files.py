@@ -115,7 +115,7 @@ def test_traffic_is_the_same_as_at_a_fresh_proxy(program, seed, tmp_path, stack)
     for _ in range(5):
         for name in random.sample([*ENTRIES], 3):
             balancer.update(name, pattern_file(random, name))
-        # For a name that two certificates have, HAProxy prefers the older one.
+        # A name that two certificates have would need a reload.
         name, hosts = random.choice([("a.pem", NAMES[:1]), ("b.pem", NAMES[1:])])
         balancer.update(name, pem_file(random, hosts))
         with balancer.start("fresh"):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
+import logging
 import os
 import re
 from pathlib import Path
@@ -17,6 +18,13 @@ from pathlib import Path
 from pyconsul_support.limits import Limit
 from pyconsul_template.actions.haproxy.connection import Worker, escape
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.host_names import (
+    HostNames,
+    names_of,
+    read_host_names,
+)
+
+log = logging.getLogger("pyconsul_template")
 
 PEM_BYTES_MAX = Limit(14_000, "template_haproxy_certificate_bytes")
 """Bytes in a certificate file for a runtime update; a larger file reloads HAProxy.
@@ -58,7 +66,14 @@ async def has_certificate(worker: Worker, name: str, content: bytes) -> bool:
     return f"\nSHA1 FingerPrint: {fingerprint(content)}\n" in reply
 
 
-async def replace_certificate(worker: Worker, name: str, content: bytes) -> None:
+def listed_files(listing: str) -> list[str]:
+    """Return the names in a response to ``show ssl cert``."""
+    return [*filter(None, listing.rpartition("# filename\n")[2].split("\n"))]
+
+
+async def replace_certificate(
+    worker: Worker, name: str, content: bytes, *, can_reload: bool = True
+) -> None:
     """Replace the certificate that HAProxy calls ``name``."""
     if not worker.is_local:
         text = "the private key would cross the network unencrypted"
@@ -66,6 +81,7 @@ async def replace_certificate(worker: Worker, name: str, content: bytes) -> None
     listing = await worker.send(["show ssl cert"])
     if listing.startswith("# transaction"):
         raise ReloadRequiredError("state", "another certificate transaction is open")
+    loaded = await read_host_names(worker, listed_files(listing))
     # An empty line would end the payload.
     lines = [line for line in content.decode().split("\n") if line.strip()]
     transaction = name
@@ -80,6 +96,7 @@ async def replace_certificate(worker: Worker, name: str, content: bytes) -> None
             transaction = other[1]
         if other or not await has_certificate(worker, f"*{name}", content):
             raise _rejected("HAProxy did not accept the certificate")
+        await _require_own_names(worker, name, loaded, can_reload)
         reply = await worker.send([f"commit ssl cert {escape(name)}"])
         if "Success!" not in reply or not await has_certificate(worker, name, content):
             raise _rejected(
@@ -89,6 +106,21 @@ async def replace_certificate(worker: Worker, name: str, content: bytes) -> None
         with contextlib.suppress(ReloadRequiredError):
             await worker.send([f"abort ssl cert {escape(transaction)}"])
         raise
+
+
+async def _require_own_names(
+    worker: Worker, name: str, loaded: HostNames, can_reload: bool
+) -> None:
+    """Raise ``ReloadRequiredError`` if the commit might differ from a reload."""
+    new = (await names_of(worker, [f"*{name}"]))[f"*{name}"]
+    missing = loaded.missing_name(name, new)
+    if not (problem := missing or loaded.shared_name(name, new)):
+        return
+    # Without a reload, the old certificate would expire. Only the loss of client
+    # verification is worse than that, and HAProxy 3.2 keeps it (observed).
+    if can_reload or (missing and worker.version < (3, 2)):
+        raise ReloadRequiredError("certificate", problem)
+    log.warning("%s: %s; give its template a reload command", name, problem)
 
 
 def _rejected(text: str) -> ReloadRequiredError:

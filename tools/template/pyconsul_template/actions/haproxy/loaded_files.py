@@ -59,8 +59,8 @@ def might_name_new_backend(
 async def find(worker: Worker, path: Path, old: bytes, new: bytes) -> list[LoadedFile]:
     """Return the loaded files that are, or might be, the file ``path``."""
     if is_pem(old, new):
-        names = (await _list(worker, "ssl cert")).rpartition("# filename\n")[2]
-        files = [LoadedFile("cert", name) for name in names.split("\n") if name]
+        listed = certificates.listed_files(await _list(worker, "ssl cert"))
+        files = [LoadedFile("cert", name) for name in listed]
         names = await _list(worker, "ssl ca-file")
         files += [LoadedFile("ca-file", name) for name in _CA_FILE.findall(names)]
     else:
@@ -92,7 +92,9 @@ def _is_at(name: str, path: Path) -> bool:
     return path.parts[-len(parts) :] == parts
 
 
-async def update(worker: Worker, path: Path, old: bytes, new: bytes) -> str:
+async def update(
+    worker: Worker, path: Path, old: bytes, new: bytes, *, can_reload: bool = True
+) -> str:
     """Apply a change of the file ``path``, and return a noun for what it is.
 
     Raises ``ReloadRequiredError`` if HAProxy is not using the new content afterwards.
@@ -114,7 +116,9 @@ async def update(worker: Worker, path: Path, old: bytes, new: bytes) -> str:
         text = f"{file.name} might be another file, because its content differs"
         raise ReloadRequiredError("state", text)
     if file.kind == "cert":
-        await certificates.replace_certificate(worker, file.name, new)
+        await certificates.replace_certificate(
+            worker, file.name, new, can_reload=can_reload
+        )
         return "certificate"
     await patterns.replace_entries(worker, *file, new)
     return "map" if file.kind == "map" else "ACL file"

@@ -29,6 +29,7 @@ from pyconsul_template.output.haproxy.reloads import (
     PENDING,
     Scheduler,
     fall_back,
+    has_reload,
     is_related,
     report_update,
 )
@@ -191,7 +192,10 @@ class HeldFiles:
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
-        noun = await loaded_files.update(worker, path, update.old, update.new)
+        can_reload = has_reload(self._scheduler, plan)
+        noun = await loaded_files.update(
+            worker, path, update.old, update.new, can_reload=can_reload
+        )
         is_repeated, update.pid = bool(update.pid), worker.pid
         update.until = anyio.current_time() + WATCH_S
         if is_repeated:

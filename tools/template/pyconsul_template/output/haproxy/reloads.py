@@ -49,6 +49,12 @@ def is_related(one: TemplatePlan, other: TemplatePlan) -> bool:
     return is_same_command or one.haproxy == other.haproxy
 
 
+def has_reload(scheduler: Scheduler, plan: TemplatePlan) -> bool:
+    """Return whether a template has a command, or a child that it reloads."""
+    is_child = scheduler.relies_on_child(plan) and plan.child_action != NONE
+    return plan.command is not None or is_child
+
+
 def report_update(state: TemplateState, what: str) -> None:
     """Count and log a runtime update."""
     state.runtime_updates += 1
@@ -69,8 +75,11 @@ async def fall_back(
     is_safe |= reason in ("socket", "content", "group", "command")
     is_hidden = state.has_secrets and not is_safe
     text = state.haproxy_reload_reason = reason if is_hidden else str(error)
+    if not has_reload(scheduler, plan):
+        message = "haproxy at %s: %s; reload HAProxy, because %s has no command"
+        log.warning(message, plan.haproxy, text, plan.name)
+        return
     report = log.warning if error.is_failure else log.info
     report("haproxy at %s: %s; falling back to a reload", plan.haproxy, text)
-    is_child = scheduler.relies_on_child(plan) and plan.child_action != NONE
-    if is_child and not scheduler.is_child_pending(plan):
+    if plan.command is None and not scheduler.is_child_pending(plan):
         await scheduler.commands.expect_child_reload(plan)

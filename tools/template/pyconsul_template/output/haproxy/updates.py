@@ -28,12 +28,13 @@ from pyconsul_template.output.haproxy.reloads import (
     PENDING,
     Scheduler,
     fall_back,
+    has_reload,
     is_related,
     report_update,
 )
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.writer import OutputFile, Writer
-from pyconsul_template.settings.plans import NONE, Settings, TemplatePlan
+from pyconsul_template.settings.plans import Settings, TemplatePlan
 
 log = logging.getLogger("pyconsul_template")
 
@@ -144,9 +145,7 @@ class HaproxyUpdates:
             is_postponed = self._scheduler.groups.is_pending(plan.group)
             if is_postponed or self._commands.is_pending(plan.command):
                 raise ReloadRequiredError("pending", PENDING)
-            can_reload = plan.command is not None or (
-                self._scheduler.relies_on_child(plan) and plan.child_action != NONE
-            )
+            can_reload = has_reload(self._scheduler, plan)
             haproxy = self._commands.haproxy(plan.haproxy)
             count = await haproxy.apply(path, old, new, can_reload=can_reload)
         except ReloadRequiredError as error:
