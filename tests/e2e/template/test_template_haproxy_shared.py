@@ -359,6 +359,53 @@ def test_a_map_waits_for_a_backend_whose_reload_fails(site):
     site.until("the new service has the host names", site.is_right)
 
 
+@every_version
+def test_a_map_waits_for_a_backend_whose_check_fails(site):
+    def is_withheld(count=1):
+        site.tool.said("keeping the previous map", count)
+        site.reload_by_hand()
+        return site.served_by("shop.test") == {"127.0.0.1"}
+
+    site.start()
+    with repeating(lambda: site.served_by("shop.test")) as results:
+        with site.checks("broken"):
+            site.register(2, "first", "shop.test")
+            assert is_withheld()
+            site.renew()
+            site.until("it is renewed", lambda: site.presented() == site.certificate)
+            site.deregister(2)
+            site.until("the data equals the files again", lambda: not site.health())
+            count = site.tool.text().count("keeping the previous map")
+            site.register(3, "second", "shop.test")
+            assert is_withheld(count + 1)
+            assert site.tool.end() == 0
+            site.restart()
+            assert is_withheld()
+            assert site.reloads() == 0
+        site.until("the new service has the host name", site.is_right)
+    assert [r for r in results if isinstance(r, set) and 503 in r] == []
+
+
+def test_a_map_waits_for_a_backend_whose_key_is_missing(site):
+    line = "backend service_{{ s.name }}\n"
+    site.edit("haproxy.cfg.j2", line, line + '  # {{ key("owner/" + s.name) }}\n')
+    site.agent.put("/v1/kv/owner/shop", b"a")
+    site.start()
+    site.register(2, "first", "shop.test")
+    site.tool.said("keeping the previous map")
+    assert site.served_by("shop.test") == {"127.0.0.1"}
+    site.agent.put("/v1/kv/owner/first", b"b")
+    site.until("the new service has the host name", site.is_right)
+
+
+def test_a_backend_that_no_template_adds_does_not_freeze_the_map(site):
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    site.agent.put("/v1/kv/routes", b"a.test typo\nb.test service_shop")
+    site.until("the map is in use", lambda: site.served_by("b.test") == {"127.0.0.1"})
+    site.tool.said("names a backend that HAProxy does not have; falling back")
+
+
 def test_a_broken_certificate_stops_no_other_update_and_shows_no_key(site):
     site.start()
     good, keys = site.certificate, [site.key, CA.issue("shop.test")[1]]

@@ -1,8 +1,11 @@
 """Which changes of a map must wait for the configuration's backends."""
 
+from pathlib import Path
+
 import pytest
 
 from pyconsul_template.actions.haproxy.loaded_files import might_name_new_backend
+from pyconsul_template.actions.haproxy.routing import compare, map_values
 
 ROUTING = "use_backend %[hdr(host),map(/etc/hosts.map)]"
 
@@ -23,3 +26,22 @@ def test_only_a_new_value_for_routing_waits(tmp_path, use, new, expected):
     files = [config, tmp_path / "missing.cfg"]
     path = tmp_path / "hosts.map"
     assert might_name_new_backend(path, b"a shop\n", new, files) == expected
+
+
+@pytest.mark.parametrize(
+    ("use", "old", "new", "expected"),
+    [
+        (ROUTING, b"", b"a shop", (False, False)),
+        (ROUTING, b"", b"a written", (True, False)),
+        (ROUTING, b"", b"a blog", (True, True)),
+        (ROUTING, b"a typo", b"a typo\nb shop", (False, False)),
+        ("use_backend be_%[path,map(hosts.map)]", b"", b"a x", (False, False)),
+        ("use_backend be_%[var(txn.b)]", b"a x", b"a y", (True, True)),
+        ("", b"a shop", b"a blog", (True, True)),
+        ("http-request set-var(txn.n) src,map(hosts.map)", b"", b"a 9", (False, False)),
+    ],
+)
+def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected):
+    files = {Path("cfg"): f"frontend f\n {use}\nbackend written\n".encode()}
+    found = compare(Path("hosts.map"), map_values(old, new), {b"shop", b"be_x"}, files)
+    assert (found.now, found.after_reload) == expected

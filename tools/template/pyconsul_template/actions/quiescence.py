@@ -29,6 +29,10 @@ class Timers(Protocol):
         """Return whether a render is scheduled, or is waiting for first results."""
         ...
 
+    def missing(self) -> Mapping[int, object]:
+        """Return the data that each blocked template waits for."""
+        ...
+
     def all_rendered(self) -> bool:
         """Return whether every template has been rendered completely at least once."""
         ...

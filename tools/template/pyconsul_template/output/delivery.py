@@ -144,6 +144,8 @@ class Delivery:
         plan, state = self._settings.templates[index], self._states[index]
         if state.is_first and not self._settings.dry:
             self._resume_command(plan)
+        if self._haproxy:
+            self._haproxy.before_write(state)
         try:
             changes = await self._deliver(Output(index, plan, made))
         except RejectedOutputError as error:

@@ -4,7 +4,7 @@ from typing import Literal
 
 Reason = Literal[
     "configuration", "server", "order", "size", "pending", "rejected", "state",
-    "socket", "content", "group", "command", "connections", "certificate",
+    "socket", "content", "group", "command", "connections", "certificate", "backend",
 ]  # fmt: skip
 
 

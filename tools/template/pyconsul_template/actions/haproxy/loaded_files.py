@@ -9,14 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pyconsul_template.actions.haproxy import certificates, patterns
+from pyconsul_template.actions.haproxy import certificates, patterns, routing
 from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 
 NOT_LOADED = "HAProxy has not loaded the file as a map, an ACL file or a certificate"
 _PATTERN_FILE = re.compile(r"^-?\d+ \((.+?)\) pattern loaded from file ", re.M)
 _CA_FILE = re.compile(r"^(.+) - \d+ certificate", re.M)
-_NAME_VALUE = re.compile(rb"^[ \t]*+[^#\s]\S*+[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
 _PREFIX = re.compile(r"^(opt|file)@")
 
 
@@ -42,8 +41,7 @@ def might_name_new_backend(
     path: Path, old: bytes, new: bytes, configurations: list[Path]
 ) -> bool:
     """Return whether a map gains a value that HAProxy might use as a backend's name."""
-    before, after = ({m[1] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
-    if is_pem(old, new) or after <= before:
+    if is_pem(old, new) or not routing.map_values(old, new).added:
         return False
     name, uses = os.fsencode(path.name), list[bytes]()
     for each in configurations:
@@ -122,6 +120,14 @@ async def update(
         return "certificate"
     await patterns.replace_entries(worker, *file, new)
     return "map" if file.kind == "map" else "ACL file"
+
+
+async def is_in_use(worker: Worker, path: Path, content: bytes) -> bool:
+    """Return whether HAProxy is known to use that version of the file ``path``."""
+    with suppress(ReloadRequiredError):
+        files = await find(worker, path, content, content)
+        return bool(files) and await _has(worker, files[0], content)
+    return False
 
 
 async def _has(worker: Worker, file: LoadedFile, content: bytes) -> bool:

@@ -4,6 +4,9 @@ One registration can add both a backend and the map entry that refers to it. A f
 therefore waits for the pending renders of the other templates for its HAProxy. If one
 of them needs a reload, the file joins that reload. Only a map that might name a new
 backend is worth another template's ``wait``, which must not delay a deny list.
+
+A map is *withheld* while it names a backend that a failed or unfinished configuration
+might add. Its file gets the previous content back, because anyone can reload HAProxy.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import anyio
@@ -19,11 +23,13 @@ from msgspec.structs import replace
 
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
-from pyconsul_template.actions.haproxy import loaded_files
+from pyconsul_template.actions.haproxy import loaded_files, routing
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.reload_command import purpose
 from pyconsul_template.actions.quiescence import Timers
+from pyconsul_template.errors import OutputError
+from pyconsul_template.output.files import restore
 from pyconsul_template.output.haproxy.early_servers import WATCH_S
 from pyconsul_template.output.haproxy.reloads import (
     PENDING,
@@ -40,6 +46,7 @@ log = logging.getLogger("pyconsul_template")
 
 HOLD_S = 5.0
 """Seconds that a file waits for other templates' data, in addition to their wait."""
+_MISSING_BACKEND = "names a backend that HAProxy does not have"
 
 
 class _Update(Struct):
@@ -53,8 +60,19 @@ class _Update(Struct):
     """When each related template had last been rendered."""
     until: float
     """The end of the wait for those templates or, once applied, for a new worker."""
+    values: routing.Values
     pid: str = ""
     """The worker that has received the update."""
+    is_withheld: bool = False
+    is_reverted: bool = False
+    """Whether the file has the ``old`` content again."""
+
+    def rewrite(self) -> None:
+        """Stop withholding the new content; raises ``OutputError``."""
+        if self.is_reverted:
+            pending_marker.create(self.change.plan)
+            restore(self.change.target, self.new)
+        self.is_withheld = self.is_reverted = False
 
 
 class HeldFiles:
@@ -78,13 +96,11 @@ class HeldFiles:
         plan, path = change.plan, change.target.path
         if not await self._classify(plan, path, old, new):
             return False
-        related = {
-            index: other
-            for index, other in enumerate(self._states)
-            if other is not state and is_related(plan, other.plan)
-        }
+        related, values = self._related(state), routing.Values()
+        loaded = self._held[path].old if path in self._held else old
+        if not loaded_files.is_pem(loaded, new):
+            values = await asyncio.to_thread(routing.map_values, loaded, new)
         if any(other.plan.wait for other in related.values()):
-            loaded = self._held[path].old if path in self._held else old
             is_dependent = loaded_files.might_name_new_backend
             files = [o.plan.target.path for o in related.values() if o.plan.target]
             if not await asyncio.to_thread(is_dependent, path, loaded, new, files):
@@ -97,9 +113,16 @@ class HeldFiles:
             change = replace(change, undo=earlier.change.undo)
         renders = {index: other.rendered_at for index, other in related.items()}
         self._applied.pop(path, None)
-        self._held[path] = _Update(state, change, old, new, renders, until)
+        self._held[path] = _Update(state, change, old, new, renders, until, values)
         self._groups.touch(plan.group, now)
         return True
+
+    def _related(self, state: TemplateState) -> dict[int, TemplateState]:
+        return {
+            index: other
+            for index, other in enumerate(self._states)
+            if other is not state and is_related(state.plan, other.plan)
+        }
 
     async def _classify(
         self, plan: TemplatePlan, path: Path, old: bytes, new: bytes
@@ -124,9 +147,15 @@ class HeldFiles:
         self._held.pop(path, None)
         self._applied.pop(path, None)
 
+    def before_write(self, state: TemplateState) -> None:
+        """Rewrite a template's withheld maps, so that a render can replace them."""
+        for update in self._held.values():
+            if update.state is state:
+                update.rewrite()
+
     def remove_marker(self, plan: TemplatePlan) -> None:
         """Remove a template's marker, unless one of its files still needs it."""
-        held = (update.change for update in self._held.values())
+        held = (each.change for each in self._held.values() if not each.is_reverted)
         changes = (*held, *self._scheduler.unapplied())
         if all(change.plan.source != plan.source for change in changes):
             pending_marker.remove(plan)
@@ -138,13 +167,25 @@ class HeldFiles:
         for path, update in list(self._applied.items()):
             if new_workers.get(update.change.plan.haproxy, update.pid) != update.pid:
                 self._held[path], update.renders = self._applied.pop(path), {}
-        for path, update in list(self._held.items()):
+        # A map comes last, because it must not join another file's reload unchecked.
+        for path in sorted(self._held, key=lambda p: bool(self._held[p].values.added)):
+            update = self._held[path]
+            joins_reload = self._joins_reload(update.change)
+            if not (joins_reload or self._is_due(update, timers, now)):
+                continue
             try:
-                if self._joins_reload(update.change):
-                    raise ReloadRequiredError("pending", PENDING)
-                if not self._is_due(update, timers, now):
+                missing = await self._missing_backends(update)
+                if missing.after_reload and self._might_arrive(update, missing, timers):
+                    await self._withhold(update)
                     continue
+                update.rewrite()
+                if joins_reload:
+                    raise ReloadRequiredError("pending", PENDING)
+                if missing.now and has_reload(self._scheduler, update.change.plan):
+                    raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
                 await self._apply(update)
+            except OutputError as error:
+                update.state.fail(str(error))
             except ReloadRequiredError as error:
                 is_safe = loaded_files.is_pem(update.old, update.new)
                 await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
@@ -153,11 +194,59 @@ class HeldFiles:
                 self._applied[path] = self._held.pop(path)
                 self.remove_marker(update.change.plan)
 
-    def release_all(self) -> None:
-        """Schedule the commands, because a pending render might need a reload."""
-        held, self._held = self._held, {}
-        for update in held.values():
-            self._scheduler.changed(update.change)
+    async def release_all(self) -> None:
+        """Schedule the commands, because a pending render might need a reload.
+
+        The next start renders a reverted map again.
+        """
+        for update in self._held.values():
+            if (await self._missing_backends(update)).after_reload:
+                with suppress(OutputError):
+                    await self._withhold(update)
+            if not update.is_reverted:
+                self._scheduler.changed(update.change)
+        self._held = {}
+
+    async def _missing_backends(self, update: _Update) -> routing.Missing:
+        if update.pid or not update.values.added:
+            return routing.Missing()
+        change, related = update.change, self._related(update.state).values()
+        files = [other.plan.target.path for other in related if other.plan.target]
+        worker = await self._commands.haproxy(change.plan.haproxy).worker()
+        path = change.target.path
+        return await routing.find_missing(worker, path, update.values, files)
+
+    def _might_arrive(
+        self, update: _Update, missing: routing.Missing, timers: Timers
+    ) -> bool:
+        """Return whether a configuration file is older than the map's data."""
+        for index, other in self._related(update.state).items():
+            plan, at = other.plan, other.rendered_at
+            if plan.target is None or plan.target.path in missing.other_files:
+                continue
+            if (
+                other.error
+                or index in timers.missing()
+                or (plan.rolls_back and plan.command in self._commands.errors)
+                or (timers.is_rendering(index) and update.renders.get(index) == at)
+            ):
+                update.renders[index] = at  # An incomplete render clears the error.
+                return True
+        return False
+
+    async def _withhold(self, update: _Update) -> None:
+        if update.is_withheld:
+            return
+        plan, target = update.change.plan, update.change.target
+        worker = await self._commands.haproxy(plan.haproxy).worker()
+        # A version that HAProxy has not loaded might be the cause of the failed check.
+        if await loaded_files.is_in_use(worker, target.path, update.old):
+            restore(target, update.old)
+            update.is_reverted = True
+            self.remove_marker(plan)
+        update.is_withheld = True
+        text = "%s %s; keeping the previous map until the configuration is updated"
+        log.warning(text, target.path, _MISSING_BACKEND)
 
     def _joins_reload(self, change: Change) -> bool:
         """Return whether a pending reload must deliver a file.
@@ -215,7 +304,7 @@ class HeldFiles:
 
     def _require_equivalence(self, plan: TemplatePlan) -> None:
         """Raise ``ReloadRequiredError`` if a reload would do more than an update."""
-        groups = [update.change.plan.group for update in self._held.values()]
+        groups = [u.change.plan.group for u in self._held.values() if not u.is_withheld]
         if plan.group and groups.count(plan.group) > 1:
             text = f"several files of the notify group {plan.group} changed together"
             raise ReloadRequiredError("group", text)

@@ -83,6 +83,10 @@ class HaproxyUpdates:
             early.needs_reload = early.has_marker = True
         return early is not None
 
+    def before_write(self, state: TemplateState) -> None:
+        """Prepare a template's files for a new render; raises ``OutputError``."""
+        self._files.before_write(state)
+
     async def write(self, state: TemplateState, file: OutputFile) -> list[Change]:
         """Deliver the output of a template that has ``servers_before_check``.
 
@@ -138,7 +142,8 @@ class HaproxyUpdates:
             return False
         plan, path, (old, new) = change.plan, change.target.path, change.contents
         try:
-            if self._scheduler.is_child_pending(plan):
+            is_known = self._files.is_loaded.get(path)
+            if self._scheduler.is_child_pending(plan) and not is_known:
                 raise ReloadRequiredError("pending", PENDING)
             if await self._files.accept(state, change, old, new):
                 return True
@@ -203,7 +208,7 @@ class HaproxyUpdates:
         for early in self._early.values():
             await early.finish_check()
             await self._settle(early)
-        self._files.release_all()
+        await self._files.release_all()
 
     async def aclose(self) -> None:
         """Stop the background tasks."""

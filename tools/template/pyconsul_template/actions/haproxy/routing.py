@@ -1,0 +1,76 @@
+"""Find the backends that a changed map names, but that HAProxy lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Iterable, Set
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pyconsul_template.actions.haproxy.connection import Worker
+from pyconsul_template.actions.haproxy.diff import backend_texts, has_sections
+from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.verification import read_files
+
+_NAME_VALUE = re.compile(rb"^[ \t]*+[^#\s]\S*+[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
+_DYNAMIC_RULE = re.compile(rb"use_backend[ \t]++[\"']?([\w.:-]*+)%\[(\S*)\]([\w.:-]*)")
+
+
+class Values(NamedTuple):
+    """The values of a changed map that have the syntax of a backend's name."""
+
+    old: Set[bytes] = frozenset()
+    added: Set[bytes] = frozenset()
+
+
+class Missing(NamedTuple):
+    """Whether a map names a backend that does not exist."""
+
+    now: bool = False
+    after_reload: bool = False
+    other_files: Set[Path] = frozenset()
+    """The related files that are not configurations, and so cannot add the backend."""
+
+
+def map_values(old: bytes, new: bytes) -> Values:
+    """Compare two versions of a map."""
+    before, after = ({m[1] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
+    return Values(before, after - before)
+
+
+async def find_missing(
+    worker: Worker, path: Path, values: Values, related: Iterable[Path]
+) -> Missing:
+    """Look for the added values of the map ``path`` in HAProxy and its files."""
+    running: set[bytes] = set()
+    with suppress(ReloadRequiredError):  # A stopped HAProxy will start on the files.
+        running = {*(await worker.send(["show backend"])).encode().split(b"\n")}
+    files = {each: file.content for each, file in (await read_files(related)).items()}
+    return await asyncio.to_thread(compare, path, values, running, files)
+
+
+def compare(
+    path: Path, values: Values, running: set[bytes], files: dict[Path, bytes]
+) -> Missing:
+    """Compare a map's values with the ``running`` backends and those in ``files``."""
+    configurations = {each: text for each, text in files.items() if has_sections(text)}
+    text = b"\n".join(configurations.values())
+    written = running | {name.encode("latin-1") for name in backend_texts(text)}
+    rules: list[tuple[bytes, bytes, bytes]] = _DYNAMIC_RULE.findall(text)
+    affixes = {(b"", b""), *((prefix, suffix) for prefix, _, suffix in rules)}
+
+    def is_in(backends: set[bytes], value: bytes) -> bool:
+        return any(prefix + value + suffix in backends for prefix, suffix in affixes)
+
+    # The rule can also use a variable, or be in a file that the tool does not write.
+    has_rule = any(os.fsencode(path.name) in expression for _, expression, _ in rules)
+    if not (has_rule or any(is_in(written, value) for value in values.old)):
+        return Missing()
+    return Missing(
+        not all(is_in(running, value) for value in values.added),
+        not all(is_in(written, value) for value in values.added),
+        {each for each in files if each not in configurations and files[each].strip()},
+    )
