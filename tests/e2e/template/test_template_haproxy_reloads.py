@@ -10,9 +10,11 @@ from foreign import running
 from haproxy_comparison import DEFAULTS, HEAD, Balancer, Client
 from haproxy_instances import Instances
 from haproxy_process import VERSIONS
+from msgspec.structs import replace
 
 from pyconsul_template.actions.haproxy import client, connection
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.verification import process_of
 
 pytestmark = [pytest.mark.interop, pytest.mark.parametrize("program", VERSIONS)]
 STATE_FILE = "load-server-state-from-file global"
@@ -99,6 +101,19 @@ def test_a_new_process_on_another_file_is_an_error(site, stale):
         assert "does not have the servers" in site.error()
         site.restart()
         assert not site.error()
+
+
+def test_a_wrong_clock_repeats_a_reload_only_once(site, monkeypatch):
+    async def behind(worker):
+        return replace(await process_of(worker), started_at=0, started_by=0)
+
+    monkeypatch.setattr(client, "process_of", behind)
+    monkeypatch.setattr(client, "REPEAT_S", 0)
+    with site.running(site.text("a")):
+        site.needs_reload(site.text("a", version=2))
+        for unread in ({site.path}, set()):
+            site.command(site.restart, delay_s=600)
+            assert (site.error(), site.client.pop_unread()) == ("", unread)
 
 
 def test_a_process_that_stops_in_its_reload_is_an_error(site):

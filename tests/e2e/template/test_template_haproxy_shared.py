@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from random import Random
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -422,6 +423,27 @@ def test_a_broken_certificate_stops_no_other_update_and_shows_no_key(site):
     site.until("the instances are right", site.is_right)
     for key in (*keys, site.key):
         assert key.split("\n")[2] not in shown + site.tool.text()
+
+
+@every_version
+def test_a_reload_that_overlaps_another_is_repeated(site):
+    rule = '  http-request deny if { hdr(host) {{ key("denied", "none") }} }\n'
+    site.edit("haproxy.cfg.j2", "  use_backend", f"{rule}  use_backend")
+    site.files["reload"] = f"[ -e loading ] && exec rm loading\n{RELOAD}"
+    site.start()
+    # The other process reads the configuration, and then waits for this pipe.
+    os.mkfifo(pipe := site.directory / "pipe")
+    (loading := site.directory / "loading").touch()
+    other = f"{site.program} -D -f haproxy.cfg -f pipe -p pid -sf $(cat pid)"
+    with subprocess.Popen(["sh", "-c", other], cwd=site.directory), pipe.open("w") as f:
+        time.sleep(0.1)  # The file's time is less precise than the clock.
+        site.agent.put("/v1/kv/denied", b"shop.test")
+        site.until("the reload is ignored", lambda: not loading.exists())
+        f.write("global\n")
+    site.until("the rule applies", lambda: site.served_by("shop.test") == {403})
+    site.until("the reload has ended", lambda: site.reloads() and not site.health())
+    assert site.reloads() == 1
+    site.tool.said("the new process started before the file was written")
 
 
 def test_a_map_reaches_a_process_that_has_read_the_previous_file(site):

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from pathlib import Path
 
 from msgspec import Struct
@@ -40,12 +40,15 @@ RELOAD_S = 10.0
 """Seconds to wait for a new worker process after a reload."""
 UNLIKELY_RELOAD_S = 1.0
 """Seconds to wait for it after a command that might not have reloaded HAProxy."""
+REPEAT_S = 1.0
+"""Seconds before a missed reload is repeated, in which the master becomes ready."""
 POLL_S = 0.02
 """Seconds between the first polls for the new worker process."""
 WATCH_S = 2.0
 """Seconds between the runs of the background task."""
 SECTIONS_PER_STEP = 100
 """The number of sections that are parsed before other tasks can run."""
+MISSED = "the new process started before the file was written"
 
 
 class _Reload(Struct):
@@ -62,6 +65,12 @@ class _Reload(Struct):
     problem: str = ""
     error: str = ""
     """The problem, once it has lasted until ``fails_at``."""
+    unread: frozenset[Path] = frozenset()
+    """The files that are newer than the process of another, overlapping reload."""
+    is_repeated: bool = False
+    """Whether the reload has been scheduled again for those files."""
+    repeats: dict[Path, File] = {}
+    """The files of the missed reload that this one repeats."""
 
 
 class Haproxy:
@@ -79,11 +88,21 @@ class Haproxy:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
+        self.on_missed_reload: Callable[[], None] = lambda: None
+        """Called when ``pop_unread`` has files."""
 
     @property
     def reload_error(self) -> str:
         """Why HAProxy does not run its files after a reload, or ``""``."""
         return self._reload.error if self._reload else ""
+
+    def pop_unread(self) -> frozenset[Path]:
+        """Return the files for which the caller must repeat the last reload."""
+        reload = self._reload
+        if reload is None or reload.is_repeated or time.monotonic() < reload.deadline:
+            return frozenset()
+        reload.is_repeated = bool(reload.unread)
+        return reload.unread
 
     @contextlib.asynccontextmanager
     async def reload(
@@ -127,6 +146,7 @@ class Haproxy:
         self._reload = _Reload(before, paths, files, now + wait_s, fails_at)
         if last is not None:
             self._reload.before, self._reload.error = before or last.before, last.error
+            self._reload.repeats = last.files if last.unread else last.repeats
         self._wake.set()
         self.resume()
 
@@ -325,6 +345,8 @@ class Haproxy:
                 log.warning(text, self._address, error)
                 self._reload = None
                 return
+        if reload.unread and not reload.is_repeated and now >= reload.deadline:
+            self.on_missed_reload()
         if not reload.problem:
             self._reload = None
             if reload.error:
@@ -340,6 +362,11 @@ class Haproxy:
         worker, verifier = Worker(self._address), self._verifier
         process = await process_of(worker)
         is_old = reload.before and process.identity == reload.before.identity
+        if reload.unread:
+            if is_old:
+                return MISSED
+        elif not is_old and _notice_unread(reload, process):
+            return MISSED
         # A command need not replace a worker that already has the files.
         if is_old and not (
             is_late
@@ -360,6 +387,25 @@ class Haproxy:
                 return f"the new process does not have the servers of {path}"
         await verifier.accept(worker, process, reload.files)
         return ""
+
+
+def _notice_unread(reload: _Reload, process: Process) -> bool:
+    """Return whether a new process is from another reload that began earlier.
+
+    HAProxy 2.6 ignores the reload signal while it loads its files. The successor of
+    that process has the files whatever the clocks say, so one repetition is enough.
+    """
+    earlier = {path: file.content for path, file in reload.repeats.items()}
+    reload.unread = frozenset(
+        path
+        for path, file in reload.files.items()
+        if file.changed_at > process.started_by and file.content != earlier.get(path)
+    )
+    if reload.unread:
+        reload.before, reload.deadline = process, time.monotonic() + REPEAT_S
+        reload.fails_at = max(reload.fails_at, reload.deadline + RELOAD_S)
+        reload.changed |= reload.unread
+    return bool(reload.unread)
 
 
 async def _finish(worker: Worker, plan: Plan) -> str:

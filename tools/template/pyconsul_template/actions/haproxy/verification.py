@@ -38,17 +38,25 @@ class Process(Struct, frozen=True):
     identity: tuple[str, str]
     """The PID and the start time, because a container gets the same PID again."""
     started_at: float
-    """The start time by this host's wall clock."""
+    """The earliest possible start time by this host's wall clock."""
+    started_by: float
+    """The latest possible start time."""
 
 
 async def process_of(worker: Worker) -> Process:
     """Identify a worker. Raises ``ReloadRequiredError`` if none responds."""
     now = time.time()  # A slow response must not make the process seem younger.
     info = dict(_INFO.findall(await worker.send(["show info float"])))
-    age = math.inf
+    earliest, latest = -math.inf, math.inf
     with contextlib.suppress(KeyError, ValueError):
-        age = float(info["Uptime_sec"]) + float(info.get("BootTime_ms", 0)) / 1000
-    return Process((worker.pid, info.get("Start_time_sec", "")), now - age)
+        uptime = float(info["Uptime_sec"])
+        earliest = now - uptime - float(info.get("BootTime_ms", 0)) / 1000
+        latest = time.time() - uptime
+        # The uptime of HAProxy 2.6 can omit a slow start (observed).
+        if worker.is_local:
+            latest = min(latest, float(info["Start_time_sec"]))
+    identity = worker.pid, info.get("Start_time_sec", "")
+    return Process(identity, min(earliest, latest), latest)
 
 
 class File(Struct, frozen=True):
@@ -66,7 +74,9 @@ async def read_files(paths: Iterable[Path]) -> dict[Path, File]:
         for path in paths:
             with contextlib.suppress(OSError):
                 if path.is_file():
-                    files[path] = File(path.read_bytes(), path.stat().st_ctime)
+                    content, changed_at = path.read_bytes(), path.stat().st_ctime
+                    # The clock of a file server can be ahead.
+                    files[path] = File(content, min(changed_at, time.time()))
         return files
 
     return await asyncio.to_thread(read, [*paths])

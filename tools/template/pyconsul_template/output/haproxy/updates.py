@@ -7,8 +7,10 @@ is therefore polled for some time, and a new worker gets the update again.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import anyio
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from msgspec.structs import replace
 from pyconsul_support.runtime.daemon import cancel
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
+from pyconsul_template.actions.haproxy.client import MISSED
 from pyconsul_template.actions.haproxy.connection import pid_at
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
@@ -34,7 +37,13 @@ from pyconsul_template.output.haproxy.reloads import (
 )
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.writer import OutputFile, Writer
-from pyconsul_template.settings.plans import Settings, TemplatePlan
+from pyconsul_template.settings.plans import (
+    NONE,
+    Settings,
+    Target,
+    TemplatePlan,
+    fixed_directory,
+)
 
 log = logging.getLogger("pyconsul_template")
 
@@ -55,6 +64,7 @@ class HaproxyUpdates:
     ) -> None:
         self._scheduler, self._writer, self._wake = scheduler, writer, wake
         self._commands = scheduler.commands
+        self._states = [state for state in states if state.plan.haproxy]
         self._files = HeldFiles(settings, states, scheduler)
         self._early = {
             state.plan.destination: EarlyServers(state, writer, wake)
@@ -173,11 +183,27 @@ class HaproxyUpdates:
                 except ReloadRequiredError:
                     log.error("%s: %s", early.target.path, early.state.error)
             await self._settle(early)
+        await self._repeat_missed_reloads()
         await self._files.release(timers, now, new_workers)
         for early in self._early.values():
             early.start_check()
         if (self._poller is None or self._poller.done()) and any(self._watched()):
             self._poller = asyncio.create_task(self._poll())
+
+    async def _repeat_missed_reloads(self) -> None:
+        """Reload again for the files that HAProxy's new process might not have read."""
+        for address in {state.plan.haproxy for state in self._states}:
+            haproxy = self._commands.haproxy(address)
+            haproxy.on_missed_reload = self._wake
+            for path, state in itertools.product(haproxy.pop_unread(), self._states):
+                plan = replace(state.plan, rolls_back=False)
+                if not (plan.haproxy == address and _writes(plan, path)):
+                    continue
+                if plan.command is not None:  # The children are other programs.
+                    plan = replace(plan, child_action=NONE)
+                error = ReloadRequiredError("state", MISSED)
+                await fall_back(self._scheduler, state, error, is_safe=True)
+                self._scheduler.changed(Change(plan, Target(path=path), lambda: None))
 
     async def _settle(self, early: EarlyServers) -> None:
         """Reload HAProxy or remove the marker, once the file is up to date."""
@@ -248,6 +274,12 @@ class HaproxyUpdates:
                 if (found := pids.get(address)) and found != pid:
                     self._new_workers[address] = found
                     self._wake()
+
+
+def _writes(plan: TemplatePlan, path: Path) -> bool:
+    if pattern := plan.source.pattern:
+        return path.is_relative_to(fixed_directory(pattern))
+    return plan.target is not None and plan.target.path == path
 
 
 def _reload_of(early: EarlyServers) -> Change:
