@@ -470,6 +470,19 @@ def test_a_command_that_does_more_than_reload_still_runs(site, more):
     assert "the command might do more than reload HAProxy" in site.status().stdout
 
 
+def test_another_service_is_reloaded_and_haproxy_is_updated(site):
+    head, _, tail = site.files["c.hcl"].rpartition(haproxy_guide.COMMAND)
+    site.start()
+    assert site.tool.end() == 0
+    with subprocess.Popen(["sleep", "120"]) as other, contextlib.ExitStack() as stack:
+        stack.callback(other.kill)
+        site.files = {"c.hcl": f"{head}kill -USR2 {other.pid}{tail}"}
+        site.start()
+        site.renew()
+        assert other.wait(60) == -signal.SIGUSR2
+    assert (site.presented(), site.reloads()) == (site.certificate, 0)
+
+
 def test_without_a_command_a_server_with_any_keyword_is_updated(site):
     site.edit("c.hcl", "servers_before_check = true", "")
     site.edit(

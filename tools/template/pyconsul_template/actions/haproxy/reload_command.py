@@ -26,9 +26,10 @@ _PROGRAM = r"(?:(?:exec|sudo)(?: -n)? )?(?:\S*/)?"
 _NO_EFFECT = re.compile(
     rf"{_PROGRAM}(?:true|haproxy[\d.-]*(?: \S+)* -c(?: .*)?)"
 ).fullmatch
+_NAME = r"\"?(?:\S*/)?haproxy[\d.-]*(?:\.service|\.pid)?\"?"
 _RELOAD = re.compile(
-    rf"{_PROGRAM}(?:systemctl(?: -\S+)* \S+ haproxy\S*|service haproxy \S+"
-    r"|(?:haproxy[\d.-]*|p?kill -(?:SIG)?USR2) .*)"
+    rf"{_PROGRAM}(?:systemctl(?: -\S+)* \S+ {_NAME}|service haproxy \S+"
+    rf"|haproxy[\d.-]* .*|p?kill -(?:SIG)?USR2(?: -\S+)* {_NAME}(?: \d*>.*)?)"
 ).fullmatch
 _SEVERAL_UNITS = re.compile(rf"{_PROGRAM}systemctl(?: -\S+)*(?: [^\s<>-][^\s<>]*){{3}}")
 _ONE_SERVICE = re.compile(
@@ -45,10 +46,10 @@ _SCRIPT_SYNTAX = re.compile(
 _SCRIPT_BYTES_MAX = 4096
 
 
-def purpose(command: Command) -> Literal["reload", "more", "unknown"]:
+def purpose(command: Command) -> Literal["reload", "unknown", "other", "more"]:
     """Classify a command; anything that is not recognized might do ``more``.
 
-    An ``unknown`` command reloads a single service, but in a script or by another name.
+    An ``unknown`` one reloads HAProxy indirectly, and an ``other`` one any one service.
     """
     match command.argv:
         case [program, "-c", text, *_] if shell.is_shell(program):
@@ -64,7 +65,10 @@ def purpose(command: Command) -> Literal["reload", "more", "unknown"]:
         steps = [step for step in _steps(_script(steps[0])) if not _SCRIPT_SYNTAX(step)]
     if len(steps) != 1 or _SEVERAL_UNITS.match(steps[0]):
         return "more"
-    return "unknown" if _RELOAD(steps[0]) or _ONE_SERVICE(steps[0]) else "more"
+    if not (_RELOAD(steps[0]) or _ONE_SERVICE(steps[0])):
+        return "more"
+    words = steps[0].partition(">")[0].split()
+    return "unknown" if any(re.fullmatch(_NAME, word) for word in words) else "other"
 
 
 def _steps(text: str) -> list[str]:
@@ -72,9 +76,14 @@ def _steps(text: str) -> list[str]:
     text = _DUPLICATION.sub("x", text)
     while found := _SUBSTITUTION.findall(text):
         nested += [step for each in found for step in _split(each.strip("$()`"))]
-        text = _SUBSTITUTION.sub("x", text)
+        text = _SUBSTITUTION.sub(_placeholder, text)
     steps = _split(text) + [step for step in nested if not _READS(step)]
     return [step for step in steps if not _NO_EFFECT(step)]
+
+
+def _placeholder(found: re.Match[str]) -> str:
+    words = [word for word in found[0].strip("$()`").split() if word[0] != "-"]
+    return "haproxy" if re.fullmatch(_NAME, " ".join(words[1:] or words)) else "x"
 
 
 def _split(text: str) -> list[str]:

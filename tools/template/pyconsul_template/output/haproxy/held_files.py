@@ -289,6 +289,10 @@ class HeldFiles:
         update.until = anyio.current_time() + WATCH_S
         if is_repeated:
             return
+        if plan.command is not None and purpose(plan.command) == "other":
+            # If that service is not HAProxy, only the update has delivered the file.
+            text = "the command might reload another service"
+            raise ReloadRequiredError("command", text)
         report_update(update.state, f"the {noun} {path}")
         if (command := plan.command) is None:
             return
