@@ -470,6 +470,21 @@ def test_a_command_that_does_more_than_reload_still_runs(site, more):
     assert "the command might do more than reload HAProxy" in site.status().stdout
 
 
+@pytest.mark.parametrize(
+    ("command", "setting", "reloads"),
+    [("env sh reload", "true", 0), ("sh reload", "false", 1)],
+)
+def test_the_setting_decides_whether_the_command_runs(site, command, setting, reloads):
+    block = f'{command}"\n command_only_reloads = {setting}'
+    site.edit("c.hcl", f'{haproxy_guide.COMMAND}"', block)
+    site.start()
+    site.renew()
+    site.tool.said("might do more than" if reloads else "updated the certificate")
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    site.until("any reload has ended", lambda: site.reloads() == reloads)
+    assert "its command does not run" not in site.tool.text()
+
+
 def test_another_service_is_reloaded_and_haproxy_is_updated(site):
     head, _, tail = site.files["c.hcl"].rpartition(haproxy_guide.COMMAND)
     site.start()

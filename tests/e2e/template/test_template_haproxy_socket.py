@@ -390,6 +390,7 @@ def test_wrong_addresses(tmp_path: Path) -> None:
             {"notify": "haproxy-socket:/s", "haproxy_socket": "/s"},
             "haproxy_socket is given twice",
         ),
+        ({"command_only_reloads": True}, "command_only_reloads needs haproxy_socket"),
         ({"servers_before_check": True}, "servers_before_check needs haproxy_socket"),
         (
             {"servers_before_check": True, "haproxy_socket": "/s", "for_each": "[1]"},

@@ -222,6 +222,7 @@ def _plan(
         group=notify,
         haproxy=haproxy,
         servers_before_check=block.servers_before_check and not file.once,
+        command_only_reloads=block.command_only_reloads,
         runs_at_start=block.run_at_start == "always",
         health=health(where, block.healthy or (group.healthy if group else None)),
         child_action=block.on_change,
@@ -259,9 +260,11 @@ def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:
             raise ConfigError(f"{where}: notify: {PREFIX} needs an address")
     if socket:
         check_address(where, socket)
+    needs_socket = f"needs haproxy_socket or notify = {PREFIX}ADDRESS"
     if block.servers_before_check and not socket:
-        text = f"servers_before_check needs haproxy_socket or notify = {PREFIX}ADDRESS"
-        raise ConfigError(f"{where}: {text}")
+        raise ConfigError(f"{where}: servers_before_check {needs_socket}")
+    if block.command_only_reloads and not socket:
+        raise ConfigError(f"{where}: command_only_reloads {needs_socket}")
     if block.servers_before_check and block.for_each:
         raise ConfigError(f"{where}: give either servers_before_check or for_each")
     return group, socket

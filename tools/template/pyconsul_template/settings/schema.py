@@ -254,6 +254,11 @@ class TemplateBlock(SourceBlock):
         False,
         "Extension: update HAProxy's servers first, and run check in the background.",
     )
+    command_only_reloads = maybe(
+        boolean,
+        "Extension: whether a runtime update of a map, an ACL file or a certificate "
+        "replaces the command. By default, the command's text decides.",
+    )
     run_at_start = field(
         one_of("changed", "always"),
         "changed",

@@ -23,7 +23,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _SET_LEVEL_KEYS = (
     *("command", "command_timeout", "exec", "check", "notify", "haproxy_socket"),
     *("on_command_error", "healthy", "run_at_start", "servers_before_check"),
-    *("backup", "atomic", "symlinks", "create_dest_dirs"),
+    *("backup", "atomic", "symlinks", "create_dest_dirs", "command_only_reloads"),
 )
 """The ``template`` keys that are not allowed for a member of an ``atomic_dir``.
 

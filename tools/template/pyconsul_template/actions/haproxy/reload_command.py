@@ -46,11 +46,15 @@ _SCRIPT_SYNTAX = re.compile(
 _SCRIPT_BYTES_MAX = 4096
 
 
-def purpose(command: Command) -> Literal["reload", "unknown", "other", "more"]:
+def purpose(
+    command: Command, only_reloads: bool | None = None
+) -> Literal["reload", "unknown", "other", "more"]:
     """Classify a command; anything that is not recognized might do ``more``.
 
     An ``unknown`` one reloads HAProxy indirectly, and an ``other`` one any one service.
     """
+    if only_reloads is not None:
+        return "reload" if only_reloads else "more"
     match command.argv:
         case [program, "-c", text, *_] if shell.is_shell(program):
             pass

@@ -277,7 +277,8 @@ class HeldFiles:
 
     async def _apply(self, update: _Update) -> None:
         plan, path = update.change.plan, update.change.target.path
-        self._require_equivalence(plan)
+        kind = purpose(plan.command, plan.command_only_reloads) if plan.command else ""
+        self._require_equivalence(plan, kind)
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
@@ -289,30 +290,30 @@ class HeldFiles:
         update.until = anyio.current_time() + WATCH_S
         if is_repeated:
             return
-        if plan.command is not None and purpose(plan.command) == "other":
+        if kind == "other":
             # If that service is not HAProxy, only the update has delivered the file.
-            text = "the command might reload another service"
+            text = "the command might reload another service; see command_only_reloads"
             raise ReloadRequiredError("command", text)
         report_update(update.state, f"the {noun} {path}")
         if (command := plan.command) is None:
             return
         # With a command for HAProxy, the children are other programs.
         self._scheduler.queue_child_action(update.change)
-        if command not in self._replaced_commands and purpose(command) == "unknown":
+        if command not in self._replaced_commands and kind == "unknown":
             self._replaced_commands.add(command)
             text = (
                 "%s is applied at run time, so its command does not run: %s. If that "
-                "does more than reload HAProxy, remove the socket from the template"
+                "does more than reload HAProxy, set command_only_reloads = false"
             )
             log.warning(text, path, command)
 
-    def _require_equivalence(self, plan: TemplatePlan) -> None:
+    def _require_equivalence(self, plan: TemplatePlan, kind: str) -> None:
         """Raise ``ReloadRequiredError`` if a reload would do more than an update."""
         groups = [u.change.plan.group for u in self._held.values() if not u.is_withheld]
         if plan.group and groups.count(plan.group) > 1:
             text = f"several files of the notify group {plan.group} changed together"
             raise ReloadRequiredError("group", text)
-        if plan.command is not None and purpose(plan.command) == "more":
+        if kind == "more":
             text = "the command might do more than reload HAProxy"
             raise ReloadRequiredError("command", text)
         has_others = len(self._settings.children) > 1 and plan.child_action != NONE
