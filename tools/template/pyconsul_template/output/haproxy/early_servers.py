@@ -1,10 +1,17 @@
 """Give changed servers to HAProxy before ``check`` has accepted their file.
 
-This implements ``servers_before_check``. The proxy is *ahead* from the runtime update
-until the file has the same content. Meanwhile, the template has a pending marker and a
-journal. A tool that stops in between continues from the journal after its next start,
-and reloads HAProxy once the check passes. Only the check and the write run in the
-background. Everything that changes HAProxy is part of a render pass.
+This implements ``servers_before_check``. Only the check and the write run in the
+background. Everything that changes HAProxy is part of a render pass. A template is in
+one of these states, and has a pending marker from its first update until it is in sync:
+
+- *In sync*: HAProxy has the file's servers. ``apply`` leads to *ahead*.
+- *Ahead* (``is_ahead``): HAProxy has newer servers, which the journal lists. Once the
+  check passes and the file is written, ``settle`` returns to *in sync*.
+- *Uncertain* (``needs_reload``): an update has failed, the file was edited, or an
+  earlier run has left a marker. HAProxy can also be ahead. Once the file is up to date,
+  the caller schedules a reload, and ``forget`` returns to *in sync*.
+- *Resumed* (``is_resumed``): uncertain, with the journal of an earlier run. Updates
+  continue from HAProxy's servers, and a passed check leads to *uncertain*.
 """
 
 from __future__ import annotations
@@ -31,7 +38,7 @@ from pyconsul_template.output.writer import Writer
 
 log = logging.getLogger("pyconsul_template")
 
-WATCH_S = 30.0
+NEW_WORKER_S = 30.0
 """Seconds after a write in which a new worker might have read the previous file."""
 VERSIONS_MAX = 4
 """A start of HAProxy takes about as long as a check, so it misses only a few files."""
@@ -72,6 +79,22 @@ class EarlyServers:
         self.journal, self._has_loaded = last.journal, last._has_loaded
         self.is_resumed = last.is_resumed
 
+    def resume_marker(self) -> None:
+        """Become uncertain, unless the template's marker is from this run."""
+        if not self.has_marker:
+            log.warning("%s: resuming the pending command", self.state.plan.destination)
+            self.needs_reload = self.has_marker = True
+
+    def settle(self) -> bool:
+        """Remove the marker if HAProxy is in sync; return whether a reload is due."""
+        state = self.state
+        state.is_ahead = self.is_ahead or self.needs_reload
+        if not state.is_ahead and self.has_marker:
+            self.has_marker = False
+            self.journal.clear()
+            pending_marker.remove(state.plan)
+        return self.needs_reload and not (self.is_ahead or state.error)
+
     def load_journal(self) -> None:
         """Continue where an earlier run has stopped, before the first update."""
         if not self._has_loaded and self.journal.load():
@@ -89,7 +112,7 @@ class EarlyServers:
     @property
     def is_watched(self) -> bool:
         """Whether a new worker might lack the newest servers."""
-        return self.is_ahead or anyio.current_time() < self._saved_at + WATCH_S
+        return self.is_ahead or anyio.current_time() < self._saved_at + NEW_WORKER_S
 
     @property
     def is_checking(self) -> bool:

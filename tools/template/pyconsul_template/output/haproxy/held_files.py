@@ -30,7 +30,7 @@ from pyconsul_template.actions.haproxy.reload_command import purpose
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import restore
-from pyconsul_template.output.haproxy.early_servers import WATCH_S
+from pyconsul_template.output.haproxy.early_servers import NEW_WORKER_S
 from pyconsul_template.output.haproxy.reloads import (
     PENDING,
     Scheduler,
@@ -83,7 +83,7 @@ class HeldFiles:
     ) -> None:
         self._settings, self._states, self._scheduler = settings, states, scheduler
         self._commands, self._groups = scheduler.commands, scheduler.groups
-        self.is_loaded: dict[Path, bool] = {}
+        self.is_data_file: dict[Path, bool] = {}
         """Whether a file is a map, an ACL file or a certificate, once that is known."""
         self._held: dict[Path, _Update] = {}
         self._applied: dict[Path, _Update] = {}
@@ -127,7 +127,7 @@ class HeldFiles:
     async def _classify(
         self, plan: TemplatePlan, path: Path, old: bytes, new: bytes
     ) -> bool:
-        if (known := self.is_loaded.get(path)) is not None:
+        if (known := self.is_data_file.get(path)) is not None:
             return known
         # A PEM file is never parsed as a configuration, whose errors quote the file.
         if has_sections(new) or not loaded_files.is_pem(old, new):
@@ -139,7 +139,7 @@ class HeldFiles:
                 if has_sections(new):
                     return False
                 raise
-        self.is_loaded[path] = True
+        self.is_data_file[path] = True
         return True
 
     def forget(self, path: Path) -> None:
@@ -259,7 +259,7 @@ class HeldFiles:
         return any(
             other.target.path == change.target.path
             or other.plan.command not in self._commands.errors
-            or not self.is_loaded.get(other.target.path)
+            or not self.is_data_file.get(other.target.path)
             for other in scheduler.unapplied()
             if is_related(plan, other.plan)
         )
@@ -287,7 +287,7 @@ class HeldFiles:
             worker, path, update.old, update.new, can_reload=can_reload
         )
         is_repeated, update.pid = bool(update.pid), worker.pid
-        update.until = anyio.current_time() + WATCH_S
+        update.until = anyio.current_time() + NEW_WORKER_S
         if is_repeated:
             return
         if kind == "other":

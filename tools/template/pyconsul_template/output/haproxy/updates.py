@@ -16,7 +16,6 @@ import anyio
 from msgspec.structs import replace
 
 from pyconsul_support.runtime.daemon import cancel
-from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.haproxy.client import MISSED
 from pyconsul_template.actions.haproxy.connection import pid_at
@@ -77,7 +76,7 @@ class HaproxyUpdates:
 
     def inherit(self, last: HaproxyUpdates) -> None:
         """Keep track of the proxies that were ahead before a reload of the tool."""
-        self._files.is_loaded = last._files.is_loaded
+        self._files.is_data_file = last._files.is_data_file
         for destination, early in self._early.items():
             old = last._early.get(destination)
             if old is not None and old.state.plan.haproxy == early.state.plan.haproxy:
@@ -88,9 +87,8 @@ class HaproxyUpdates:
 
         HAProxy might be ahead, so a reload of the existing file could undo changes.
         """
-        if (early := self._early.get(plan.destination)) and not early.has_marker:
-            log.warning("%s: resuming the pending command", plan.destination)
-            early.needs_reload = early.has_marker = True
+        if early := self._early.get(plan.destination):
+            early.resume_marker()
         return early is not None
 
     def before_write(self, state: TemplateState) -> None:
@@ -152,7 +150,7 @@ class HaproxyUpdates:
             return False
         plan, path, (old, new) = change.plan, change.target.path, change.contents
         try:
-            is_known = self._files.is_loaded.get(path)
+            is_known = self._files.is_data_file.get(path)
             if self._scheduler.is_child_pending(plan) and not is_known:
                 raise ReloadRequiredError("pending", PENDING)
             if await self._files.accept(state, change, old, new):
@@ -169,7 +167,7 @@ class HaproxyUpdates:
             await fall_back(self._scheduler, state, error)
             return False
         if count:
-            self._files.is_loaded[path] = False
+            self._files.is_data_file[path] = False
         report_update(state, f"with {count} commands")
         return True
 
@@ -208,12 +206,7 @@ class HaproxyUpdates:
     async def _settle(self, early: EarlyServers) -> None:
         """Reload HAProxy or remove the marker, once the file is up to date."""
         state = early.state
-        state.is_ahead = early.is_ahead or early.needs_reload
-        if not state.is_ahead and early.has_marker:
-            early.has_marker = False
-            early.journal.clear()
-            pending_marker.remove(state.plan)
-        elif early.needs_reload and not (early.is_ahead or state.error):
+        if early.settle():
             text = "HAProxy's servers were uncertain after an interrupted update"
             await fall_back(self._scheduler, state, ReloadRequiredError("state", text))
             early.forget()
