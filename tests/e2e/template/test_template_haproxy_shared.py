@@ -483,6 +483,11 @@ def test_the_setting_decides_whether_the_command_runs(site, command, setting, re
     site.until("it is renewed", lambda: site.presented() == site.certificate)
     site.until("any reload has ended", lambda: site.reloads() == reloads)
     assert "its command does not run" not in site.tool.text()
+    site.register(2, "shop")
+    site.until(
+        "the server needs no command", lambda: site.is_right() and site.has_saved()
+    )
+    assert site.reloads() == reloads
 
 
 def test_another_service_is_reloaded_and_haproxy_is_updated(site):

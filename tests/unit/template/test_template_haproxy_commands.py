@@ -89,6 +89,7 @@ def test_the_purpose_of_a_command(text, recorded, proxy):
         ('echo "$(date) reload" >>/var/log/lb\nsv reload lb', "other"),
         ('logger "$(./sync-peers)"\nsystemctl reload haproxy', "more"),
         ("echo a.pem >>/var/spool/sync\nsystemctl reload haproxy", "more"),
+        ("echo a.pem >>catalog\nsystemctl reload haproxy", "unknown"),
         ("echo >>log", "more"),
     ],
 )
