@@ -142,6 +142,7 @@ def test_clients_see_the_same_as_at_a_fresh_proxy(site, seed):
         (LIST, ["a [alpn http/1.1] *.test !b.test", "b !*"], {}, False),
         (LIST, ["a !*", "b"], {}, True),
         (LIST, ["a", "b a.test"], {}, True),
+        (f"crt d/a {LIST}", ["b * b.test"], {}, True),
         (FILES, [], {"a": []}, True),
         (FILES, [], {"a": ["a.test", "B.test"]}, True),
         (DIRECTORY, [], {"a.bak": ["a.test"]}, True),

@@ -17,11 +17,12 @@ CERTIFICATES_PER_STEP = 50
 """The number of certificates that are read before other tasks can run."""
 _ANY_NAME = "*"
 _FIELD = re.compile(r"^([^:\n]+): (.*)$", re.MULTILINE)
+_DEFAULT = re.compile(r"^([^\t\n]+)\t\*\t[^\t]*\t[^\t]*\t([^\t]+)", re.MULTILINE)
 _OPTIONS = re.compile(r"\[.*\]")
 
 
 class _Entry(NamedTuple):
-    """A line of a ``crt-list``, or a file of a certificate directory."""
+    """A line of a ``crt-list``, a file of a directory, or a default certificate."""
 
     source: str
     file: str
@@ -37,6 +38,8 @@ class HostNames(NamedTuple):
 
     names: dict[str, set[str]]
     entries: list[_Entry]
+    has_defaults: bool
+    """Whether the entries include each listener's default certificates."""
 
     def missing_name(self, file: str, new: set[str]) -> str:
         """Return why no host name might select ``file`` with the ``new`` names."""
@@ -57,6 +60,8 @@ class HostNames(NamedTuple):
                     return f"a host name has several entries in {entry.source}"
                 earlier |= names
         own = new.union(*listed.values())
+        if not self.has_defaults:
+            own.add(_ANY_NAME)  # A listener's first certificate has it implicitly.
         filters = ((entry.file, entry.names) for entry in self.entries)
         for other, names in (*self.names.items(), *filters):
             if other != file and own & names:
@@ -78,7 +83,10 @@ async def read_host_names(worker: Worker, files: list[str]) -> HostNames:
             # Only the name of a file in a directory can have spaces.
             file, _, rest = (line, "", "") if line in names else line.partition(" ")
             entries.append(_Entry(source, file, _OPTIONS.sub("", rest).lower().split()))
-    return HostNames(names, entries)
+    if has_defaults := worker.version >= (3, 2):
+        for listener, file in _DEFAULT.findall(await worker.send(["show ssl sni"])):
+            entries.append(_Entry(listener, file, [f"{_ANY_NAME} at {listener}"]))
+    return HostNames(names, entries, has_defaults)
 
 
 async def names_of(worker: Worker, files: list[str]) -> dict[str, set[str]]:
