@@ -187,7 +187,7 @@ $(LOWEST)/.dev: $(VENV)/.dev
 
 # The TLS tests on a newer Python, whose ssl module has stricter defaults.
 TLS_TESTS = $(shell find tests/unit -name 'test_*tls*.py' -o -name 'test_outbound*.py' \
-	-o -name test_agent_https.py -o -name test_client_proxies.py | sort)
+	-o -name test_agent_https.py -o -name test_proxies.py | sort)
 
 newest: $(VENV)/.dev
 	$(BIN)/uv venv --quiet --clear --python $(NEWEST_PYTHON) $(NEWEST)

@@ -413,4 +413,5 @@ def test_no_package_has_more_than_30_modules() -> None:
         for top in ("server", "client", "support", "tools")
         for path in (ROOT / top).rglob("*.py")
     )
-    assert [package for package, size in sizes.items() if size > 30] == []
+    large = [package for package, size in sizes.items() if size > 30]
+    assert not large, "create a subpackage instead of merging modules"
