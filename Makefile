@@ -56,7 +56,7 @@ SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
 BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys fleet freshness \
-	gossip latency memory peering production replicas stalls takeover tls tools ui wan)
+	gossip latency memory overrides peering production replicas stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \

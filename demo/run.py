@@ -354,10 +354,16 @@ def play(scene: Scene) -> None:
     print(scene.config.read_text())
     show_traffic(scene)
 
-    for step, enable in (("enters", "true"), ("leaves", "false")):
-        say(f"web-3 {step} maintenance mode")
+    node = json.loads(http("GET", f"{scene.agent_url}/v1/catalog/nodes"))[0]["Node"]
+    rule = {"Service": "web", "Node": node, "ServiceID": "web-3", "Drain": True}
+    for step, flag, method in (
+        ("draining", "enable", "PUT"),
+        ("resuming", "disable", "DELETE"),
+    ):
+        command = f"pyconsul maint -{flag} -node={node} -service=web-3"
+        say(f"{step} web-3, as `{command}` does from any host")
         mark = scene.mark()
-        scene.put(f"agent/service/maintenance/web-3?enable={enable}", "")
+        http(method, f"{scene.agent_url}/v1/override/web-3", json.dumps(rule).encode())
         show_change(scene, mark)
         show_traffic(scene)
 

@@ -75,7 +75,7 @@ class AgentProcess:
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
         headers = {name.lower(): value for name, value in response.getheaders()}
-        is_json = "json" in headers.get("content-type", "")
+        is_json = text and "json" in headers.get("content-type", "")
         return response.status, json.loads(text) if is_json else text, headers
 
     def _succeed(self, method, path, body=None):

@@ -118,6 +118,78 @@ SCENES: dict[str, tuple[Step, ...]] = {
         Step("kv put lately 1", (f"{WRITTEN}lately",)),
         Step("changes", ("Time<any>key lately<any>written<any>-<any>-",)),
     ),
+    "override": (
+        Step("services register -name=shop -id=shop1 -tag=blue", ("<any>",)),
+        Step("wait -service=shop"),
+        Step(
+            "override set -service=shop -tag=blue -remove-tag=blue -add-tag=live "
+            "-weight=5 -reason=test live",
+            (
+                'Set override "live", which changes 1 instance',
+                "Service  ID     Node  Change",
+                "shop     shop1  n1    tag blue removed, tag live added, weight 1 -> 5",
+            ),
+            ('Warning: No healthy instance of "shop" with the tag "blue" remains.',),
+        ),
+        Step(
+            "override list -service=shop -node=n1",
+            ("Name  Selects<any>live  service=shop tag=blue  <any>  1 <any> test",),
+        ),
+        Step(
+            "health -tag=blue shop",
+            err=(
+                'Override "live" applies <any> (test).',
+                "Found no instances of shop.",
+            ),
+            status=2,
+        ),
+        Step(
+            "override set -dry-run -format=json -drain -service=shop -node=n1 "
+            "-service-id=typo out",
+            ('<any>"Changed": 0<any>',),
+            ("Warning: The rule matches no registered instance.",),
+        ),
+        Step("override delete -dry-run live", ("Would delete <any>",), ("<any>",)),
+        Step(
+            "override delete -format=json live", ('<any>"Changed": 1<any>',), ("<any>",)
+        ),
+        *(
+            Step(typed, err=(f"<any>{error}<any>",), status=1)
+            for typed, error in (
+                ("override delete live", "No override is named"),
+                ("override set -drain -service=shop -node= out", "-node is empty"),
+                ("override set -drain -service=shop -tag=a -tag=b out", "only one"),
+                ("override set -weight=0 -service=shop out", "use -drain"),
+                ("maint -enable -node=n1 -service=", "-service is empty"),
+                ("maint -enable -node=n1 -service=shop", "Its IDs are: consul, "),
+                ("maint -disable -node=typo", "is not in the catalog"),
+            )
+        ),
+        Step(
+            "maint -enable -node=n1",
+            ('Node maintenance is now enabled on "n1" by the override "maint:n1"',),
+            ('<any>Warning: No healthy instance of "shop" remains.<any>',),
+        ),
+        Step(
+            "maint -node=n1",
+            ("<any>ID:     shop1<any>",),
+            ('Override "maint:n1" applies drain to node=n1.',),
+        ),
+        Step(
+            "maint -disable -node=n1 -service=shop1",
+            err=("<any>still drained<any>override delete maint:n1'.",),
+            status=1,
+        ),
+        Step("maint -disable -node=n1", ('Node maintenance is now disabled on "n1"',)),
+        Step("maint -enable -service=shop1", ("<any>",)),
+        Step(
+            "maint -disable -node=n1 -service=shop1",
+            err=("The agent's own maintenance mode is still enabled.<any>",),
+            status=1,
+        ),
+        Step("override list -format=json", ("[]",)),
+        Step("services deregister -id=shop1", ("<any>",)),
+    ),
     "peering": (
         Step("watch -type=service -service=consul -peer=east", out=("[]",)),
         Step(
@@ -412,7 +484,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "-skip=anti-entropy,backup,limits,lost-servers,gossip,rpc,clocks "
             "-skip=agent-tokens,dns,peerings,wan-gateways,wan-join,openssl "
             "-skip=connections,elections,server-errors,replication,restore-ids "
-            "-skip=operations,mesh-guards,mesh-settings,rollouts,crash-loop",
+            "-skip=operations,mesh-guards,mesh-settings,rollouts,crash-loop,overrides",
             out=("OK: 2 ok", "[ok] versions", "[ok] certificates"),
         ),
         Step(

@@ -33,7 +33,7 @@ from pyconsul.entry_kinds.registry import KINDS, kind_named
 from pyconsul.mesh.certificates import read_request
 from pyconsul.mesh.chain_records import DiscoveryChainRequest
 from pyconsul.state.store import StateStore
-from pyconsul.types.catalog_keys import node_key
+from pyconsul.types.catalog_keys import LOCAL, node_key
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import WILDCARD
 from pyconsul.types.kv.history import HistoryQuery, PurgeRequest, RollbackRequest
@@ -342,6 +342,14 @@ def _catalog_proxy(args: Any, state: State) -> Sequence[Need]:
     return (("service:read", service.service),) if service else ()
 
 
+def _overrides(args: Any, state: State) -> Sequence[Need]:
+    # The commands health and maint always list the rules, even if there are none.
+    if state is None or not state.catalog(LOCAL).overrides.rows:
+        return ()
+    kind = "service:read?" if args.service else "service_prefix:read?"
+    return ((f"{kind} node_prefix:read?", args.service),)
+
+
 def _sign(args: Any, state: State) -> Sequence[Need]:
     # The handler checks the token after an await, where it cannot be traced.
     try:
@@ -406,6 +414,7 @@ _IRREGULAR: Final[dict[str, Derive]] = {
     "KVS.Rollback": lambda args, _: (_selection_write(args),),
     "KVS.List": Named("key_prefix:read?", "key"),
     "KVS.ListKeys": Named("key_prefix:read?", "prefix"),
+    "Override.List": _overrides,
     "Peering.TrustBundle": _any_service,
     "Peering.TrustBundles": lambda args, state: (
         _any_service(args, state)

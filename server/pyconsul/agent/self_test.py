@@ -17,7 +17,6 @@ from collections.abc import Callable
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
 from pyconsul.agent.api.info import FullAgent
-from pyconsul.agent.api.registrations import NODE_MAINTENANCE
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.local.anti_entropy import size_factor
 from pyconsul.agent.local.identities import Identity
@@ -35,6 +34,7 @@ from pyconsul.types.errors import (
     is_acl_not_found,
 )
 from pyconsul.types.messages import EmptyRequest, ServiceSpecificRequest
+from pyconsul.types.records import is_maintenance
 
 log = logging.getLogger("agent")
 TESTS = ("token", "dns", "rpc", "registration")
@@ -221,7 +221,7 @@ class SelfTest:
         except (ConsulError, TimeoutError):
             return False
         return bool(reply.value) and all(
-            any(check.check_id == NODE_MAINTENANCE for check in row.record.checks)
+            any(is_maintenance(check.check_id) for check in row.record.checks)
             for row in reply.value
         )
 

@@ -21,6 +21,7 @@ from .errors import CommandError
 Record = dict[str, object]
 """A JSON object from an API response."""
 
+_OPTIONAL_S = 3.0
 _KEYS = "/v1/kv/"
 _ANY_PERMISSION = "RESOURCE:ACCESS:NAME"
 _UNQUOTED = frozenset(
@@ -146,6 +147,19 @@ class AgentClient:
         if self._options.stale:
             query["stale"] = ""
         return self.send("GET", path, query, b"", failing=failing, absent_ok=absent_ok)
+
+    def optional_records(self, path: str, query: Mapping[str, str]) -> list[Record]:
+        """GET a list that only adds detail, and give up quickly and silently."""
+        try:
+            status, _, body = request(
+                "GET",
+                self._target(path, query),
+                options=self._options,
+                timeout=_OPTIONAL_S,
+            )
+            return AgentResponse(status, body, "").records() if status == 200 else []
+        except (TransportError, CommandError):
+            return []
 
     def put(
         self,

@@ -195,6 +195,11 @@ _MODULES = {
     ".commands.operator.usage": {
         "operator usage instances": "Counts services and instances"
     },
+    ".commands.override": {
+        "override delete": "Deletes a rule",
+        "override list": "Lists the rules",
+        "override set": "Creates or replaces a rule",
+    },
     ".commands.peering.peerings": {
         "peering delete": "Deletes a cluster peering",
         "peering establish": "Redeems a peering token",
@@ -286,6 +291,7 @@ _GROUPS = {
     "operator raft": "Manages the Raft peers",
     "operator upgrade": "Inspects server upgrades",
     "operator usage": "Reports usage statistics",
+    "override": "Drains instances, or changes their tags or weights",
     "peering": "Manages the peerings with other clusters",
     "rollout": "Shows and controls the rollouts of envconsul and templates",
     "services": "Registers, deregisters and exports services",

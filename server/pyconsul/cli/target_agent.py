@@ -123,13 +123,15 @@ class TargetAgent:
             return ""
         return "If the agent still listens on an earlier address, also pass -http-addr."
 
+    def node_name(self) -> str:
+        """Return the agent's node name, or ``""`` if the token lacks ``agent:read``."""
+        with contextlib.suppress(CommandError):
+            own = self.client().get("/v1/agent/self", failing="").record() or {}
+            return str(cast("Record", own.get("Config") or {}).get("NodeName") or "")
+        return ""
+
     def _describe(self) -> str:
-        client = self.client()
-        with contextlib.suppress(CommandError):  # The token can lack agent:read.
-            own = client.get("/v1/agent/self", failing="").record() or {}
-            if name := cast("Record", own.get("Config") or {}).get("NodeName"):
-                return f"{name} at {client.address}"
-        return f"the agent at {client.address}"
+        return f"{self.node_name() or 'the agent'} at {self.client().address}"
 
 
 def _read_config(directory: str) -> AgentConfig:

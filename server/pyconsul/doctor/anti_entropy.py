@@ -59,7 +59,7 @@ def _entries_by_node(nodes: Sequence[Node]) -> dict[str, set[Entry]]:
     return {
         node.node.lower(): synced_entries(
             (service.id for service in node.services or ()),
-            (check.check_id for check in node.checks or ()),
+            (check.check_id for check in node.registered_checks),
         )
         for node in nodes
     }

@@ -13,6 +13,7 @@ from pyconsul.doctor import (
     mesh_settings,
     network,
     operations,
+    overrides,
     peerings,
     replication,
     restore_ids,
@@ -292,7 +293,7 @@ def _backup(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
                     f"service {service.id} on {node.node} has invalid backup metadata"
                 )
                 yield Finding("unknown", f"Not checked: {text}.")
-        for check in node.checks or ():
+        for check in node.registered_checks:
             if check.status == "critical" and check.service_id in (
                 s.id for s in agents
             ):
@@ -359,6 +360,7 @@ CHECKS: dict[str, Check] = {
     "openssl": servers.openssl,
     "gossip-encryption": _gossip_encryption,
     "anti-entropy": anti_entropy.compare,
+    "overrides": overrides.check,
     "peerings": peerings.check,
     "mesh-guards": guards.check,
     "mesh-settings": mesh_settings.check,

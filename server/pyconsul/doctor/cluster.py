@@ -15,7 +15,8 @@ from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import UNKNOWN_RPC_PREFIX
 from pyconsul.types.operator import ServerIdentity
-from pyconsul_client.records import KVPair
+from pyconsul_client.override_names import draining_rules
+from pyconsul_client.records import KVPair, Override
 
 T = TypeVar("T")
 TIMEOUT_S = 40.0
@@ -139,6 +140,12 @@ class Node(_Record, frozen=True):
     node: str
     services: list[Service] | None = None
     checks: list[Check] | None = None
+
+    @property
+    def registered_checks(self) -> list[Check]:
+        """The checks without those that overrides add."""
+        checks = self.checks or ()
+        return [one for one in checks if not draining_rules(one.check_id, one.output)]
 
 
 class StreamStatus(_Record, frozen=True):
@@ -358,10 +365,19 @@ class Cluster:
     def server_identities(self) -> list[ServerIdentity]:
         """The IDs of all datacenters' live servers; earlier releases report none."""
         path = "operator/identities?stale"
+        return self._read_newer(path, list[ServerIdentity] | None, "operator:read")
+
+    @cached_property
+    def overrides(self) -> list[Override]:
+        """The readable overrides; Consul and earlier releases have none."""
+        self._require_leader()
+        return self._read_newer("overrides", list[Override], "service:read")
+
+    def _read_newer(self, path: str, form: Any, needs: str) -> list[Any]:
         unknown = UNKNOWN_RPC_PREFIX.encode()
         if self._get(path)[0] == 404 or self._is_off(path, unknown):
             return []
-        return self._read(path, list[ServerIdentity] | None, "operator:read") or []
+        return self._read(path, form, needs) or []
 
     def config_entries(self, kind: str) -> tuple[list[dict[str, Any]], bool]:
         """Return the config entries of a kind, and whether ACLs hid any."""

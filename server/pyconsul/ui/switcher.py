@@ -10,6 +10,8 @@ from pyconsul.ui.urls import query, segment
 
 PARENT_PAGES = {
     "nodes/{}": "nodes",
+    "overrides/{}/delete": "services",
+    "overrides/{}/drain": "services",
     "services/{}/instances/{}/{}": "services/{}",
     "sessions/{}": "sessions",
 }

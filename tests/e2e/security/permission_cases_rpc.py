@@ -264,7 +264,7 @@ RPC_CASES = [
     *(
         Case(
             "Override.Apply",
-            {"Rule": {"Name": "$name", kind: "$name", "Drain": True}},
+            {"Override": {"Name": "$name", kind: "$name", "Drain": True}},
             needs=f"{kind.lower()}:write",
         )
         for kind in ("Service", "Node")

@@ -113,6 +113,19 @@ UI_CASES = [
     Case("GET services/orders/instances/db-node/orders-instance/health-checks"),
     Case("GET services/orders/routing"),
     Case("GET services/orders/tags"),
+    *(
+        Case(f"{method} overrides/{path}", body, needs=needs)
+        for method, body in (("GET", None), ("POST", {}))
+        for path, needs in (
+            ("maint:$name/drain?node=$name", "node:write"),
+            (
+                "maint:n:$name/drain?node=n&service=$name&service_id=$name",
+                "service:write",
+            ),
+            ("$node_override/delete", "node:write"),
+            ("$service_override/delete", "service:write"),
+        )
+    ),
     Case("GET sessions", shows="$session"),
     Case("GET sessions/$session", shows="$name"),
     Case("POST sessions/$session", {}),

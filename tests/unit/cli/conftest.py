@@ -26,7 +26,13 @@ class FakeAgent:
         self.answers[request] = (status, data)
 
     def request(
-        self, method: str, target: str, body: bytes = b"", *, options: object
+        self,
+        method: str,
+        target: str,
+        body: bytes = b"",
+        *,
+        options: object,
+        timeout: float = 0,
     ) -> tuple[int, dict[str, str], bytes]:
         headers: dict[str, str] = options.headers()  # type: ignore[attr-defined]
         self.asked.append((f"{method} {target}", body, headers))

@@ -34,6 +34,7 @@ from pyconsul.state.consul_commands import marked
 from pyconsul.state.tables.config_entries import encode_config_entry
 from pyconsul.state.tables.virtual_ips import encode_manual
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
+from pyconsul.types.overrides.records import Override, OverrideCommand
 
 pytestmark = pytest.mark.usefixtures("no_syncs")
 
@@ -70,6 +71,9 @@ def metadata(key, value):
     return commands.encode_plain(commands.SYSTEM_METADATA, body)
 
 
+DRAIN = OverrideCommand(
+    rule=Override(name="web-out", service="web", drain=True), group_max=1, total_max=1
+)
 PROXY = register(Kind="connect-proxy", Port=1, Proxy={"DestinationServiceName": "db"})
 MOVED = [register(Locality={"Region": region}) for region in "ab"]
 INTENTION = commands.encode_plain(
@@ -142,6 +146,7 @@ def test_a_command_whose_chunks_surround_the_snapshot_is_kept(tmp_path):
     ("written", "cause"),
     [
         ([put("lease", ttl=10**9, expires_at=10**18)], "TTLs of keys, such as lease"),
+        ([commands.encode_override(DRAIN)], r"would lose the overrides \(web-out\)"),
         ([config("sameness-group", "g")], "would lose the sameness groups"),
         ([register(Ports=[{"Name": "a", "Port": 1}])], "1.22 or later keeps.* Ports"),
         (

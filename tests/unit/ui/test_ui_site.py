@@ -51,7 +51,7 @@ def dump(name: str = "web", status: str = "passing") -> ServiceDump:
 def caller() -> FakeCaller:
     caller = FakeCaller()
     caller.answers["Internal.ServiceDump"] = Reply(dump(), 7, (caller.cell,))
-    for method in ("Internal.Changes", "Internal.Timeline"):
+    for method in ("Internal.Changes", "Internal.Timeline", "Override.List"):
         caller.answers[method] = ConsulError(f"rpc: can't find method {method}")
     return caller
 

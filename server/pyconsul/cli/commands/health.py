@@ -9,7 +9,9 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, query_of, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import GREEN, RED, YELLOW, print_json, table
+from pyconsul.cli.override_calls import known_rules, note_rules
 from pyconsul_client.commandline import BOOL, NODE, SERVICE, Flag, Flags
+from pyconsul_client.override_names import draining_rules
 from pyconsul_support.formats.host_port import join_host_port
 
 _FAILING = "Error listing instances"
@@ -85,10 +87,13 @@ def _health(flags: Flags) -> int:
     if wants_json(flags):
         print_json(checks)
         return 0 if checks else NoInstancesError.exit_code
+    if checks:
+        head = ("Service", "ID", "Node", "Address", "Status", "Reason")
+        table([head, *map(_row, checks)], {4: _COLOURS})
+    for name in flags.operands or [""]:
+        note_rules(known_rules(client, {"service": name}, stale=flags.switch("stale")))
     if not checks:
         raise NoInstancesError(_no_instances_message(names))
-    head = ("Service", "ID", "Node", "Address", "Status", "Reason")
-    table([head, *map(_row, checks)], {4: _COLOURS})
     return 0
 
 
@@ -125,6 +130,8 @@ def _status(check: Record) -> str:
 def _reason(check: Record) -> str:
     """Return a check's name and output, shortened to one line."""
     detail = str(check.get("Output") or check.get("Notes") or "").strip()
+    if draining_rules(str(check["CheckID"]), detail):
+        return detail.partition("\n")[0]
     text = f"{check.get('Name')}: {detail}" if detail else str(check.get("Name"))
     text = text.partition("\n")[0]
     return text if len(text) <= _REASON_MAX else text[: _REASON_MAX - 3] + "..."

@@ -1,15 +1,25 @@
-"""``pyconsul maint``: control maintenance mode for the agent's node or a service."""
+"""``pyconsul maint``: control maintenance mode for a node or a service instance."""
 
 from __future__ import annotations
 
+import contextlib
 from typing import cast
 
-from pyconsul.cli.agent_client import Record
+from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, query_of, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
+from pyconsul.cli.override_calls import (
+    call,
+    known_rules,
+    note,
+    note_outages,
+    note_rules,
+    reject_empty,
+)
 from pyconsul.cli.target_agent import CONFIG_DIR, TargetAgent
-from pyconsul_client.commandline import BOOL, SERVICE, Flag, Flags
+from pyconsul_client.commandline import BOOL, NODE, SERVICE, Flag, Flags
+from pyconsul_client.override_names import draining_rules, maint_rule_name
 from pyconsul_support.system.terminal import hint
 
 _NODE = "_node_maintenance"
@@ -22,10 +32,16 @@ _SERVICE_TOKENS = ("config_file_service_registration", "default", "agent")
     "Usage: pyconsul maint [options]\n\n"
     "  Enables or disables maintenance mode for the agent's node or one of its\n"
     "  services. Without -enable or -disable, it lists what is in maintenance mode.\n\n"
-    '      $ pyconsul maint -enable -service=web -reason="new disk"',
+    '      $ pyconsul maint -enable -service=web -reason="new disk"\n'
+    "      $ pyconsul maint -enable -node=n3 -service=web1",
     CONFIG_DIR,
     Flag("disable", "Disable maintenance mode.", BOOL),
     Flag("enable", "Enable maintenance mode.", BOOL),
+    Flag(
+        "node",
+        "Act on this node's instances with an override, without its agent.",
+        NODE,
+    ),
     Flag(
         "reason",
         "Reason for the maintenance, shown to operators. Requires -enable.",
@@ -48,6 +64,11 @@ def _maint(flags: Flags) -> int:
     if service and not enable and not disable:
         raise CommandError("Service requires either -enable or -disable")
     agent = TargetAgent(flags)
+    if "node" in flags.given:
+        reject_empty(flags, "node", "service")
+        client = agent.client(_SERVICE_TOKENS if service else _NODE_TOKENS)
+        action = _drain if enable else _resume if disable else _show_node
+        return action(client, flags)
     if not enable and not disable:
         return _show(agent, flags)
     query = {"enable": "true" if enable else "false"} | query_of(flags, "reason")
@@ -59,11 +80,123 @@ def _maint(flags: Flags) -> int:
         failing=f"Error {'enabling' if enable else 'disabling'} {what} maintenance",
         tokens=_SERVICE_TOKENS if service else _NODE_TOKENS,
     )
-    state = "enabled" if enable else "disabled"
-    of = f' for "{service}"' if service else ""
-    line(f"{what.capitalize()} maintenance is now {state}{of}")
+    if disable:
+        _check_resumed(_agents_drains(agent, service), service)
+    _report("enabled" if enable else "disabled", service)
     agent.report_node()
     return 0
+
+
+def _report(state: str, service: str, suffix: str = "") -> None:
+    of = f' for "{service}"' if service else ""
+    line(f"{'Service' if service else 'Node'} maintenance is now {state}{of}{suffix}")
+
+
+def _drain(client: AgentClient, flags: Flags) -> int:
+    node, service = flags.text("node"), flags.text("service")
+    rule = _selectors(client, node, service)
+    rule |= {"Drain": True, "Reason": flags.text("reason")}
+    name = maint_rule_name(node, service)
+    result = call(client, "PUT", name, {}, rule).record() or {}
+    _report("enabled", service, f' on "{node}" by the override "{name}"')
+    note_outages(result)
+    return 0
+
+
+def _resume(client: AgentClient, flags: Flags) -> int:
+    node, service = flags.text("node"), flags.text("service")
+    result = call(client, "DELETE", maint_rule_name(node, service), {}).record() or {}
+    if not result.get("Override"):
+        _selectors(client, node, service)  # This rejects a mistyped name.
+    _check_resumed(_nodes_drains(client, node, service), service)
+    for check in _catalog_maintenance(client, node):
+        owner = str(check.get("ServiceID") or "")
+        is_own = not draining_rules(str(check["CheckID"]), str(check.get("Output")))
+        if is_own and owner.lower() in ("", service.lower()):
+            flag = f" -service={owner}" if owner else ""
+            raise CommandError(
+                "The agent's own maintenance mode is still enabled. To end it, run "
+                f"'pyconsul maint -disable{flag}' on {node}."
+            )
+    _report("disabled", service, f' on "{node}"')
+    return 0
+
+
+def _selectors(client: AgentClient, node: str, service_id: str) -> Record:
+    """Look up a node or instance in the catalog, and return the rule's selectors."""
+    path, unreadable = f"/v1/catalog/node/{node}", "or the token cannot read it"
+    found = client.get(path, failing="Error reading the node").record() or {}
+    name = str(cast("Record", found.get("Node") or {}).get("Node", ""))
+    if name.lower() != node.lower():  # That route also finds a prefix of a node ID.
+        raise CommandError(f'The node "{node}" is not in the catalog, {unreadable}')
+    if not service_id:
+        return {"Node": name}
+    services = cast("dict[str, Record]", found.get("Services") or {})
+    service = {key.lower(): one for key, one in services.items()}.get(
+        service_id.lower()
+    )
+    if service is None:
+        raise CommandError(
+            f'The node "{node}" has no instance with the ID "{service_id}", '
+            f"{unreadable}. Its IDs are: {', '.join(sorted(services)[:20]) or 'none'}"
+        )
+    if service.get("Kind") == "connect-proxy":
+        raise CommandError(
+            f'"{service_id}" is a sidecar; pass the ID of its instance instead'
+        )
+    return {"Node": name, "Service": service["Service"], "ServiceID": service["ID"]}
+
+
+def _drains(rules: list[Record]) -> list[Record]:
+    return [rule for rule in rules if rule.get("Drain")]
+
+
+def _nodes_drains(client: AgentClient, node: str, service: str) -> list[Record]:
+    query = {"node": node, "service-id": service}
+    return _drains(call(client, "GET", "", query).records())
+
+
+def _agents_drains(agent: TargetAgent, service: str) -> list[Record]:
+    """Return the readable rules that drain the agent's instances, or one of them."""
+    client = agent.client(_SERVICE_TOKENS if service else _NODE_TOKENS)
+    rules = _drains(known_rules(client, {"service-id": service}, stale=True))
+    if not rules:
+        return []
+    node = agent.node_name()
+    if not node:  # The token lacks agent:read, but each check names its node.
+        with contextlib.suppress(CommandError):
+            checks = client.get("/v1/agent/checks", failing="").record() or {}
+            node = next((str(cast("Record", c)["Node"]) for c in checks.values()), "")
+    if node:
+        # A follower might still have a rule that was just deleted.
+        query = {"node": node, "service-id": service}
+        return _drains(known_rules(client, query, stale=False))
+    note("Warning: Without agent:read, it is unknown whether these rules apply here.")
+    note_rules(rules)
+    return []
+
+
+def _check_resumed(rules: list[Record], service: str) -> None:
+    """Name the remaining drains, and fail if one covers all that was to be resumed."""
+    note_rules(rules)
+    for rule in rules:
+        if service or not (rule["Service"] or rule["Tag"]):
+            raise CommandError(
+                f"The {'instance' if service else 'node'} is still drained. To end "
+                f"that, run 'pyconsul override delete {rule['Name']}'."
+            )
+
+
+def _catalog_maintenance(client: AgentClient, node: str) -> list[Record]:
+    response = client.get(f"/v1/health/node/{node}", failing="Error reading the node")
+    checks = response.records()
+    return [one for one in checks if str(one["CheckID"]).startswith((_NODE, _SERVICE))]
+
+
+def _show_node(client: AgentClient, flags: Flags) -> int:
+    node = str(_selectors(client, flags.text("node"), "")["Node"])
+    checks = {str(one["CheckID"]): one for one in _catalog_maintenance(client, node)}
+    return _print(flags, node, checks, _nodes_drains(client, node, ""))
 
 
 def _show(agent: TargetAgent, flags: Flags) -> int:
@@ -76,14 +209,22 @@ def _show(agent: TargetAgent, flags: Flags) -> int:
         for identity, check in sorted(cast("dict[str, Record]", by_id).items())
         if identity.startswith((_NODE, _SERVICE))
     }
+    node = str(cast("Record", own.get("Config") or {}).get("NodeName", ""))
+    rules = known_rules(client, {"node": node}, stale=True)
+    return _print(flags, node, checks, _drains(rules))
+
+
+def _print(
+    flags: Flags, node: str, checks: dict[str, Record], rules: list[Record]
+) -> int:
+    note_rules(rules)
     if wants_json(flags):
         return print_json(list(checks.values()))
-    if not checks:
+    if not (checks or rules):
         hint("Neither the node nor any of its services is in maintenance mode.")
     for identity, check in checks.items():
         if identity == _NODE:
-            config = cast("Record", own.get("Config") or {})
-            _block("Node", "Name", str(config.get("NodeName", "")), check)
+            _block("Node", "Name", node, check)
         else:
             _block("Service", "ID", str(check.get("ServiceID", "")), check)
     return 0

@@ -103,21 +103,21 @@ def apply(
     server: Context, args: OverrideRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Override.Apply``: set or delete a rule, and report what that changes."""
-    check_rule(args.rule, name_only=args.delete)
+    check_rule(args.override, name_only=args.delete)
     catalog, writes = server.state.catalog(LOCAL), RecordWrites(authz, server.pending)
     command = _command(args, server.clock.now_ns())
     if not (
-        writes.override(args.rule.name)
+        writes.override(args.override.name)
         if args.delete
-        else writes.set_override(args.rule, _spellings(catalog, args.rule))
+        else writes.set_override(args.override, _spellings(catalog, args.override))
     ):
         raise PermissionDeniedError
 
     def at_limit(error: BaseException) -> BaseException:
         if not str(error).startswith(INVALID_OVERRIDE):
             return error
-        is_full = len(catalog.overrides.rows) >= RULES_MAX
-        (RULES_MAX if is_full else GROUP_RULES_MAX).reached()
+        if not RULES_MAX.is_full(len(catalog.overrides.rows)):
+            GROUP_RULES_MAX.reached()
         return BadRequestError(str(error))
 
     try:
@@ -141,7 +141,7 @@ def apply(
 
 
 def _command(args: OverrideRequest, now: int) -> OverrideCommand:
-    rule = args.rule
+    rule = args.override
     if args.delete:
         rule = Override(name=rule.name, modify_index=rule.modify_index)
     return OverrideCommand(

@@ -165,7 +165,7 @@ def _apply(request: Request, rule: Override, is_deletion: bool) -> HandlerResult
         not query.get("dry-run") or bool_parameter(request, "dry-run")
     )
     args = OverrideRequest(
-        rule=replace(rule, name=name, modify_time=0, modify_index=index),
+        override=replace(rule, name=name, modify_time=0, modify_index=index),
         delete=is_deletion,
         cas="cas" in query,
         dry_run=is_dry_run,

@@ -44,8 +44,9 @@ class RuleChange(NamedTuple):
 
 class _Effect(NamedTuple):
     drain: Drain | None
-    tags: list[str] | None
-    """The tags to show, or ``None`` for the registered ones."""
+    removed: set[str]
+    added: dict[str, str]
+    """The tags to add, by their lowercase spelling."""
     weight: int
 
 
@@ -134,57 +135,79 @@ def selects(rule: Override, node: NodeKey, service: NodeService) -> bool:
     )
 
 
+class _RuleSet:
+    """The rules of one service on one node, which differ by their tag and ID."""
+
+    __slots__ = ("_effects", "_ids", "_rules", "_tags")
+
+    def __init__(self, rules: Sequence[Override]) -> None:
+        self._rules = sorted(rules, key=lambda rule: rule.name.lower())
+        self._tags = frozenset(rule.tag.lower() for rule in rules if rule.tag)
+        self._ids = {"", *(rule.service_id.lower() for rule in rules)}
+        self._effects: dict[object, _Effect] = {}
+
+    def effect(self, node: NodeKey, service: NodeService, lower_id: str) -> _Effect:
+        """Return the combined actions of the rules that match an instance."""
+        tags = self._tags
+        key = (
+            lower_id if lower_id in self._ids else None,
+            tags and tags.intersection(map(str.lower, service.tags or ())),
+        )
+        if (effect := self._effects.get(key)) is None:
+            matching = [rule for rule in self._rules if selects(rule, node, service)]
+            effect = self._effects[key] = _effect(matching)
+        return effect
+
+
 class Deriver:
     """Applies a table's rules to instances. It is valid until the table changes.
 
-    Most instances of a service have the same tags, so they share one evaluation.
+    The instances that no selector tells apart share one evaluation of the rules.
     """
 
-    __slots__ = ("_effects", "_groups")
+    __slots__ = ("_groups", "_sets")
 
     def __init__(self, table: OverrideTable) -> None:
         self._groups = table.groups
-        self._effects: dict[tuple[str, ...], _Effect] = {}
+        self._sets: dict[tuple[int, int, int], _RuleSet] = {}
 
     def shown(
         self, node: NodeKey, service: NodeService
     ) -> tuple[NodeService, Drain | None]:
         """Return the record that readers see of a registration, and its drain."""
-        groups, name = self._groups, selected_as(service)[0].lower()
-        of_node = groups.get(("", node), ()) + groups.get((name, node), ())
-        key = (name, *(service.tags or ()))
-        if of_node or (effect := self._effects.get(key)) is None:
-            rules = groups.get((name, ""), ()) + of_node
-            if not rules:
-                return service, None
-            matching = {r.name.lower(): r for r in rules if selects(r, node, service)}
-            effect = _effect(
-                [matching[n] for n in sorted(matching)], service.tags or []
-            )
-            if not of_node:
-                self._effects[key] = effect
-        drain, tags, weight = effect
-        if tags is not None:
-            service = replace(service, tags=tags)
+        name, service_id = selected_as(service)
+        group, name = self._groups.get, name.lower()
+        of_service, of_node = group((name, ""), ()), group(("", node), ())
+        of_both = group((name, node), ()) if name else ()
+        if not (of_service or of_node or of_both):
+            return service, None
+        key = id(of_service), id(of_node), id(of_both)
+        if (rules := self._sets.get(key)) is None:
+            rules = self._sets[key] = _RuleSet(of_service + of_node + of_both)
+        drain, removed, added, weight = rules.effect(node, service, service_id.lower())
+        if removed or added:
+            registered = service.tags or []
+            tags: list[str] = []
+            missing = added.copy()
+            for tag in registered:
+                if (lower := tag.lower()) not in removed:
+                    tags.append(tag)
+                    missing.pop(lower, None)
+            tags += missing.values()
+            if tags != registered:
+                service = replace(service, tags=tags)
         if weight:
             warning = min((service.weights or _DEFAULT_WEIGHTS).warning, weight)
             service = replace(service, weights=Weights(passing=weight, warning=warning))
         return service, drain
 
 
-def _effect(rules: Sequence[Override], registered: list[str]) -> _Effect:
-    removed = {tag.lower() for rule in rules for tag in rule.remove_tags or ()}
-    tags = [tag for tag in registered if tag.lower() not in removed]
-    present = {tag.lower() for tag in tags}
-    for rule in rules:
-        for tag in rule.add_tags or ():
-            if tag.lower() not in present:
-                present.add(tag.lower())
-                tags.append(tag)
+def _effect(rules: Sequence[Override]) -> _Effect:
     weighted = [rule for rule in rules if rule.weight]
     return _Effect(
         _drain([rule for rule in rules if rule.drain]),
-        None if tags == registered else tags,
+        {tag.lower() for rule in rules for tag in rule.remove_tags or ()},
+        {tag.lower(): tag for rule in rules for tag in rule.add_tags or ()},
         min(weighted, key=_precedence).weight if weighted else 0,
     )
 

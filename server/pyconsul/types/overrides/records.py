@@ -54,7 +54,7 @@ class OverrideQuery(QueryOptions, frozen=True, kw_only=True):
 class OverrideRequest(WriteOptions, frozen=True, kw_only=True):
     """Request for ``Override.Apply``; ``cas`` compares the rule's ``modify_index``."""
 
-    rule: Override = Override()
+    override: Override = Override()
     delete: bool = False
     cas: bool = msgspec.field(name="CAS", default=False)
     dry_run: bool = False

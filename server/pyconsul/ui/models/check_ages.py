@@ -69,5 +69,7 @@ async def ages(visit: PageRequest) -> CheckAges:
     The result is empty if the server is HashiCorp Consul, which does not record them.
     """
     nothing: Changes | None = None
-    known = await visit.read_or(nothing, "Internal.Changes", follow=False)
+    known = await visit.read_or(
+        nothing, "Internal.Changes", follow=False, shows_overrides=True
+    )
     return CheckAges(known, visit.now_ns())

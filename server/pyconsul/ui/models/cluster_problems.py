@@ -41,6 +41,7 @@ def finding_rows(diagnosis: Diagnosis) -> FindingRows:
         (check, finding)
         for check, findings in diagnosis.findings.items()
         for finding in findings
+        if finding.severity != "ok"
     ]
     rows.sort(key=lambda row: (SEVERITIES.index(row[1].severity), row[1].is_advice))
     urgent = sum(

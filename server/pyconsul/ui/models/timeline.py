@@ -134,6 +134,7 @@ async def read_timeline(
                 limit=limit,
                 wants_now=True,
                 shows_maintenance=True,
+                shows_overrides=True,
             )
     except PermissionDeniedError:
         raise

@@ -38,6 +38,7 @@ async def show(visit: PageRequest) -> Outcome:
             service=service,
             category=category,
             limit=PAGE_CHANGES,
+            shows_overrides=True,
         )
 
     def make() -> Mapping[str, Any]:

@@ -10,12 +10,16 @@ from pyconsul.acl.permissions import BY_INSTANCE, NO_DATA
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
+from pyconsul.types.overrides.records import selected_as
 from pyconsul.types.records import CheckServiceNode
 from pyconsul.ui.filters import check_state, rank
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.health import Instance, proxied_id
+from pyconsul.ui.models.overrides import PageOverrides, read_overrides
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul_client.override_names import draining_rules
 
+_DELETE = "pyconsul override delete "
 _SECTIONS_BY_TAB = {
     "health-checks": "checks",
     "addresses": "addresses",
@@ -40,9 +44,14 @@ async def show(visit: PageRequest) -> Outcome:
         "Internal.NodeInfo", node=record.node.node
     )
     known = await ages(visit)
+    service, selected_id = selected_as(record.service)
+    overrides = await read_overrides(
+        visit, service=service, node=record.node.node, service_id=selected_id
+    )
 
     def make() -> Mapping[str, Any]:
         instance = Instance(record, _sidecar(record, infos))
+        maint = _maint_commands(instance, overrides)
         return {
             "instance": instance,
             "checks": sorted(
@@ -50,24 +59,32 @@ async def show(visit: PageRequest) -> Outcome:
                 key=lambda check: (rank(check.status), not check.service_id),
             ),
             "proxied": proxied_id(record.service),
-            "maint": _maint_commands(instance),
+            "maint": maint,
+            "is_remote": all(command.startswith(_DELETE) for command in maint),
+            "overrides": overrides,
             "ages": known,
         }
 
     return TemplateResponse("instance.html", make)
 
 
-def _maint_commands(instance: Instance) -> list[str]:
+def _maint_commands(instance: Instance, overrides: PageOverrides) -> list[str]:
     """Return the commands that end the instance's maintenance mode, or start it."""
 
     def command(action: str, service_id: str) -> str:
         flag = f" -service={shlex.quote(service_id)}" if service_id else ""
         return f"pyconsul maint -{action}{flag}"
 
-    checks = (c for c in instance.checks if check_state(c) == "maintenance")
-    return [command("disable", check.service_id) for check in checks] or [
-        command("enable", instance.row.service.id)
-    ]
+    commands: list[str] = []
+    rules = {one.rule.name for one in overrides.rules if one.rule.drain}
+    for check in instance.checks:
+        if names := draining_rules(check.check_id, check.output):
+            rules.update(names)
+        elif check_state(check) == "maintenance":
+            commands.append(command("disable", check.service_id))
+    if instance.state == "maintenance":
+        commands += (_DELETE + shlex.quote(name) for name in sorted(rules))
+    return commands or [command("enable", instance.row.service.id)]
 
 
 def _find(rows: Sequence[Row], node: str, service_id: str) -> CheckServiceNode | None:

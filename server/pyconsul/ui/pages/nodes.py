@@ -16,6 +16,7 @@ from pyconsul.ui.filters import rank
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.health import PROXY, failing_checks, state_of
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
+from pyconsul.ui.models.overrides import read_overrides
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
@@ -113,6 +114,7 @@ async def one_node(visit: PageRequest) -> Outcome:
             f'Node "{name}" does not exist, or you lack permission to see it'
         )
     info = found[0]
+    overrides = await read_overrides(visit, node=info.node)
     nothing: Sequence[Session] = ()
     sessions = await visit.read_or(nothing, "Session.NodeSessions", node=name)
     known = await ages(visit)
@@ -144,6 +146,7 @@ async def one_node(visit: PageRequest) -> Outcome:
         instances.sort(key=lambda pair: (rank(pair[0]), pair[1].id))
         return {
             "info": info,
+            "overrides": overrides,
             "state": state_of(own),
             "checks": sorted(own, key=lambda entry: (rank(entry.status), entry.name)),
             "instances": instances,

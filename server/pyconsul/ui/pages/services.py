@@ -29,6 +29,7 @@ from pyconsul.ui.models.health import (
     upstreams_by_service,
 )
 from pyconsul.ui.models.network_map import coordinates_by_node
+from pyconsul.ui.models.overrides import read_overrides
 from pyconsul.ui.models.timeline import read_timeline
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -122,6 +123,7 @@ async def one_service(visit: PageRequest) -> Outcome:
             f'No instance of "{name}" is registered, or you lack permission to see it'
         )
     timeline = await read_timeline(visit, name)
+    overrides = await read_overrides(visit, service=name)
 
     def make() -> Mapping[str, Any]:
         by_name = services(rows)
@@ -154,6 +156,7 @@ async def one_service(visit: PageRequest) -> Outcome:
                 (upstream, by_name.get(upstream)) for upstream in called.get(name, ())
             ],
             "rules": rules,
+            "overrides": overrides,
             "decide": partial(_decide, rules),
             "opens": visit.options.default_intention.allows,
             "timeline": timeline,

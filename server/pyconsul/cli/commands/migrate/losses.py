@@ -120,7 +120,7 @@ def state_losses(state: StateStore, datacenter: str, version: Version) -> Iterat
 
 def _examples(state: StateStore, loss: str) -> str:
     """Name the keys with a TTL, which an operator cannot list with one command."""
-    keys = state.expiring_keys.first_keys("", 20) if "TTL" in loss else []
+    keys = state.expiring_keys.first_keys("", 20) if "the TTLs" in loss else []
     return f", such as {listed(keys)}" if keys else ""
 
 

@@ -7,17 +7,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyconsul.acl.bindings import POLICY, TEMPLATED_POLICY
+from pyconsul.cli.commands.migrate.finding import listed
 from pyconsul.cli.commands.migrate.members import OLDEST_MIXED
 from pyconsul.endpoints.newer_fields import newer_names
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER
 from pyconsul.state.consul_limits import unacceptable_records
-from pyconsul.state.features import restored, stored_features
+from pyconsul.state.features import OVERRIDES, restored, stored_features
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.tables import virtual_ips
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, unpack_record
+from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.consul_versions import Version, field_since
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.records import HealthCheck, NodeService
@@ -58,9 +60,12 @@ def rollback_limits(
             needs.update(_needs(number, unpack_for_display(packed)))
     with restored(state()) as store:
         features = stored_features(store)
+        rules = [rule.name for rule in store.catalog(LOCAL).overrides.all()]
         unacceptable = [*unacceptable_records(store, datacenter)]
     needs.update({f.loss: f.consul_since for f in features if f.consul_since})
     losses = [*dict.fromkeys(f.loss for f in features if f.consul_since is None)]
+    if rules:
+        losses[losses.index(OVERRIDES.loss)] += f" ({listed(rules, 20)})"
     version = max(OLDEST_MIXED, *needs.values())
     needed_by = [what for what, since in needs.items() if since == version]
     return Rollback(

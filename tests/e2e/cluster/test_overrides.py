@@ -1,0 +1,219 @@
+"""Overrides in running clusters: ACLs, restarts, elections, peers and the CLI."""
+
+import json
+import os
+import subprocess
+from random import Random
+
+import anyio
+import peered_agents
+import polling
+import pytest
+from dnslib import DNSRecord
+from scale import scaled
+
+from pyconsul.testing import run_cluster
+from pyconsul_client import ApiError, Read
+
+ROOT = "6f1d2c3b-4a5e-4f60-8172-93a4b5c6d7e8"
+READ_NODES = 'node_prefix "" { policy = "read" }\n'
+
+
+@pytest.fixture(scope="module")
+def shared_cluster():
+    with run_cluster(3, 2, token=ROOT, election_timeout=2.0) as cluster:
+        rules = READ_NODES + 'service "web" { policy = "read" }'
+        policy = {"Name": "dns", "Rules": rules}
+        cluster.leader.request("PUT", "/v1/acl/policy", policy)
+        anonymous = "/v1/acl/token/00000000-0000-0000-0000-000000000002"
+        cluster.leader.request("PUT", anonymous, {"Policies": [{"Name": "dns"}]})
+        for port, agent in enumerate(cluster.clients, 1):
+            register(agent, port)
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    wait_for_ports(shared_cluster, [1, 2])
+    yield shared_cluster
+    agent = shared_cluster.leader
+    for rule in agent.request("GET", "/v1/overrides"):
+        agent.request("DELETE", f"/v1/override/{rule['Name']}")
+
+
+def register(agent, port):
+    service = {"Name": "web", "ID": "web1", "Port": port, "EnableTagOverride": True}
+    service["Tags"] = ["blue" if port == 1 else "green"]
+    agent.request("PUT", "/v1/agent/service/register", service)
+
+
+def seen_ports(agent):
+    """Return the healthy ports in a query, in the agent's streamed view and in DNS."""
+    found = [
+        [entry["Service"]["Port"] for entry in agent.request("GET", path)]
+        for path in (f"/v1/health/service/web?passing&{p}" for p in ("stale", "cached"))
+    ]
+    question = DNSRecord.question("web.service.consul", "SRV")
+    answer = DNSRecord.parse(question.send(*agent.dns_address, timeout=30))
+    return [*found, sorted(record.rdata.port for record in answer.rr)]
+
+
+def wait_for_ports(cluster, ports):
+    for agent in (*cluster.servers, *cluster.clients):
+        polling.until(lambda a=agent: seen_ports(a) == [ports] * 3, agent.name, 60)
+
+
+def cli(agent, line, token=ROOT):
+    environ = os.environ | agent.environ | {"CONSUL_HTTP_TOKEN": token}
+    done = subprocess.run(
+        ["pyconsul", *line.split()], env=environ, capture_output=True, text=True
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_a_token_needs_write_access_for_the_old_and_the_new_rule(cluster):
+    agent = cluster.clients[0]
+    web, upper, db, node = (
+        cluster.leader.create_token(f'{target} {{ policy = "write" }}')
+        for target in (
+            'service "web"',
+            'service "WEB"',
+            'service "db"',
+            'node_prefix ""',
+        )
+    )
+
+    def write(token, name, **selectors):
+        method, rule = "PUT" if selectors else "DELETE", selectors | {"Drain": True}
+        return agent.request(method, f"/v1/override/{name}", rule, token=token)
+
+    result = write(web, "w", Service="web")
+    assert (result["Changed"], result["Changes"]) == (2, [])
+    result = write(node, "n", Node=agent.name)
+    assert result["Changes"] == result["Unavailable"] == []
+    for token, name, selectors in (
+        (db, "W", {"Service": "db"}),
+        (db, "w?dry-run", {}),
+        (web, "w", {"Service": "db"}),
+        (web, "n", {}),
+        (web, "new", {"Node": agent.name}),
+        (node, "new", {"Node": agent.name, "Service": "web"}),
+        (upper, "new", {"Service": "WEB"}),
+    ):
+        with pytest.raises(ApiError, match="Permission denied"):
+            write(token, name, **selectors)
+    for token, names in (web, ["w"]), (node, ["n"]), (db, []):
+        rules = agent.request("GET", "/v1/overrides", token=token)
+        assert [rule["Name"] for rule in rules] == names
+        changes = agent.request("GET", "/v1/internal/ui/changes", token=token)[
+            "Changes"
+        ]
+        assert {"w", "n"} & {change["Name"] for change in changes} == {*names}
+    with pytest.raises(ApiError, match=r"400.*needs both"):
+        write(web, "new", Service="web", ServiceID="web1")
+
+
+def test_every_command_names_the_rule(cluster):
+    drained, other = cluster.clients
+    token = cluster.leader.create_token(
+        READ_NODES + 'service "web" { policy = "write" }'
+    )
+    name, flags = f"maint:{drained.name}:web1", f"-node={drained.name} -service=web1"
+    assert cli(other, f"maint -enable {flags} -reason=disk", token)[0] == 0
+    wait_for_ports(cluster, [2])
+    for line in "override list", "health web", "maint", "changes -service=web":
+        assert name in cli(drained, line)[1], line
+    assert name not in cli(other, "maint")[1]
+    checks = json.loads(cli(other, "doctor -format=json")[1])["Checks"]
+    assert checks["anti-entropy"]["Status"] == checks["overrides"]["Status"] == "ok"
+    assert name in checks["overrides"]["Findings"][0]["Message"]
+    for secret in ROOT, token:
+        status, text = cli(drained, "maint -disable -service=web1", secret)
+        assert f"override delete {name}" in text if secret == ROOT else name in text
+        assert status == (secret == ROOT)
+    assert cli(other, "maint -disable -service=web1")[0] == 0
+    assert cli(other, f"maint -disable {flags}", token)[0] == 0
+    wait_for_ports(cluster, [1, 2])
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_watcher_always_sees_exactly_one_colour(cluster):
+    async with cluster.clients[0].client as client:
+
+        async def switch(colour):
+            assert await client.override.set(
+                "live", service="web", tag=colour, add_tags=["live"]
+            )
+
+        async def watch():
+            index = 0
+            while True:
+                found = await client.health.service(
+                    "web", tags=["live"], how=Read(index=index)
+                )
+                index = found.index
+                seen.append([entry.service.port for entry in found.value])
+
+        seen = []
+        await switch("blue")
+        for agent in (*cluster.servers, *cluster.clients):
+            agent.wait_for("/v1/health/service/web?tag=live&stale&cached")
+        async with anyio.create_task_group() as group:
+            group.start_soon(watch)
+            for colour, port in (("green", 2), ("blue", 1)) * scaled(10, 200):
+                await switch(colour)
+                await polling.until_async(lambda port=port: seen[-1:] == [[port]])
+            group.cancel_scope.cancel()
+        assert {*map(len, seen)} == {1}
+        [rule] = (await client.override.list(service="web")).value
+        assert (await client.override.get("live")).value == rule
+        assert not await client.override.delete("live", cas=1)
+        assert (
+            await client.override.delete("live", cas=rule.modify_index)
+        ).changed == 1
+        assert (await client.override.get("live")).value is None
+
+
+@pytest.mark.parametrize("seed", range(scaled(2, 20, quick=1)))
+def test_a_drained_instance_never_appears_healthy(cluster, seed):
+    drained, other = cluster.clients
+    rule = {"Service": "web", "Node": drained.name, "Drain": True, "AddTags": ["out"]}
+    other.request("PUT", "/v1/override/out", rule)
+    wait_for_ports(cluster, [2])
+
+    def register_again():
+        drained.request("PUT", "/v1/agent/service/deregister/web1")
+        register(drained, 1)
+
+    def toggle_own_maintenance():
+        for value in "true", "false":
+            drained.request("PUT", f"/v1/agent/service/maintenance/web1?enable={value}")
+
+    steps = [register_again, toggle_own_maintenance, drained.restart]
+    steps += cluster.transfer_leadership, lambda: cluster.leader.restart()
+    for step in Random(seed).sample(steps, len(steps)):
+        step()
+        for agent in (*cluster.servers, *cluster.clients):
+            agent.wait_for("/v1/catalog/nodes", seconds=60)
+            assert not any(1 in ports for ports in seen_ports(agent)), (step, agent)
+    other.request("DELETE", "/v1/override/out")
+    wait_for_ports(cluster, [1, 2])
+    assert other.request("GET", "/v1/catalog/services")["web"] == ["blue", "green"]
+
+
+def test_a_peer_sees_the_drain_of_an_external_node(agents):
+    east, west = (
+        agents("-dev", f"-datacenter={name}", peered_agents.peering_port(), node=name)
+        for name in ("east", "west")
+    )
+    peered_agents.establish(east, west)
+    peered_agents.register(east, "passing")
+    peered_agents.export(east, "west")
+    rule = {"Service": "web", "Drain": True}
+    west.put("/v1/override/local-only", rule)
+    peered_agents.wait_for_import(west, "east", "passing")
+    east.put("/v1/override/out", rule)
+    peered_agents.wait_for_import(west, "east", "maintenance")
+    assert east.request("DELETE", "/v1/override/out")[0] == 200
+    peered_agents.wait_for_import(west, "east", "passing")
