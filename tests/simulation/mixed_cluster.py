@@ -181,6 +181,9 @@ class MixedCluster:
     def forget(self, name):
         for key in [key for key in self.connections if name in key[:2]]:
             self.disconnect(key)
+            # The peer also notices the end of an idle connection.
+            if not self.is_consul(key[0]) and (core := self.raft(key[0])):
+                core.appends_lost(name, retry=True)
 
     def call(self, source, target, kind, request, state, done):
         is_append = bool(request.get(b"Entries") or request.get(b"PrevLogEntry"))

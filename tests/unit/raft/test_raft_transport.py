@@ -476,3 +476,19 @@ def test_restarted_servers_allow_no_stale_read_before_they_apply_their_log(
         await stop(machines)
 
     go(main())
+
+
+def test_a_closed_heartbeat_connection_makes_the_leader_probe_again() -> None:
+    async def main() -> None:
+        machines = await cluster(None, "ab", PATIENT)
+        driver = leader(machines.values())
+        (progress,) = driver.core.leadership.followers.values()
+        await until_async(lambda: progress.round)
+        epoch = progress.epoch
+        for (_, kind), link in machines[driver.node_id].transport._links.items():
+            if kind == "heartbeat":
+                link._connection.abort()
+        await until_async(lambda: progress.epoch > epoch)
+        await stop(machines)
+
+    go(main())

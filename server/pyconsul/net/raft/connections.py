@@ -200,6 +200,9 @@ class OutboundConnection:
         if connection is self._connection:
             dropped = self._unsupported_pre_vote()
             self.reset(retry=answered)
+            if self.kind == "heartbeat" and answered:
+                # A restarted follower needs the commit index, also in an idle cluster.
+                self._lost(retry=True)
             if dropped is not None:
                 self.owner.deliver(wire.implicit_pre_vote_grant(dropped), self.address)
 
