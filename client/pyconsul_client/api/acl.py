@@ -51,6 +51,7 @@ class ACLToken(_Grants, frozen=True, kw_only=True):
     auth_method: str = ""
     create_time: str = ""
     expiration_time: str | None = None
+    name: str = ""
 
 
 class ACLPolicy(_Object, frozen=True, kw_only=True):
@@ -79,6 +80,7 @@ class ACLAuthMethod(_Object, frozen=True, kw_only=True):
     max_token_ttl: str = msgspec.field(name="MaxTokenTTL", default="")
     token_locality: str = ""
     config: dict[str, SecretStr | Any] | None = None
+    token_name_format: str = ""
 
 
 class ACLBindingRule(_Object, frozen=True, kw_only=True):

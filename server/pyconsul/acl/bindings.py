@@ -19,7 +19,7 @@ from typing import Any
 from pyconsul.acl.rules import POLICY_NAME
 from pyconsul.acl.templates import IDENTITY_NAME, find_template, templated_policy
 from pyconsul.lib.filter_cost import Filter, FilterError
-from pyconsul.types.acl import ACLBindingRule, ACLTemplatedPolicy
+from pyconsul.types.acl import ACLAuthMethod, ACLBindingRule, ACLTemplatedPolicy
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.bounded import BoundedDict
 from pyconsul_support.filter.compiler import Meter, compile_tree
@@ -163,6 +163,12 @@ def interpolate(text: str, facts: IdentityAttributes) -> str:
         return known
 
     return _VARIABLE.sub(value, text)
+
+
+def token_name(method: ACLAuthMethod, facts: IdentityAttributes) -> str:
+    """Fill in an auth method's ``TokenNameFormat``; raises ``ConsulError``."""
+    own = {"auth_method_name": method.name, "auth_method_type": method.type}
+    return interpolate(method.token_name_format, {**facts, **own})
 
 
 def with_absent(

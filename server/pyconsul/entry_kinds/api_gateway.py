@@ -26,6 +26,7 @@ from pyconsul.entry_kinds.gateway_policies import (
     check_limits,
     secret_discovery,
 )
+from pyconsul.entry_kinds.http import HTTP_FAMILY
 from pyconsul.entry_kinds.ingress_gateway import ListenerTLS, SecretDiscovery
 from pyconsul.entry_kinds.inline_certificate import InlineCertificate
 from pyconsul.entry_kinds.malformed import UNUSABLE
@@ -80,11 +81,11 @@ class APIGatewayListener(Record, frozen=True, kw_only=True):
     name: Shown[str] = ""
     """Required. A unique name of letters, digits and dashes."""
     hostname: Shown[str] = ""
-    """Limits an `http` listener to one host name, which can start with `*.`."""
+    """Limits an HTTP listener to one host name, which can start with `*.`."""
     port: Shown[int] = 0
     """Required. Listeners can share a port if `Protocol` and `Hostname` are equal."""
     protocol: Shown[str] = ""
-    """Required. `http` or `tcp`."""
+    """Required. `http`, `http2`, `grpc` or `tcp`."""
     tls: Shown[APIGatewayTLSConfiguration] = wire_name(
         "TLS", APIGatewayTLSConfiguration()
     )
@@ -99,6 +100,11 @@ class APIGatewayListener(Record, frozen=True, kw_only=True):
     """Requirements that take precedence over those of routes."""
     default: GatewayPolicy = None
     """Requirements that routes can replace."""
+
+    @property
+    def is_http(self) -> bool:
+        """Whether the listener serves ``http-route`` entries."""
+        return self.protocol.lower() in HTTP_FAMILY
 
     def accepted_tokens(self, *route: Plain | None) -> list[IntentionJWTProvider]:
         """Return the JWTs that a request can present, given a route's ``JWT`` blocks.
@@ -233,7 +239,7 @@ def _check_requirements(where: str, listener: APIGatewayListener) -> None:
         ("Override", listener.override),
     ):
         check_jwt(f"{where}{name}.JWT", policy and policy.jwt)
-    if listener.protocol.lower() != "http" and (size or listener.accepted_tokens()):
+    if not listener.is_http and (size or listener.accepted_tokens()):
         raise ConsulError(
             f"{where}Protocol must be http for JWT and MaxRequestHeadersKB"
         )
@@ -241,10 +247,10 @@ def _check_requirements(where: str, listener: APIGatewayListener) -> None:
 
 def _check_listener(listener: APIGatewayListener) -> None:
     protocol = listener.protocol.lower()
-    if protocol not in ("http", "tcp"):
+    if protocol != "tcp" and not listener.is_http:
         raise ConsulError(
-            f"unsupported listener protocol \"{protocol}\", must be one of 'tcp', or "
-            "'http'"
+            f"unsupported listener protocol \"{protocol}\", must be one of 'tcp', "
+            "'http', 'http2', or 'grpc'"
         )
     if protocol == "tcp" and listener.hostname:
         raise ConsulError("hostname specification is not supported when using TCP")

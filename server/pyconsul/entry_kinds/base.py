@@ -129,6 +129,10 @@ class Entry(Record, frozen=True, kw_only=True):
 
     # -- writes, which the leader checks before it proposes them
 
+    @classmethod
+    def fill_omitted(cls, fields: Plain) -> None:
+        """Set, in place, the omitted fields whose default is not their zero value."""
+
     def validate(self) -> None:
         """Raise ``ConsulError`` if the entry is invalid on its own.
 

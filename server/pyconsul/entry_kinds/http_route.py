@@ -18,10 +18,11 @@ from pyconsul.entry_kinds.http import (
     check_modifiers,
     check_retry_conditions,
 )
+from pyconsul.entry_kinds.malformed import maps_in
 from pyconsul.entry_kinds.service_intentions import check_jwt
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Trait
+from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import (
     First,
@@ -37,6 +38,7 @@ _HEADER_MATCHES = ("present", "exact", "prefix", "suffix", "regex")
 _QUERY_MATCHES = ("present", "exact", "regex")
 _PATH_MATCHES = ("exact", "prefix", "regex")
 _NOT_IN_NAMES = frozenset("\0\r\n")
+_INVERT = Details(feature=FieldFeature("Invert", level=5, consul_since=(2, 1)))
 
 
 class HTTPPathMatch(Record, frozen=True, kw_only=True):
@@ -57,6 +59,8 @@ class HTTPHeaderMatch(Record, frozen=True, kw_only=True):
     """The name of the header."""
     value: Shown[str] = ""
     """The string or regular expression."""
+    invert: Annotated[bool, _INVERT] = False
+    """Negates the condition, so that a request without the header also matches."""
 
 
 class HTTPQueryMatch(Record, frozen=True, kw_only=True):
@@ -165,7 +169,9 @@ class HTTPService(Backend, frozen=True, kw_only=True):
     name: First[Shown[str]] = ""
     """The name of a service with the protocol `http`, `http2` or `grpc`."""
     weight: First[Shown[int]] = 0
-    """The service's relative share of the requests. A value below 1 becomes 1."""
+    """The service's relative share of the requests, by default 1. With 0, it gets none
+    if another service of the rule sets a positive weight.
+    """
     filters: First[Shown[HTTPFilters]] = HTTPFilters()
     """Filters for this service. If the rule has several services, only `Headers` can be
     set.
@@ -186,6 +192,13 @@ class HTTPRouteRule(Record, frozen=True, kw_only=True):
     services: Shown[list[HTTPService] | None] = None
     """The destinations. A rule without one responds with status 500."""
 
+    def weighted_services(self) -> list[HTTPService]:
+        """Return the services that get requests."""
+        services = self.services or []
+        if any(service.weight > 0 for service in services):
+            return [service for service in services if service.weight]
+        return services
+
     def jwt_levels(self) -> list[Plain | None]:
         """Return the ``JWT`` blocks of the rule and its service, the service's last."""
         own = [service.filters.jwt for service in self.services or ()]
@@ -195,7 +208,7 @@ class HTTPRouteRule(Record, frozen=True, kw_only=True):
 
 
 class HTTPRoute(Route, frozen=True, kw_only=True):
-    """Routes the requests of an [API gateway](how-to/mesh/api-gateway.md)'s `http`
+    """Routes the requests of an [API gateway](how-to/mesh/api-gateway.md)'s HTTP
     listeners to services.
     """
 
@@ -222,6 +235,22 @@ class HTTPRoute(Route, frozen=True, kw_only=True):
         """Yield the services of all rules."""
         for rule in self.rules or ():
             yield from ((service.name, service) for service in rule.services or ())
+
+    def has_zero_weight(self) -> bool:
+        """Return whether a service gets no requests because of its weight."""
+        return any(
+            len(rule.weighted_services()) < len(rule.services or ())
+            for rule in self.rules or ()
+        )
+
+    @classmethod
+    def fill_omitted(cls, fields: Plain) -> None:
+        """Give an omitted weight the value 1 where 0 would mean no requests."""
+        for rule in maps_in(fields.get("Rules")):
+            services = [*maps_in(rule.get("Services"))]
+            if _has_positive_weight(services):
+                for service in services:
+                    service.setdefault("Weight", 1)
 
     def jwt_providers(self) -> list[str]:
         """Return the names of the JWT providers in the route's filters."""
@@ -259,8 +288,21 @@ class HTTPRoute(Route, frozen=True, kw_only=True):
                 match["Method"] = match["Method"].upper()
                 if not match["Path"]["Match"]:
                     match["Path"] = {"Match": "prefix", "Value": "/"}
+            keeps_zero = _has_positive_weight(rule["Services"] or [])
             for service in rule["Services"] or ():
-                service["Weight"] = max(service["Weight"], 1)
+                if service["Weight"] or not keeps_zero:
+                    service["Weight"] = max(service["Weight"], 1)
+
+    def raise_zero_weights(self) -> None:
+        """Change each weight of 0 in ``stored`` to 1."""
+        for rule in self.stored["Rules"] or ():
+            for service in rule["Services"] or ():
+                service["Weight"] = service["Weight"] or 1
+
+
+def _has_positive_weight(services: list[Plain]) -> bool:
+    weights = (service.get("Weight") for service in services)
+    return any(isinstance(weight, int) and weight > 0 for weight in weights)
 
 
 def _check_rule(where: str, rule: HTTPRouteRule) -> None:

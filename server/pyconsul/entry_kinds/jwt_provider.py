@@ -11,10 +11,11 @@ from pyconsul.entry_kinds.http import count_set
 from pyconsul.entry_kinds.malformed import UNUSABLE
 from pyconsul.entry_kinds.proxies import UINT32_MAX
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Details, Trait
+from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Nanoseconds, Plain, Shown, wire_name
 
+_SNI = Details(feature=FieldFeature("UseSNI", level=5, consul_since=(1, 22)))
 _CLOCK_SKEW_S = 30
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _DURATION_MAX = UINT32_MAX * 1_000_000
@@ -99,6 +100,8 @@ class RemoteJWKS(Record, frozen=True, kw_only=True):
     """How long the proxy uses the keys before it fetches them again."""
     fetch_asynchronously: bool = False
     """Opens the proxy's listener without waiting for the first request to end."""
+    use_sni: Annotated[bool, _SNI] = wire_name("UseSNI", False)
+    """Proxies always send the key server's name as SNI, even without this field."""
     retry_policy: JWKSRetryPolicy | None = None
     """Retries of a failed request."""
     cluster: Annotated[JWKSCluster | None, Trait.NEWER] = wire_name("JWKSCluster", None)

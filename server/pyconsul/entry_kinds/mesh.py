@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, ClassVar
 
 from pyconsul.entry_kinds.base import Entry
-from pyconsul.entry_kinds.tls import ONLY_TLS_1_3, TLSVersions
+from pyconsul.entry_kinds.tls import ONLY_TLS_1_3, MeshDirectionalTLS
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.records import Record
@@ -63,9 +63,9 @@ class MeshHTTP(Record, frozen=True, kw_only=True):
 class MeshTLS(Record, frozen=True, kw_only=True):
     """The TLS settings of both sides of mTLS connections."""
 
-    incoming: TLSVersions | None = None
+    incoming: MeshDirectionalTLS | None = None
     """Applies to connections that sidecars and terminating gateways accept."""
-    outgoing: TLSVersions | None = None
+    outgoing: MeshDirectionalTLS | None = None
     """Applies to connections that sidecars and ingress gateways open. If `TLS.Incoming`
     requires TLS 1.3 and `TLS.Outgoing` sets no version limit, proxies offer TLS 1.3
     automatically.
@@ -136,14 +136,14 @@ class Mesh(Entry, frozen=True, kw_only=True):
         return incoming.request_normalization if incoming else None
 
     @property
-    def incoming_tls(self) -> TLSVersions:
+    def incoming_tls(self) -> MeshDirectionalTLS:
         """The TLS settings of the connections that proxies accept."""
-        return (self.tls and self.tls.incoming) or TLSVersions()
+        return (self.tls and self.tls.incoming) or MeshDirectionalTLS()
 
     @property
-    def outgoing_tls(self) -> TLSVersions:
+    def outgoing_tls(self) -> MeshDirectionalTLS:
         """The TLS settings of the connections that proxies open."""
-        return (self.tls and self.tls.outgoing) or TLSVersions()
+        return (self.tls and self.tls.outgoing) or MeshDirectionalTLS()
 
     def validate(self) -> None:
         """Validate the request normalization and the TLS settings."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, ClassVar
 
+from pyconsul.entry_kinds.api_gateway import HEADERS_KB_MAX
 from pyconsul.entry_kinds.base import Entry, Find, Role, check_choice, check_range
 from pyconsul.entry_kinds.http import PathMatch
 from pyconsul.entry_kinds.proxies import (
@@ -18,7 +19,7 @@ from pyconsul.entry_kinds.proxies import (
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.field_table import Details, FieldFeature
+from pyconsul.types.field_table import Details, FieldFeature, Trait
 from pyconsul.types.proxy_config import (
     MTLS_MODES,
     ExposeConfig,
@@ -29,6 +30,9 @@ from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Newer, Plain, Shown, is_zero, wire_name
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
+_HEADER_SIZE = Details(
+    feature=FieldFeature("MaxRequestHeadersKB", level=5, consul_since=(1, 21, 5))
+)
 _RATE_LIMITS = Details(feature=FieldFeature("A rate limit for a service", level=4))
 
 
@@ -223,6 +227,10 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
     default is 15 s. To allow longer requests, also raise the resolver's
     `RequestTimeout`.
     """
+    max_request_headers_kb: Annotated[int | None, Trait.UINT32, _HEADER_SIZE] = (
+        wire_name("MaxRequestHeadersKB", None)
+    )
+    """The proxies' size limit for a request's headers, in KiB. The default is 60."""
     destination: Newer[Destination | None] = None
     """Addresses [outside the catalog](reference/envoy.md#destinations), which
     transparent proxies reach through a terminating gateway.
@@ -256,6 +264,7 @@ class ServiceDefaults(Entry, frozen=True, kw_only=True):
         check_range("MaxInboundConnections", self.max_inbound_connections, UINT32_MAX)
         check_range("LocalConnectTimeoutMs", self.local_connect_timeout_ms, UINT32_MAX)
         check_range("LocalRequestTimeoutMs", self.local_request_timeout_ms, UINT32_MAX)
+        check_range("MaxRequestHeadersKB", self.max_request_headers_kb, HEADERS_KB_MAX)
         if self.rate_limits and not is_zero(self.rate_limits):
             self.rate_limits.validate()
             if self.protocol.lower() == "tcp":

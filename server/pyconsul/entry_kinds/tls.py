@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from pyconsul.types.errors import ConsulError
+from pyconsul.types.field_table import Details, FieldFeature
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Newer, Plain, wire_name
 
@@ -11,6 +14,8 @@ AUTO = "TLS_AUTO"
 VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", TLS_1_3)
 ONLY_TLS_1_3: Plain = {"TLSMinVersion": TLS_1_3}
 """The stored settings that replace malformed ones."""
+CURVES = ("X25519MLKEM768", "X25519", "P-256", "P-384", "P-521")
+_CURVES = Details(feature=FieldFeature("ECDHCurves", level=5, consul_since=(2, 1)))
 _DEFAULT_MINIMUM = "TLSv1_2"
 _CIPHERS = {
     "AES_128_GCM_SHA256": "AES128-GCM-SHA256",
@@ -69,6 +74,21 @@ class TLSVersions(Record, frozen=True, kw_only=True):
             if least == TLS_1_3:
                 return f"CipherSuites cannot be set if {prefix}MinVersion is TLSv1_3"
         return ""
+
+
+class MeshDirectionalTLS(TLSVersions, frozen=True, kw_only=True):
+    """The TLS settings of one side of an mTLS connection."""
+
+    curves: Annotated[list[str] | None, _CURVES] = wire_name("ECDHCurves", None)
+    """The key exchange groups: `X25519MLKEM768`, `X25519`, `P-256`, `P-384` or `P-521`.
+    Every proxy's Envoy must support them. The default is Envoy's.
+    """
+
+    def _problem(self, prefix: str) -> str:
+        for curve in self.curves or ():
+            if curve not in CURVES:
+                return f'ECDHCurves must be among {", ".join(CURVES)}, not "{curve}"'
+        return super()._problem(prefix)
 
 
 def explicit_version(version: str) -> str:

@@ -146,7 +146,8 @@ class _Gateway:
     def _mismatch(self, route: Route, listener: APIGatewayListener) -> str:
         """Return why a listener cannot serve a route, or an empty string."""
         where = f'listener "{listener.name}"'
-        if listener.protocol != ("http" if isinstance(route, HTTPRoute) else "tcp"):
+        allowed = HTTP_FAMILY if isinstance(route, HTTPRoute) else ("tcp",)
+        if listener.protocol not in allowed:
             return f'{where} has the protocol "{listener.protocol}"'
         if isinstance(route, HTTPRoute) and not listener.hostnames(route.hostnames):
             return f'{where} serves only the hostname "{listener.hostname}"'

@@ -178,7 +178,7 @@ def _has_unusable_jwt(kind: str, fields: Plain) -> bool:
         rules = decode_block({"Rules": fields.get("Rules")}, HTTPRoute)
         return UNUSABLE in rules.jwt_providers()
     return kind == APIGateway.KIND and any(
-        provider.name == UNUSABLE or listener.protocol != "http"
+        provider.name == UNUSABLE or not listener.is_http
         for listener in decode_block(
             {"Listeners": fields.get("Listeners")}, APIGateway
         ).listeners

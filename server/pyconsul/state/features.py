@@ -18,13 +18,15 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from pyconsul.entry_kinds.api_gateway import APIGateway
 from pyconsul.entry_kinds.base import Entry
+from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.entry_kinds.sameness_group import uses_groups
 from pyconsul.serf.consul import ServerInfo
-from pyconsul.state.tables.declared import AUTH_METHODS, SYSTEM_METADATA
+from pyconsul.state.tables.declared import AUTH_METHODS, SYSTEM_METADATA, TOKENS
 from pyconsul.types.acl import OIDC_KEY_NAME
 from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.config_entries import ConfigEntry
@@ -157,6 +159,17 @@ def _stops_consul(entry: ConfigEntry) -> bool:
     return entry.kind == ProxyDefaults.KIND and _has_null_item(entry.fields)
 
 
+def _has_http2_listener(entry: ConfigEntry) -> bool:
+    listeners = APIGateway.of(entry).listeners if entry.kind == APIGateway.KIND else ()
+    return any(one.protocol.lower() in ("http2", "grpc") for one in listeners or ())
+
+
+def _has_token_names(state: StateStore) -> bool:
+    return any(row.record.name for row in state.table(TOKENS).rows.values()) or any(
+        method.token_name_format for method in state.table(AUTH_METHODS).all()
+    )
+
+
 def _sets_ttl(args: TxnRequest) -> bool:
     return any(op.kv is not None and op.kv.dir_ent.ttl for op in args.ops)
 
@@ -198,6 +211,20 @@ CLOCK_RECORDS = Feature(
     is_used_by={},  # The leader starts to use it when every server has it.
     is_stored_in=lambda state: state.kv_history.dating is not None,
     loss="the KV history",
+)
+ZERO_WEIGHTS = Feature(
+    name="A Weight of 0 in an http-route",
+    level=5,
+    is_used_by={},  # Earlier releases accepted it, so the leader stores 1 instead.
+    is_stored_in=lambda state: any(
+        HTTPRoute.of(row.record).has_zero_weight()
+        for row in state.config_entries(HTTPRoute.KIND).value
+    ),
+    loss="the weights of 0 in http-route entries",
+    replicated=True,
+    consul_since=(1, 22, 6),
+    predates_support=True,
+    keeps_consul_peers=True,
 )
 FEATURES: list[Feature] = [
     SAMENESS_GROUPS,
@@ -254,6 +281,35 @@ FEATURES: list[Feature] = [
         ),
         loss="the null items in the Config of proxy-defaults",
         replicated=True,
+    ),
+    ZERO_WEIGHTS,
+    Feature(
+        name="An API gateway listener for http2 or grpc",
+        level=5,
+        is_used_by={"ConfigEntry.Apply": lambda args: _has_http2_listener(args.entry)},
+        is_stored_in=lambda state: any(
+            _has_http2_listener(row.record)
+            for row in state.config_entries(APIGateway.KIND).value
+        ),
+        loss="the http2 and grpc listeners of API gateways",
+        replicated=True,
+        consul_since=(2, 1),
+        predates_support=True,
+        keeps_consul_peers=True,
+    ),
+    Feature(
+        name="A token's Name or a TokenNameFormat",
+        level=5,
+        is_used_by={
+            "ACL.TokenSet": attrgetter("acl_token.name"),
+            "ACL.AuthMethodSet": attrgetter("auth_method.token_name_format"),
+        },
+        is_stored_in=_has_token_names,
+        loss="the names of tokens",
+        replicated=True,
+        consul_since=(1, 22, 7),
+        predates_support=True,
+        keeps_consul_peers=True,
     ),
     *field_features(KINDS),
 ]

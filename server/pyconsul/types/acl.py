@@ -5,10 +5,11 @@ Wire names and fields follow ``rpc-schema.json``.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import DCSpecificRequest, QueryOptions, WriteOptions
 from pyconsul.types.records import Record
@@ -79,6 +80,7 @@ class ACLToken(Record, frozen=True, kw_only=True):
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     secret_id: SecretStr = msgspec.field(name="SecretID", default="")
     description: str = ""
+    name: Annotated[str, Trait.NEWER] = ""
     policies: list[ACLTokenPolicyLink] | None = None
     roles: list[ACLTokenRoleLink] | None = None
     service_identities: list[ACLServiceIdentity] | None = None
@@ -148,6 +150,7 @@ class ACLAuthMethod(Record, frozen=True, kw_only=True):
     description: str = ""
     max_token_ttl: int = msgspec.field(name="MaxTokenTTL", default=0)
     token_locality: str = ""
+    token_name_format: Annotated[str, Trait.NEWER] = ""
     config: dict[str, Any] | None = None
     create_index: int = 0
     modify_index: int = 0
@@ -234,6 +237,7 @@ class ACLTokenListStub(Record, frozen=True, kw_only=True):
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     secret_id: SecretStr = msgspec.field(name="SecretID", default="")
     description: str = ""
+    name: Annotated[str, Trait.NEWER] = ""
     policies: list[ACLTokenPolicyLink] | None = None
     roles: list[ACLTokenRoleLink] | None = None
     service_identities: list[ACLServiceIdentity] | None = None
@@ -326,6 +330,7 @@ class ACLAuthMethodListStub(Record, frozen=True, kw_only=True):
     description: str = ""
     max_token_ttl: int = msgspec.field(name="MaxTokenTTL", default=0)
     token_locality: str = ""
+    token_name_format: Annotated[str, Trait.NEWER] = ""
     create_index: int = 0
     modify_index: int = 0
 

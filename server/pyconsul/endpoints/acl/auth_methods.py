@@ -16,6 +16,7 @@ from pyconsul.acl.bindings import (
     bound_name,
     bound_template,
     check_selector,
+    token_name,
 )
 from pyconsul.acl.kinds import AUTH_METHOD, BINDING_RULE
 from pyconsul.endpoints.acl.common import (
@@ -106,9 +107,13 @@ def write_method(
     if ttl and ttl < TTL_MIN:
         raise ConsulError(f"MaxTokenTTL {shown} cannot be less than 1m0s")
     try:
-        sample_identity(given)
+        sample = sample_identity(given)
     except ConsulError as error:
         raise ConsulError(f"Invalid Auth Method: {error}") from None
+    try:
+        token_name(given, sample)
+    except ConsulError as error:
+        raise ConsulError(f"Invalid Auth Method: TokenNameFormat: {error}") from None
 
     def written(reached: object) -> Future[Reply]:
         return then(write_record(server, AUTH_METHODS, given), Reply)

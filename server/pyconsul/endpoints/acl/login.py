@@ -22,6 +22,7 @@ from pyconsul.acl.bindings import (
     bound_name,
     bound_template,
     compile_selector,
+    token_name,
     with_absent,
 )
 from pyconsul.acl.templates import templated_policies_of
@@ -163,12 +164,20 @@ def _apply_binding_rules(
         elif find_by_name(server, ROLES, name):
             roles.append(ACLTokenRoleLink(name=name))
     return ACLToken(
+        name=_name(method, variables),
         roles=roles,
         policies=policies,
         templated_policies=templated,
         service_identities=services,
         node_identities=nodes,
     )
+
+
+def _name(method: ACLAuthMethod, variables: IdentityAttributes) -> str:
+    try:
+        return token_name(method, variables)
+    except ConsulError:  # A format that Consul stored must not prevent the login.
+        return method.token_name_format
 
 
 def _description(meta: dict[str, str] | None) -> str:

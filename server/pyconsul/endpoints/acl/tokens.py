@@ -447,6 +447,7 @@ def _updated_token(given: ACLToken, stored: ACLToken) -> ACLToken:
     return replace(
         stored,
         description=given.description,
+        name=given.name,
         policies=given.policies,
         roles=given.roles,
         service_identities=given.service_identities,

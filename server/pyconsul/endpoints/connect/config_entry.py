@@ -19,6 +19,7 @@ from pyconsul.endpoints.connect.config_entry_changes import (
     check_with_consul,
     find_entry,
     with_protocol_field,
+    with_usable_weights,
 )
 from pyconsul.endpoints.connect.config_entry_transition import plan_transition
 from pyconsul.endpoints.connect.entry_costs import check_cost
@@ -175,6 +176,7 @@ def apply(
     entry = request.entry
     claims = authorize_write(server, authz, entry.kind, entry.name, entry.fields)
     check_against_stored(server, entry)
+    request = replace(request, entry=with_usable_weights(server, entry))
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
@@ -278,6 +280,7 @@ def normalise(entry: ConfigEntry, server: Context | None = None) -> ConfigEntry:
         raise ConsulError("Name is required")
     kind = KINDS[entry.kind]
     head = {"Kind": entry.kind, "Name": name} if kind.HAS_NAME else {}
+    kind.fill_omitted(entry.fields)
     fields = fill_zero_values(kind.definitions(), entry.fields | head)
     content = kind.of(replace(entry, name=name, fields=fields))
     check_cost(content, find_entry(server, kind, name) if server else None)

@@ -6,6 +6,7 @@ keep such a field, so that reading, editing and writing an entry loses nothing.
 
 from __future__ import annotations
 
+import logging
 import re
 from functools import partial
 from typing import cast
@@ -14,17 +15,20 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
 from pyconsul.entry_kinds.base import E, Entry
+from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.registry import decoded
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.mesh.envoy.extensions.registry import check_write
 from pyconsul.state.consul_limits import check_nested_headers
+from pyconsul.state.features import ZERO_WEIGHTS
 from pyconsul.state.rules.consul.chains import default_protocol
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import BadRequestError, CommandError, ConsulError
 from pyconsul.types.wire_fields import NewerField, Plain, is_zero, newer_fields
 
 _LIST_INDEX = re.compile(r"\[[0-9]+\]")
+_log = logging.getLogger("server")
 
 
 def check_against_stored(server: Context, entry: ConfigEntry) -> None:
@@ -95,6 +99,26 @@ def find_entry(server: Context, kind: type[E], name: str) -> E | None:
     """Return the content of a stored config entry, or ``None``."""
     row = server.state.config_entry(kind.KIND, name).value
     return None if row is None else kind.of(row.record)
+
+
+def with_usable_weights(server: Context, entry: ConfigEntry) -> ConfigEntry:
+    """Change a route's weights of 0 to 1 while a server would read them as 1.
+
+    Such a server also forwards an omitted weight as 0.
+    """
+    if entry.kind != HTTPRoute.KIND or not HTTPRoute.of(entry).has_zero_weight():
+        return entry
+    if (older := server.older_servers.without(ZERO_WEIGHTS)) is None:
+        return entry
+    _log.warning(
+        "stored a Weight of 0 as 1; upgrade the older server and write the route "
+        "again: route=%r server=%s",
+        entry.name,
+        older.name,
+    )
+    route = HTTPRoute.of(entry)
+    route.raise_zero_weights()
+    return replace(entry, fields=route.stored)
 
 
 def _without_effect(entry: Entry) -> list[NewerField]:

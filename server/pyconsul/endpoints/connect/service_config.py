@@ -65,6 +65,7 @@ _PROXY_SETTINGS = (
     "local_connect_timeout_ms",
     "local_request_timeout_ms",
     "balance_inbound_connections",
+    "max_request_headers_kb",
 )
 
 

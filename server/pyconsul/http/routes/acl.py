@@ -94,6 +94,7 @@ _TOKEN = Shape(
     {
         "AccessorID": STRING,
         "SecretID": STRING,
+        "Name": STRING,
         "Description": STRING,
         "Policies": _LINKS,
         "Roles": _LINKS,
@@ -404,6 +405,7 @@ def token_json(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
     members = {
         "AccessorID": token.accessor_id,
         "SecretID": token.secret_id,
+        "Name": token.name,
         "Description": token.description,
         "Policies": [{"ID": p.id, "Name": p.name} for p in token.policies or ()],
         "Roles": [{"ID": r.id, "Name": r.name} for r in token.roles or ()],
@@ -418,6 +420,7 @@ def token_json(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
     }
     return _without_empty(
         members,
+        "Name",
         "Policies",
         "Roles",
         "Rules",

@@ -52,6 +52,7 @@ _METHOD = Shape(
         "Description": STRING,
         "MaxTokenTTL": DURATION,
         "TokenLocality": STRING,
+        "TokenNameFormat": STRING,
         "Config": map_of(ANY, None),
         **READ_ONLY_FIELDS,
     }
@@ -229,6 +230,7 @@ def _method_json(method: ACLAuthMethod | ACLAuthMethodListStub) -> dict[str, Any
         "DisplayName": method.display_name,
         "Description": method.description,
         "TokenLocality": method.token_locality,
+        "TokenNameFormat": method.token_name_format,
     }
     members = {key: value for key, value in members.items() if value}
     if isinstance(method, ACLAuthMethod):

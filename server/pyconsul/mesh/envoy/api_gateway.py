@@ -53,7 +53,7 @@ class _Port:
     def __init__(self, gateway: APIGateway, listener: APIGatewayListener) -> None:
         self.gateway = gateway
         self.listener = listener
-        self.is_http = listener.protocol == "http"
+        self.is_http = listener.is_http
         self.secured: APIGatewayListener | None = None
         """The listener that has the port's TLS settings: the first of those with the
         highest minimum version.
@@ -150,7 +150,7 @@ def _ports(inputs: Inputs, gateway: str) -> dict[int, _Port]:
     entry = inputs.entry(APIGateway, gateway)
     ports: dict[int, _Port] = {}
     for listener in entry.listeners or ():
-        kind = HTTPRoute if listener.protocol == "http" else TCPRoute
+        kind = HTTPRoute if listener.is_http else TCPRoute
         known = inputs.entries(kind)
         named = (to for to in references.get(listener.name, ()) if to.kind == kind.KIND)
         # The entries can be newer than the bindings, so a route might be unusable.
@@ -272,7 +272,8 @@ def _listeners(
         resources.append(
             route_table(str(number), [*by_host], checks_tokens=checks_tokens)
         )
-        has_http2 = any(chain.protocol in clusters.HTTP2 for chain in chains.values())
+        speakers = (port.listener, *chains.values())
+        has_http2 = any(one.protocol in clusters.HTTP2 for one in speakers)
         protocols = ["h2", "http/1.1"] if has_http2 else ["http/1.1"]
     elif chains:
         name, chain = next(iter(chains.items()))
@@ -294,7 +295,7 @@ def _listeners(
 
 
 def _connection_manager(inputs: Inputs, port: _Port, statistics: str) -> Plain:
-    manager = http(inputs, statistics, "http", str(port.listener.port))
+    manager = http(inputs, statistics, port.listener.protocol, str(port.listener.port))
     config: Plain = manager["typed_config"]
     if port.headers_kb:
         config["max_request_headers_kb"] = min(port.headers_kb, HEADERS_KB_MAX)

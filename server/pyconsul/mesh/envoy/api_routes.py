@@ -141,7 +141,7 @@ def _parameter_guards(guarded: list[_Rule]) -> Iterator[Plain]:
                 continue
             pattern = route_guards.with_parameters(match.path)
             hidden = replace(match, path=HTTPPathMatch(match="regex", value=pattern))
-            conditions = routes.request_match(_match(hidden))
+            conditions = _conditions(hidden)
             for denial in denials:
                 yield denial | {"match": conditions | denial.get("match", {})}
 
@@ -214,7 +214,7 @@ def _rule_routes(
     rewrite = next(filter(None, reversed(paths)), "") if paths else None
     if rewrite and not rewrite.startswith("/"):  # Consul accepts a relative path.
         rewrite = f"/{rewrite}"
-    outcomes = _outcomes(services, holders, chains)
+    outcomes = _outcomes(rule, holders, chains)
     if tokens := listener.accepted_tokens(*rule.jwt_levels()):
         outcomes = _with_tokens(outcomes, tokens)
     return _matching(rule, outcomes, rewrite)
@@ -228,9 +228,7 @@ def _matching(
         # One invalid pattern would make Envoy reject all routes of the port.
         if any(map(pattern_problem, match.patterns())):
             continue
-        for conditions, path in _by_segment(
-            routes.request_match(_match(match)), rewrite
-        ):
+        for conditions, path in _by_segment(_conditions(match), rewrite):
             for outcome in outcomes:
                 route = outcome | {"match": conditions | outcome.get("match", {})}
                 if path and "route" in route:
@@ -277,6 +275,15 @@ def _with_tokens(
     return [*allowed, *verified, _UNAUTHORIZED]
 
 
+def _conditions(match: HTTPMatch) -> Plain:
+    conditions = routes.request_match(_match(match))
+    for header in conditions.get("headers", ()):
+        # Otherwise, a missing header fails a comparison even if that is inverted.
+        if header.get("invert_match") and "present_match" not in header:
+            header["treat_missing_header_as_empty"] = True
+    return conditions
+
+
 def _match(match: HTTPMatch) -> ServiceRouteHTTPMatch:
     path = _test(match.path)
     return ServiceRouteHTTPMatch(
@@ -284,7 +291,9 @@ def _match(match: HTTPMatch) -> ServiceRouteHTTPMatch:
         path_prefix=path.get("prefix", ""),
         path_regex=path.get("regex", ""),
         header=[
-            ServiceRouteHTTPMatchHeader(name=header.name, **_test(header))
+            ServiceRouteHTTPMatchHeader(
+                name=header.name, invert=header.invert, **_test(header)
+            )
             for header in match.headers or ()
         ],
         query_param=[
@@ -306,15 +315,16 @@ def _test(test: HTTPPathMatch | HTTPHeaderMatch | HTTPQueryMatch) -> Plain:
 
 
 def _outcomes(
-    services: list[HTTPService],
+    rule: HTTPRouteRule,
     holders: Sequence[HTTPRouteRule | HTTPService],
     chains: Chains,
 ) -> list[Plain]:
     """Return the Envoy routes for a rule's requests, without the rule's own match."""
+    services = rule.weighted_services()
     valid = [service for service in services if service.name in chains]
     if not valid:
         return [_INVALID_BACKEND]
-    is_split = len(services) > 1
+    is_split = len(rule.services or ()) > 1
     action = (
         _split(valid, chains) if is_split else _service_action(chains[valid[0].name])
     )

@@ -11,9 +11,11 @@ from pyconsul.entry_kinds.ingress_gateway import SecretDiscovery
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.tls import (
     AUTO,
+    CURVES,
     SUITES,
     TLS_1_3,
     VERSIONS,
+    MeshDirectionalTLS,
     TLSVersions,
     explicit_version,
 )
@@ -185,10 +187,12 @@ def tls_parameters(settings: TLSVersions) -> Plain:
     is_unknown = settings.min_version not in ("", AUTO, *VERSIONS)
     if is_unknown or (settings.cipher_suites and not suites):
         least = TLS_1_3
+    curves = settings.curves if isinstance(settings, MeshDirectionalTLS) else None
     parameters = {
         "tls_minimum_protocol_version": least,
         "tls_maximum_protocol_version": explicit_version(settings.max_version),
         "cipher_suites": suites,
+        "ecdh_curves": [name for name in dict.fromkeys(curves or ()) if name in CURVES],
     }
     return {name: value for name, value in parameters.items() if value}
 

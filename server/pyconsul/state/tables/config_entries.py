@@ -579,6 +579,7 @@ def entry_from_wire(kind: str, plain: Plain, *, restrict: bool = True) -> Config
     if struct := KINDS.get(kind):
         if restrict:
             struct.restrict_malformed(name, fields)
+            struct.fill_omitted(fields)
         fields = fill_zero_values(struct.definitions(), fields)
         struct.complete(fields)
     return ConfigEntry(

@@ -98,6 +98,8 @@ def _write(flags: Flags, current: Record, at: str = "") -> int:
         or current.get("TokenLocality", ""),
         "Config": _config(flags, current.get("Config"), current["Type"]),
     }
+    if current.get("TokenNameFormat"):
+        method["TokenNameFormat"] = current["TokenNameFormat"]
     if flags.seconds("max-token-ttl"):
         method["MaxTokenTTL"] = f"{flags.seconds('max-token-ttl'):.9f}s"
     elif current.get("MaxTokenTTL"):

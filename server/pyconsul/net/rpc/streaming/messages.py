@@ -36,6 +36,7 @@ from pyconsul.types.records import (
     Locality,
     Node,
     NodeService,
+    ServicePort,
 )
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
@@ -238,8 +239,14 @@ def _service(service: NodeService) -> bytes:
         + text(17, service.socket_path)
         + text(18, service.peer_name)
         + _locality(19, service.locality)
+        + b"".join(map(_port, service.ports or ()))
         + extension(service)
     )
+
+
+def _port(port: ServicePort) -> bytes:
+    body = number(1, port.port) + text(2, port.name) + number(3, port.default)
+    return message(20, body)
 
 
 def _connect(connect: dict[str, Any]) -> bytes:
@@ -309,6 +316,7 @@ def _definition(how: HealthCheckDefinition) -> bytes:
         + text(23, how.udp)
         + text(24, how.os_service)
         + number(25, how.tcp_use_tls)
+        + text(26, how.session_name)
         + extension(how)
     )
 
