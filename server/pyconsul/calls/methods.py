@@ -195,6 +195,8 @@ from pyconsul.types.operator import (
     AutopilotState,
     DatacenterIdentity,
     EventFireRequest,
+    FeatureGateQuery,
+    FeatureGates,
     KeyringRequest,
     LogRulesStatus,
     RaftRemovePeerRequest,
@@ -796,6 +798,12 @@ _TABLE = (
     ),
     _read(
         "Operator.AutopilotState", EmptyRequest, AutopilotState, OPERATOR_READ, LEADER
+    ),
+    _read(
+        "Operator.FeatureGateGet",
+        FeatureGateQuery,
+        WithMeta(FeatureGates),
+        public("the reply is the same in every cluster"),
     ),
     _read("Operator.ListSegments", EmptyRequest, list[str], OPERATOR_READ, LOCAL),
     _read(

@@ -20,13 +20,16 @@ from pyconsul.config.key_types import (
     LS,
     MESH,
     MS,
+    NOT_IMPLEMENTED,
     PORT,
     RATE,
     SECONDS,
     UI,
     B,
     I,
+    KeySupport,
     ListOf,
+    MapOf,
     Obj,
     S,
     Spec,
@@ -161,16 +164,18 @@ _VERIFY_NAMES = B(
     "also present a certificate that is valid for `server.DATACENTER.DOMAIN`.",
     default="false",
 )
+_CURVES = S("", KeySupport(NOT_IMPLEMENTED, "a choice of curves for its own ports"))
 
 
 def _listener_overrides(listener: str) -> dict[str, Spec]:
-    return {
+    overrides: dict[str, Spec] = {
         name: S(f"Overrides `{name}` for {listener}.")
         for name in (
             *("ca_file", "ca_path", "cert_file", "key_file"),
             *("tls_min_version", "tls_cipher_suites"),
         )
     }
+    return overrides | {"tls_ecdh_curves": _CURVES}
 
 
 _TLS_DEFAULTS = obj(
@@ -180,6 +185,7 @@ _TLS_DEFAULTS = obj(
     key_file=_KEY_FILE,
     tls_min_version=_MIN_VERSION,
     tls_cipher_suites=_CIPHERS,
+    tls_ecdh_curves=_CURVES,
     verify_incoming=_VERIFY_INCOMING,
     verify_outgoing=_VERIFY_OUTGOING,
     verify_server_hostname=_VERIFY_NAMES,
@@ -615,6 +621,14 @@ SCHEMA = obj(
         ),
         enable_serverless_plugin=B("", no_effect("Consul no longer uses it")),
         test_ca_leaf_root_change_spread=S("", MESH),
+        virtual_ip_cidr_v4=S(
+            "Range of virtual IPs. Use the same value on all servers.",
+            default='"240.0.0.0/4"',
+        ),
+        virtual_ip_cidr_v6=S(
+            "Replaces that range if `bind_addr` is an IPv6 address. Consul's default "
+            "is `2000::/3`."
+        ),
     ),
     data_dir=S(
         "Directory in which the agent stores its state. Required except with `-dev`."
@@ -744,6 +758,9 @@ SCHEMA = obj(
         "a running cluster."
     ),
     experiments=LS("", no_effect("pyconsul has no experimental features")),
+    feature_gates=obj(
+        bootstrap=MapOf(B)("", KeySupport(NOT_IMPLEMENTED, "feature gates"))
+    ),
     federation_state_anti_entropy_sync_interval=DURATION(
         "Minimum time between two updates of this datacenter's mesh gateways in the "
         "primary datacenter."
@@ -773,6 +790,11 @@ SCHEMA = obj(
     ),
     license_path=S("", ENTERPRISE),
     limits=obj(
+        grpc_max_conns_per_client=I(
+            "Maximum number of gRPC connections from one IP address that have had no "
+            "authorized stream."
+        ),
+        http_max_request_body_size=I("", ENTERPRISE),
         http_max_conns_per_client=I(
             "Maximum number of concurrent HTTP connections from one IP address. "
             "Additional connections get HTTP 429."
@@ -790,6 +812,9 @@ SCHEMA = obj(
         rpc_max_burst=I("Burst size, in requests, for `rpc_rate`."),
         rpc_max_conns_per_client=I(
             "Maximum number of concurrent RPC connections from one IP address."
+        ),
+        rpc_max_header_bytes=I(
+            "", KeySupport(NOT_IMPLEMENTED, "a separate limit for RPC headers")
         ),
         rpc_rate=RATE(
             "Rate limit for a client agent's RPCs to the servers. Requests over "
@@ -1039,6 +1064,7 @@ SCHEMA = obj(
     tls_prefer_server_cipher_suites=B(
         "", no_effect("deprecated; the TLS library chooses the order")
     ),
+    token_dirs=S("", KeySupport(NOT_IMPLEMENTED, "logins of the Vault CA provider")),
     translate_wan_addrs=B(
         "In queries for another datacenter, returns the `wan` tagged address of each "
         "node or service instead of its local address."

@@ -16,6 +16,7 @@ from pyconsul.config.definitions import dns_name_error, validate_meta
 from pyconsul.config.model import Ports, Segment
 from pyconsul.config.tls import tls_errors, tls_settings
 from pyconsul.config.unsupported import unsupported_key_errors
+from pyconsul.config.virtual_ips import range_errors
 from pyconsul.entry_kinds import KIND_NAMES, invalid_kind_error
 from pyconsul.lib.ip_addresses import is_ip
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
@@ -82,6 +83,7 @@ def _problems(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     yield from _cluster(fields, raw, expect)
     yield from _settings(fields, raw)
     yield from _connect(fields, raw)
+    yield from range_errors(raw)
     yield from tls_errors(raw)
     yield from _ports(fields)
     yield from unsupported_key_errors(raw)

@@ -429,7 +429,6 @@ def with_defaults(service: NodeService) -> NodeService:
     return replace(
         service,
         id=service.id or service.service,
-        port=service.default_port,
         weights=weights,
     )
 

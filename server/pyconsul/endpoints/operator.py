@@ -29,6 +29,9 @@ from pyconsul.types.internal import RaftConfiguration, RaftServer
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 from pyconsul.types.operator import (
     AutopilotSetConfigRequest,
+    FeatureGate,
+    FeatureGateQuery,
+    FeatureGates,
     RaftRemovePeerRequest,
     RaftTransferLeaderRequest,
     UsageRequest,
@@ -38,6 +41,11 @@ from pyconsul.types.operator import (
 _log = logging.getLogger("server.operator")
 _UNKNOWN = "(unknown)"
 _PROTOCOL = "3"
+_FEATURE_GATES = (
+    "api-gateway-upstream-routing",
+    "localized-dns",
+    "peering-multiport-upstreams",
+)
 TRANSFER_S = 5.0
 """Seconds to wait for a leadership transfer, which takes one Raft election."""
 
@@ -215,6 +223,19 @@ def _check_write(authz: Authorizer) -> None:
         raise PermissionDeniedError
 
 
+def feature_gates(server: Context, args: FeatureGateQuery, authz: Authorizer) -> Read:
+    """``Operator.FeatureGateGet``: report Consul's feature gates, which are all off."""
+    reason = "pyconsul does not implement this feature"
+    gates = [
+        FeatureGate(name=name, min_version="2.1.0", reason=reason)
+        for name in _FEATURE_GATES
+        if args.name in ("", name)
+    ]
+    if not gates:
+        raise ConsulError(f'unknown feature gate "{args.name}"')
+    return Read(FeatureGates(features=gates), 1, ())
+
+
 def list_segments(
     server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Reply:
@@ -257,6 +278,7 @@ HANDLERS = {
     "Operator.AutopilotGetConfiguration": autopilot_config,
     "Operator.AutopilotSetConfiguration": set_autopilot_config,
     "Operator.AutopilotState": all_servers,
+    "Operator.FeatureGateGet": feature_gates,
     "Operator.ListSegments": list_segments,
     "Operator.RaftGetConfiguration": raft_configuration,
     "Operator.RaftRemovePeerByAddress": remove_peer_by_address,

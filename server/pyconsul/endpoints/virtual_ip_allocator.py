@@ -41,11 +41,8 @@ from pyconsul.state.tables.virtual_ips import (
     ENABLED_KEY,
     GATEWAYS_KEY,
     HANDED_OVER,
-    NETWORK,
-    OFFSET_MAX,
     encode_change,
     mesh_name,
-    offset_of,
 )
 from pyconsul.types.catalog_keys import ServiceKey, service_key
 from pyconsul.types.config_entries import ConfigEntry
@@ -56,6 +53,7 @@ from pyconsul.types.tagged_addresses import (
     VIRTUAL,
     receives_mesh_traffic,
 )
+from pyconsul.types.virtual_range import OFFSET_MAX, VirtualRange
 from pyconsul_support.limits import Limit
 
 T = TypeVar("T")
@@ -92,14 +90,14 @@ class _Survey:
     tagged: dict[ServiceKey, int] = field(default_factory=dict[ServiceKey, int])
     """The virtual IP that each service can recover from its instances' tagged address.
 
-    Each IP is stored as its offset from 240.0.0.0.
+    Each IP is stored as its offset in the range.
     """
     contested: set[int] = field(default_factory=set[int])
     """The offsets in ``tagged`` that several services claim, and none recovers."""
     manual: dict[int, ServiceKey] = field(default_factory=dict[int, ServiceKey])
     """Maps each IP that a user set as the tagged address ``virtual`` to its service.
 
-    Each IP is stored as its offset from 240.0.0.0.
+    Each IP is stored as its offset in the range.
     """
     instances: int = 0
 
@@ -140,15 +138,16 @@ class VirtualIPAllocator:
         if not receives_mesh_traffic(service):
             return service
         if self._state.virtual_ips.follows_consul:
-            return _tagged(service, 0)
+            return _tagged(service, "")
         name = mesh_name(service)
         offset = self._offset(name) if name else 0
+        addresses = self._state.virtual_ips.range
         if self._manual is not None:
-            self._manual.update(_manual_offsets(service))
+            self._manual.update(_manual_offsets(service, addresses))
             is_due = name and not offset and not self._older_servers.find()
             if is_due and (offset := self._next_offset(name)):
                 self._propose({name: offset})
-        return _tagged(service, offset)
+        return _tagged(service, addresses.address(offset) if offset else "")
 
     def assign(self, entry: ConfigEntry) -> None:
         """Assign virtual IPs to the services of a config entry before it is written.
@@ -218,8 +217,7 @@ class VirtualIPAllocator:
         )
 
     def _next_offset(self, name: str) -> int:
-        """Reserve the next virtual IP for a service, and return its offset from
-        240.0.0.0.
+        """Reserve the next virtual IP for a service, and return its offset.
 
         Return 0 if no address is left.
         """
@@ -228,7 +226,7 @@ class VirtualIPAllocator:
         while offset in (self._manual or ()):
             offset += 1
         count = len(table.by_key) + len(self._proposed)
-        if ADDRESSES_MAX.is_full(count) or offset > OFFSET_MAX:
+        if ADDRESSES_MAX.is_full(count) or offset > table.range.offset_max:
             return 0
         self._last = self._proposed[service_key(name)] = offset
         return offset
@@ -315,13 +313,13 @@ class VirtualIPAllocator:
             survey.wanted[service_key(name)] = name
         for service in self._state.mesh_instances():
             survey.instances += 1
-            survey.manual.update(_manual_offsets(service))
+            survey.manual.update(_manual_offsets(service, table.range))
             if name := mesh_name(service):
                 survey.wanted[service_key(name)] = name
             # An older leader stores any tag that a client sends. Such a tag must not
             # revive a released address, exhaust the range or take another's address.
             if name and table.find(service_key(name)) is None:
-                offset = _tag_offset(service, ASSIGNED_VIRTUAL)
+                offset = _tag_offset(service, ASSIGNED_VIRTUAL, table.range)
                 if table.last < offset < OFFSET_MAX // 2:
                     survey.tagged[service_key(name)] = offset
                     if claimants.setdefault(offset, service_key(name)) != service_key(
@@ -340,7 +338,7 @@ class VirtualIPAllocator:
         return names
 
     def _choose(self, name: str, survey: _Survey) -> int:
-        """Return the virtual IP to assign to a service, as an offset from 240.0.0.0.
+        """Return the virtual IP to assign to a service, as an offset in the range.
 
         Return 0 if nothing should be assigned.
 
@@ -381,26 +379,27 @@ def _is_usable(offset: int, name: str, survey: _Survey) -> bool:
     )
 
 
-def _tag_offset(service: NodeService, tag: str) -> int:
+def _tag_offset(service: NodeService, tag: str, addresses: VirtualRange) -> int:
     tagged = (service.tagged_addresses or {}).get(tag)
-    return offset_of(tagged.address) if tagged is not None else 0
+    return addresses.offset_of(tagged.address) if tagged is not None else 0
 
 
-def _manual_offsets(service: NodeService) -> dict[int, ServiceKey]:
-    offset = _tag_offset(service, VIRTUAL)
+def _manual_offsets(
+    service: NodeService, addresses: VirtualRange
+) -> dict[int, ServiceKey]:
+    offset = _tag_offset(service, VIRTUAL, addresses)
     return (
         {offset: service_key(mesh_name(service) or service.service)} if offset else {}
     )
 
 
-def _tagged(service: NodeService, offset: int) -> NodeService:
-    """Return ``service`` with the virtual IP at ``offset`` as a tagged address.
+def _tagged(service: NodeService, address: str) -> NodeService:
+    """Return ``service`` with a virtual IP as a tagged address.
 
-    If ``offset`` is 0, the tagged address is removed.
+    If ``address`` is empty, the tagged address is removed.
     """
     tags = {**(service.tagged_addresses or {})}
-    if offset:
-        address = str(NETWORK[offset])
+    if address:
         tags[ASSIGNED_VIRTUAL] = ServiceAddress(address=address, port=service.port)
     elif tags.pop(ASSIGNED_VIRTUAL, None) is None:
         return service

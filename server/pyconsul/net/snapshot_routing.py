@@ -26,7 +26,7 @@ from pyconsul.net.rpc.client_snapshots import STALE_RESTORE, require_server
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.features import FEATURES, features_in_snapshot
-from pyconsul.state.snapshot import with_restore_id
+from pyconsul.state.snapshot import with_restore_id, without_skipped_records
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
     SnapshotMeta,
@@ -156,7 +156,8 @@ class ServerSnapshots:
         with scratch(self._directory) as state:
             try:
                 meta = await asyncio.to_thread(read_archive_file, archive, state)
-                self._admit(await asyncio.to_thread(report_state, _pieces(state)))
+                report = await asyncio.to_thread(report_state, _pieces(state))
+                self._admit(report)
                 await asyncio.to_thread(check_state, _pieces(state))
                 await self._admit_features(state)
             except ArchiveError as error:
@@ -171,6 +172,8 @@ class ServerSnapshots:
                 # As a part of the snapshot, the ID changes atomically with the data.
                 index = max(self._driver.last_log_index, meta.index) + 1
                 chunks = with_restore_id(_pieces(state), str(uuid.uuid4()), index)
+                if report.has_skipped_records:
+                    chunks = without_skipped_records(chunks)
                 await self._driver.user_restore(chunks, meta.index)
             _log.info("restored a snapshot: index=%d", meta.index)
             if lost := len(secrets - self._token_secrets()):

@@ -51,6 +51,8 @@ TXN = 8
 AUTOPILOT = 9
 SYSTEM_METADATA = 31
 MANUAL_VIRTUAL_IPS = 43
+CENSUS, FEATURE_GATES = SKIPPED_TYPES = (44, 45)
+"""The types of Consul's commands and snapshot records that hold no user data."""
 KV_HISTORY = 125
 """The type byte of the command that selects prefixes, and trims or purges history."""
 OVERRIDE = 124
@@ -108,6 +110,8 @@ RECORD_NAMES = {
     40: "PeeringSecretsWrite",
     42: "ResourceOperation",
     43: "UpdateVirtualIP",
+    44: "Census",
+    45: "FeatureGate",
 }
 """Maps each type byte to the name of that Raft command or snapshot record type."""
 

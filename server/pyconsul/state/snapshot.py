@@ -8,14 +8,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import msgspec
 
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.state import identity
-from pyconsul.state.commands import KVS, REGISTER, SYSTEM_METADATA, TOMBSTONE
+from pyconsul.state.commands import (
+    KVS,
+    REGISTER,
+    SKIPPED_TYPES,
+    SYSTEM_METADATA,
+    TOMBSTONE,
+)
 from pyconsul.state.memdb.schema import (
     TRANSIENT_INDEX_PREFIX,
     plain_map,
@@ -206,6 +212,14 @@ def with_restore_id(
     yield _identity_record(identity.RESTORE_ID, restore_id, index)
 
 
+def without_skipped_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Remove the records of ``SKIPPED_TYPES``, which older servers cannot read."""
+    header, _, records = split_state(chunks)
+    yield pack(header)
+    kept = (b"%c%b" % record for record in records if record[0] not in SKIPPED_TYPES)
+    yield from iter(lambda: b"".join(islice(kept, _SLICE)), b"")
+
+
 def _identity_record(key: str, value: str, index: int) -> bytes:
     return _record(INDEX, identity.to_index_record(key, value, index))
 
@@ -313,6 +327,8 @@ class _Loader:
             entry = decode(packed, DirEntry)
             self._raise_index("kvs", entry.modify_index)
             self._tables.kv.load(entry)
+            return
+        if number in SKIPPED_TYPES:
             return
         is_unused = number in UNUSED_TYPES and number not in self._tables.declared
         body: Any = None if is_unused else unpack(packed)

@@ -21,7 +21,7 @@ from pyconsul.acl.rules import tenancy_blocks
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.mesh import guards
-from pyconsul.state.commands import KVS, REGISTER, TOMBSTONE
+from pyconsul.state.commands import KVS, REGISTER, SKIPPED_TYPES, TOMBSTONE
 from pyconsul.state.snapshot import MALFORMED_ERRORS
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_inspect import check_state
@@ -75,6 +75,7 @@ class SnapshotReport:
     """The first Consul version that can read all records of the snapshot."""
     denying: dict[str, int] = dataclass_field(default_factory=dict[str, int])
     """The number of records whose traffic would be denied, by restriction."""
+    has_skipped_records: bool = False
 
     @property
     def needs_newer_servers(self) -> bool:
@@ -130,9 +131,13 @@ class _Survey:
         self._denying_policies: set[str] = set()
         self._wildcard_intentions = 0
         self._is_enterprise = False
+        self._has_skipped_records = False
         self._readable_since = OLDEST
 
     def add(self, number: int, body: Any) -> None:
+        if number in SKIPPED_TYPES:
+            self._has_skipped_records = True
+            return
         unused = UNUSED_TYPES.get(number, "")
         if number in PARTLY_USED_TYPES:
             unused = describe_unused(number, body)
@@ -233,7 +238,9 @@ class _Survey:
             )
         counts = {replace_invalid_utf8(k): n for k, n in sorted(self._counts.items())}
         denying = {replace_invalid_utf8(k): n for k, n in sorted(self._denying.items())}
-        return SnapshotReport(counts, rejections, self._readable_since, denying)
+        return SnapshotReport(
+            counts, rejections, self._readable_since, denying, self._has_skipped_records
+        )
 
 
 def _ignored_settings(number: int, fields: Plain) -> Iterator[str]:

@@ -32,6 +32,7 @@ from pyconsul.state.memdb.schema import Schema, Table, plain_map
 from pyconsul.state.memdb.watch import Cell, Read, WatchSet
 from pyconsul.state.rules.chains_v2 import find_services_routing_to
 from pyconsul.state.rules.consul.entries import Entries
+from pyconsul.state.rules.session_checks import SessionCheckRules
 from pyconsul.state.rules.versions import DEFAULT, RULES, Rules
 from pyconsul.state.snapshot import Snapshot, read_state
 from pyconsul.state.tables import autopilot, kv_history, peerings, resources
@@ -182,7 +183,7 @@ class StateStore:
         kind = number & ~commands.IGNORE_UNKNOWN
         handler = self._handlers.get(kind)
         if handler is None:
-            if number >= commands.IGNORE_UNKNOWN:
+            if number >= commands.IGNORE_UNKNOWN or kind in commands.SKIPPED_TYPES:
                 return None
             name = commands.RECORD_NAMES.get(number, "")
             raise UnknownCommandError(f"Unrecognized msg type {number} {name}".rstrip())
@@ -367,6 +368,15 @@ class StateStore:
         self.virtual_ips.is_old_log = is_old_log
         self._tables.use_rules(rules or DEFAULT)
 
+    @property
+    def session_check_rules(self) -> SessionCheckRules:
+        """The choice between pyconsul's and Consul's rules for session checks."""
+        return self._session_table.check_rules
+
+    def knows_command(self, kind: int) -> bool:
+        """Return whether commands of this type have an effect."""
+        return kind in self._handlers
+
     def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
         """Return the pairs of records that prevent an upgrade to the version ``rules``.
 
@@ -414,6 +424,10 @@ class StateStore:
         """
         tables = Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
         tables.virtual_ips.is_old_log = self.virtual_ips.is_old_log
+        tables.virtual_ips.range = self.virtual_ips.range
+        tables.sessions.check_rules.is_consul_log = (
+            self.session_check_rules.is_consul_log
+        )
         try:
             read_state(tables, chunks)
         except BaseException:

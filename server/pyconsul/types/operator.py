@@ -82,6 +82,32 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """The first Raft index that ``state/rules/consul`` applies to, or 0 if unknown."""
     consul_entries_since: int = 0
     """The same for the rules that 0.5 added for the config entry commands of Consul."""
+    has_consul_sessions: bool = False
+    """Whether session checks follow Consul's rules from the start of the log."""
+
+
+class FeatureGateQuery(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``Operator.FeatureGateGet``; an empty name selects all gates."""
+
+    name: str = ""
+
+
+class FeatureGate(Record, frozen=True, kw_only=True):
+    """The state of one feature gate of Consul 2.1."""
+
+    name: str = ""
+    min_version: str = ""
+    reason: str = ""
+    desired_enabled: bool = False
+    effective_enabled: bool = False
+    eligible: bool = False
+
+
+class FeatureGates(Record, frozen=True, kw_only=True):
+    """Reply of ``Operator.FeatureGateGet``."""
+
+    features: list[FeatureGate] | None = None
+    uninitialized: bool = False
 
 
 class HealthSummary(Record, frozen=True, kw_only=True):

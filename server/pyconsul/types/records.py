@@ -141,6 +141,10 @@ class NodeService(ServiceFields, frozen=True, kw_only=True):
     create_index: _RaftIndex = 0
     modify_index: _RaftIndex = 0
 
+    def __post_init__(self) -> None:
+        if self.ports:  # Consul's commands, snapshots and RPC replies have port 0.
+            msgspec.structs.force_setattr(self, "port", self.default_port)
+
 
 SERVICE_NODE_NAMES: Mapping[str, str] = {
     field.name: f"Service{field.name}"

@@ -253,6 +253,7 @@ RPC_CASES = [
     Case("Operator.AutopilotGetConfiguration"),
     Case("Operator.AutopilotSetConfiguration", {"Config": {"MaxTrailingLogs": 250}}),
     Case("Operator.AutopilotState"),
+    Case("Operator.FeatureGateGet"),
     Case("Operator.ListSegments"),
     Case("Operator.RaftGetConfiguration"),
     Case("Operator.RaftRemovePeerByAddress", {"Address": "127.0.0.9:1"}, error=NO_PEER),

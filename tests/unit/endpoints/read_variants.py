@@ -46,6 +46,7 @@ EXEMPT = {
     "KVS.HistoryPoint": "its result depends on the time, and no cache keeps it",
     "Operator.Usage": "it has the index of Internal.NodeDump",
     "Operator.AutopilotState": _LEADER,
+    "Operator.FeatureGateGet": "its result never changes",
     "Operator.ListSegments": _GOSSIP,
     "Operator.RaftGetConfiguration": _RAFT,
     "Operator.ReplicationStatus": _LEADER,

@@ -85,6 +85,7 @@ LATER = AREAS | {
     "Internal.Timeline",
     "Operator.ServerCharts",
     "Operator.ServerIdentities",
+    "Operator.FeatureGateGet",
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",

@@ -15,14 +15,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pyconsul.agent.cluster.way_back import TAKEN_OVER_FILE
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, server_of
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.raft.driver import RaftDriver
-from pyconsul.serf.consul import UNVERSIONED_BUILD
+from pyconsul.serf.consul import UNVERSIONED_BUILD, server_info
+from pyconsul.serf.member import Status
 from pyconsul.state import commands
 from pyconsul.state.rules.versions import DEFAULT, LATEST, RULES, V1, V2, Rules
 from pyconsul.state.store import StateStore
@@ -35,6 +38,7 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.messages import EmptyRequest
 from pyconsul.types.operator import LogRulesStatus
+from pyconsul.types.virtual_range import DEFAULT_RANGE, VirtualRange
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.system.atomic_files import replace_file
 
@@ -57,6 +61,10 @@ An earlier release applied the entries before it, and their effect must not chan
 """
 CONSUL_ENTRIES_FILE = "consul-entry-rules"
 """The same for the rules that 0.5 added for the config entry commands of Consul."""
+CONSUL_SESSIONS_FILE = "consul-session-checks"
+"""An empty file in ``raft/`` that selects Consul's rules for session checks."""
+VIRTUAL_RANGE_FILE = "virtual-ip-range"
+"""A file in ``raft/`` with the configured range, for commands that replay the log."""
 POLL_S = 5.0
 """Seconds between checks of whether the cluster can upgrade its log rules.
 
@@ -82,6 +90,7 @@ class _Start(NamedTuple):
     is_old_log: bool
     consul_rules_since: int
     consul_entries_since: int
+    has_consul_sessions: bool = False
 
 
 _NEW_LOG = _Start(
@@ -121,7 +130,12 @@ def _write(
     is_old_log: bool = True,
     consul_rules_since: int = 0,
     consul_entries_since: int = 0,
+    has_consul_sessions: bool = False,
 ) -> None:
+    if has_consul_sessions:
+        replace_file(path.with_name(CONSUL_SESSIONS_FILE), b"", lasting=True)
+    else:
+        path.with_name(CONSUL_SESSIONS_FILE).unlink(missing_ok=True)
     if rules is not None and consul_rules_since:
         _write_index(path.with_name(CONSUL_RULES_FILE), consul_rules_since)
         _write_index(path.with_name(CONSUL_ENTRIES_FILE), consul_entries_since)
@@ -177,13 +191,39 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
     return choices.get(text)
 
 
+def _read_consul_rules(directory: Path, state: StateStore) -> None:
+    state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
+    state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
+    sessions = state.session_check_rules
+    sessions.is_consul_log = (directory / CONSUL_SESSIONS_FILE).exists()
+
+
+def _save_range(path: Path, addresses: VirtualRange) -> None:
+    try:
+        if addresses == DEFAULT_RANGE:
+            path.unlink(missing_ok=True)
+        else:
+            replace_file(path, f"{addresses.network}\n".encode(), lasting=True)
+    except OSError as error:
+        raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
+
+
+def _read_range(path: Path) -> VirtualRange:
+    try:
+        return VirtualRange(ip_network(path.read_text().strip()))
+    except FileNotFoundError:
+        return DEFAULT_RANGE
+    except ValueError:
+        raise StartError(f"{path} is damaged: start the server once") from None
+
+
 def read_rules(directory: Path, state: StateStore) -> None:
     """Give an empty store the rules of a stopped server; raises ``StartError``."""
     if not (path := directory / FILE).exists():
         raise StartError(f"{path} is missing: start this version of the server once")
     if (rules := _read_or_create(path, None)) is not None:
-        state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
-        state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
+        _read_consul_rules(directory, state)
+        state.virtual_ips.range = _read_range(directory / VIRTUAL_RANGE_FILE)
         state.start_with(rules, is_old_log=not (directory / NEW_LOG_FILE).exists())
 
 
@@ -225,9 +265,11 @@ class LogRules:
         path = None if directory is None else directory / FILE
         if path is not None:
             rules = _read_or_create(path, rules)
-            state, self._directory = self._state, directory
-            state.consul_rules_since = _read_index(path.parent / CONSUL_RULES_FILE)
-            state.consul_entries_since = _read_index(path.parent / CONSUL_ENTRIES_FILE)
+            self._directory = directory
+            _read_consul_rules(path.parent, self._state)
+            _save_range(
+                path.with_name(VIRTUAL_RANGE_FILE), self._state.virtual_ips.range
+            )
         is_old_log = path is not None and not path.with_name(NEW_LOG_FILE).exists()
         self._state.start_with(rules, is_old_log=is_old_log)
         if rules is None:
@@ -277,6 +319,8 @@ class LogRules:
                     self._state.start_with(start.rules, is_old_log=start.is_old_log)
                     self._state.consul_rules_since = start.consul_rules_since
                     self._state.consul_entries_since = start.consul_entries_since
+                    sessions = self._state.session_check_rules
+                    sessions.is_consul_log = start.has_consul_sessions
                     driver.resume_applying()
                     return
             except (ConsulError, OSError) as error:
@@ -296,9 +340,10 @@ class LogRules:
         errors = [result for result in results if isinstance(result, BaseException)]
         if errors and len(errors) == len(results):
             raise errors[0]
-        return next(
-            (result for result in results if isinstance(result, _Start)), _NEW_LOG
-        )
+        directory = self._directory
+        is_imported = directory is not None and (directory / TAKEN_OVER_FILE).exists()
+        own = _NEW_LOG._replace(has_consul_sessions=is_imported)
+        return next((result for result in results if isinstance(result, _Start)), own)
 
     async def _initial_rules_of(self, address: str) -> _Start | None:
         if (status := await self._status_of(address)) is not None:
@@ -306,9 +351,15 @@ class LogRules:
             if rules is None or _NEVER in (since, status.consul_entries_since):
                 return None
             entries = status.consul_entries_since or await self._next_index_of(address)
-            return _Start(rules, not status.is_new_log, since or entries, entries)
+            return _Start(
+                rules,
+                not status.is_new_log,
+                since or entries,
+                entries,
+                status.has_consul_sessions,
+            )
         if self._build_of(address) != UNVERSIONED_BUILD:
-            return _NEW_LOG
+            return _NEW_LOG._replace(has_consul_sessions=await self._ask_followers())
         since = await self._next_index_of(address)
         try:
             # The method was added between the releases with rules 1 and rules 2.
@@ -320,6 +371,21 @@ class LogRules:
                 raise
             return _Start(V1, True, since, since)
         return _Start(V2, True, since, since)
+
+    async def _ask_followers(self) -> bool:
+        """Return whether session checks follow Consul's rules under a Consul leader.
+
+        The pyconsul servers must agree, so one that applies the log already decides.
+        """
+        for member in self._pool.members():
+            server, info = server_of(member, self._datacenter), server_info(member)
+            if not (server and info) or server.address == self._driver.address:
+                continue
+            if info.is_consul or member.status is not Status.ALIVE:
+                continue
+            if (status := await self._status_of(server.address)) and status.initial:
+                return status.has_consul_sessions
+        return True
 
     async def _next_index_of(self, address: str) -> int:
         """Return the index after the entries that an earlier release has applied."""

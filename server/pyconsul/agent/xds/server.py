@@ -98,7 +98,7 @@ class XdsServer:
         self._agent = agent
         self._caller = caller
         self._tls = tls
-        self._listener = GrpcListener()
+        self._listener = GrpcListener(config.limits.grpc_max_conns_per_client)
         self._sources: DataSources | None = None
         self._thread: _Thread | None = None
 

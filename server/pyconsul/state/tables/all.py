@@ -109,6 +109,7 @@ class Tables:
         ]
         self.declared = {table.schema.number: table for table in declared}
         metadata = self.declared.get(SYSTEM_METADATA.number)
+        self.sessions.check_rules.metadata = metadata
         self.virtual_ips = VirtualIPTable(self.journal, metadata)
         assigner = VirtualIPRules(self.virtual_ips, self.catalog, self.config)
         self.catalog.virtual_ips = assigner

@@ -847,8 +847,6 @@ class Catalog:
         If the node already has an instance with the same ID, the instance with the
         higher modify index is kept.
         """
-        if service.ports:  # Consul stores such a service with port 0.
-            service = msgspec.structs.replace(service, port=service.default_port)
         service = self._in_scope(service)
         instance = self._new_instance(entry, service)
         old = entry.instances.get(instance.key[1])

@@ -16,6 +16,7 @@ from pyconsul.state.commands import SESSION
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.state.memdb.watch import Read
+from pyconsul.state.rules.session_checks import SessionCheckRules
 from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.types.catalog_keys import NodeKey, node_key
@@ -30,7 +31,7 @@ _STRICT_UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 class SessionTable(Table[Session]):
     """Stores sessions by ID, with a secondary index by node."""
 
-    __slots__ = ("_catalog", "_just_ended", "_release", "rules")
+    __slots__ = ("_catalog", "_just_ended", "_release", "check_rules", "rules")
 
     def __init__(
         self,
@@ -41,6 +42,7 @@ class SessionTable(Table[Session]):
     ) -> None:
         super().__init__(SCHEMA, journal)
         self.rules = rules
+        self.check_rules = SessionCheckRules()
         self._catalog = catalog
         self._release = release
         self._just_ended: list[Session] = []
@@ -97,7 +99,7 @@ class SessionTable(Table[Session]):
                 raise CommandError(f"Check '{check_id}' is in critical state")
         stored = self.put(index, replace(session, behavior=behavior))
         for check in self._catalog.session_checks(stored):
-            self._set_status(index, check, "passing", "is active")
+            self._set_status(index, check, "passing", stored)
         return stored.id
 
     def on_node_deleted(self, index: int, node: NodeKey) -> None:
@@ -134,15 +136,16 @@ class SessionTable(Table[Session]):
 
     def _fail_checks(self, index: int, ended: Session) -> None:
         checks = self._catalog.session_checks(ended)
-        others = self.of_node(node_key(ended.node)) if checks else ()
+        can_pass = checks and not self.check_rules.follows_consul
+        others = self.of_node(node_key(ended.node)) if can_pass else ()
         if all(session.name != ended.name for session in others):
             for check in checks:
-                self._set_status(index, check, "critical", "has ended")
+                self._set_status(index, check, "critical", ended)
 
     def _set_status(
-        self, index: int, check: HealthCheck, status: str, why: str
+        self, index: int, check: HealthCheck, status: str, session: Session
     ) -> None:
-        output = f"Session '{check.definition.session_name}' {why}"
+        output = self.check_rules.output(session, is_active=status == "passing")
         self._catalog.set_check(index, replace(check, status=status, output=output))
 
 

@@ -1,6 +1,6 @@
 """The virtual IPs of the services in the mesh, which transparent proxies dial.
 
-An address is stored as its offset from 240.0.0.0. The leader chooses the offsets
+An address is stored as its offset in the range. The leader chooses the offsets
 (``endpoints/virtual_ip_allocator.py``), unless the cluster shares its log with Consul
 (``virtual_ip_rules.py``).
 
@@ -12,7 +12,6 @@ writes the table into the snapshot header. See ``docs/design/log-rules.md``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from ipaddress import IPv4Address, IPv4Network
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -40,12 +39,11 @@ from pyconsul.types.gomsgpack import (
 )
 from pyconsul.types.mesh import ManualIPsResult, PeeredName, ServiceName
 from pyconsul.types.records import NodeService, Record
+from pyconsul.types.virtual_range import DEFAULT_RANGE, OFFSET_MAX
 from pyconsul.types.wire_fields import wire_name
 
 SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
 HEADER_FIELD = "VirtualIPs"
-NETWORK = IPv4Network("240.0.0.0/4")
-OFFSET_MAX = NETWORK.num_addresses - 2
 ROUTING_KINDS = kinds_with(Role.REACHABLE)
 """The kinds of config entries that make a service reachable without its own proxy."""
 ADDRESSED_KINDS = kinds_with(Role.VIRTUAL_IP)
@@ -78,11 +76,6 @@ class VirtualIP(NamedTuple):
         """The key of the service, in the scope of its peer."""
         return (Scope(self.peer) if self.peer else LOCAL).service_key(self.name)
 
-    @property
-    def address(self) -> str:
-        """The address in dotted form."""
-        return str(NETWORK[self.offset])
-
 
 class _Change(msgspec.Struct, rename="pascal"):
     """The virtual IPs to assign to services, and the services that lose theirs.
@@ -105,7 +98,7 @@ class _ManualChange(Record, frozen=True, kw_only=True):
 def encode_change(assign: dict[str, int], release: list[str]) -> bytes:
     """Encode the Raft command that assigns and releases virtual IPs.
 
-    ``assign`` maps service names to offsets from 240.0.0.0, and ``release`` lists the
+    ``assign`` maps service names to offsets in the range, and ``release`` lists the
     services that lose their address. Servers without virtual IP support skip the
     command.
     """
@@ -128,15 +121,6 @@ def mesh_name(service: NodeService) -> str:
     return service.service if service.connect and service.connect.get("Native") else ""
 
 
-def offset_of(address: str) -> int:
-    """Return a virtual IP's offset from 240.0.0.0, or 0 for any other address."""
-    try:
-        offset = int(IPv4Address(address)) - int(NETWORK.network_address)
-    except ValueError:
-        return 0
-    return offset if 0 < offset <= OFFSET_MAX else 0
-
-
 def is_readable(number: int, body: Plain) -> bool:
     """Return whether a virtual IP snapshot record (type 32 or 33) is valid.
 
@@ -157,6 +141,7 @@ class VirtualIPTable:
         "as_records",
         "by_key",
         "is_old_log",
+        "range",
     )
 
     def __init__(self, journal: Journal, metadata: Table[Any] | None) -> None:
@@ -165,6 +150,7 @@ class VirtualIPTable:
         self._keys: dict[int, ServiceKey] = {}
         self._numbers = {"last": 0, "freed": 0}  # The journal can undo dict writes.
         self.by_key: dict[ServiceKey, VirtualIP] = {}
+        self.range = DEFAULT_RANGE
         self.as_records = False
         """Whether the table was restored from Consul's snapshot records."""
         self.is_old_log = False
@@ -188,7 +174,7 @@ class VirtualIPTable:
 
     @property
     def last(self) -> int:
-        """The highest offset from 240.0.0.0 that was ever assigned to a service."""
+        """The highest offset in the range that was ever assigned to a service."""
         return self._numbers["last"]
 
     @property
@@ -201,18 +187,18 @@ class VirtualIPTable:
         return self.by_key.get(service)
 
     def is_taken(self, offset: int) -> bool:
-        """Return whether a service has the virtual IP at this offset from 240.0.0.0."""
+        """Return whether a service has the virtual IP at this offset in the range."""
         return offset in self._keys
 
     def holder(self, address: str) -> VirtualIP | None:
-        """Return the assignment of an address in dotted form, or ``None``."""
-        key = self._keys.get(offset_of(address))
+        """Return the assignment of an address, or ``None``."""
+        key = self._keys.get(self.range.offset_of(address))
         return None if key is None else self.by_key[key]
 
     def read(self, service: ServiceKey) -> Read:
         """Read the address of a service, which is ``""`` if the service has none."""
         assigned, journal = self.find(service), self._journal
-        address = "" if assigned is None else assigned.address
+        address = "" if assigned is None else self.range.address(assigned.offset)
         cell = Cell(journal.watch.tables, f"{_TABLE} {service}")
         return Read(address, journal.index(_TABLE), (cell,), cacheable=False)
 
@@ -226,12 +212,12 @@ class VirtualIPTable:
         row = self.find(scope.service_key(name))
         if row is None:
             offset = self._numbers["freed"] or self.last + 1
-            if offset > OFFSET_MAX:
+            if offset > self.range.offset_max:
                 return ""
             self._journal.put(self._numbers, "freed", 0)
             row = VirtualIP(name, offset, index, index, scope.peer)
             self._put(index, row)
-        return row.address
+        return self.range.address(row.offset)
 
     def free(self, index: int, service: ServiceKey) -> None:
         """Free a service's address. As in Consul, only the last one freed is reused."""

@@ -19,11 +19,18 @@ import msgspec
 from pyconsul.entry_kinds.malformed import as_map, maps_in
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.state import identity
-from pyconsul.state.commands import KVS, RECORD_NAMES, REGISTER, SYSTEM_METADATA
+from pyconsul.state.commands import (
+    KVS,
+    RECORD_NAMES,
+    REGISTER,
+    SKIPPED_TYPES,
+    SYSTEM_METADATA,
+)
 from pyconsul.state.snapshot_inspect import Record, plain, records
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
-from pyconsul.types.gomsgpack import Plain
+from pyconsul.types.gomsgpack import Plain, from_plain
+from pyconsul.types.records import NodeService
 
 Name = tuple[str, str]
 """The kind of a record, and a name for it that is not a secret."""
@@ -54,8 +61,8 @@ _PROTOBUF_KINDS: dict[int, tuple[str, Callable[[Any], Any], str]] = {
 """These records are decoded, because equal messages can have different encodings."""
 _SHORTENED = (3, 7)
 _FEDERATION_STATE, _VIRTUAL_IP, _FREE_VIRTUAL_IP = 30, 32, 33
-_SKIPPED = (5, 6, 11, 16, 29, 34)
-"""Tombstones, coordinates, indexes, unfinished commands and derived tables."""
+_SKIPPED = (5, 6, 11, 16, 29, 34, *SKIPPED_TYPES)
+"""Tombstones, coordinates, indexes, unfinished commands, and derived or skipped data."""
 _INDEXES = ("CreateIndex", "ModifyIndex")
 _NODE_FIELDS = ("Address", "NodeMeta", "TaggedAddresses", "ModifyIndex")
 """Consul omits a node's other fields from its snapshots, depending on the version."""
@@ -239,6 +246,8 @@ def _identify_registration(fields: Plain) -> tuple[Name, Plain]:
         return ("check", _path(node, check.get("CheckID"))), check
     if service := as_map(fields.get("Service")):
         stored = service | {"LocallyRegisteredAsSidecar": False}  # Consul resets it.
+        if service.get("Ports"):  # Only pyconsul also stores the default port.
+            stored["Port"] = from_plain(service, NodeService).port
         return ("service", _path(node, service.get("ID"))), stored
     return ("node", node), {key: fields.get(key) for key in _NODE_FIELDS}
 

@@ -16,8 +16,8 @@ from pyconsul_support.system.listen import peer_address
 
 CLIENT_CONNECTIONS = Limit(1024, "grpc_conns_per_client")
 """Connections from one IP address to the gRPC ports that have had no authorized xDS or
-peering stream, and at most a quarter of the agent's limit on open files; additional
-connections are closed.
+peering stream (`limits.grpc_max_conns_per_client`), and at most a quarter of the
+agent's limit on open files; additional connections are closed.
 
 Authorized proxies do not count, because many can share the address of a host.
 """
@@ -39,7 +39,8 @@ class GrpcListener:
     has to report that it has closed, because its descriptor shows that.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_per_client: int = CLIENT_CONNECTIONS) -> None:
+        self._max_per_client = max_per_client
         self._tasks = Tasks()
         self._lock = Lock()
         self._addresses: dict[socket.socket, str] = {}
@@ -105,7 +106,7 @@ class GrpcListener:
                 self._forget(closed)
         files = open_files_limit()
         own, total = len(self._by_address.get(address, ())), len(self._addresses)
-        if own >= CLIENT_CONNECTIONS or 0 < files <= 4 * own:
+        if 0 < self._max_per_client <= own or 0 < files <= 4 * own:
             CLIENT_CONNECTIONS.reached()
             return False
         if total >= CONNECTIONS or 0 < files <= 2 * total:

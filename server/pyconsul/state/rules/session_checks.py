@@ -1,0 +1,45 @@
+"""Select the rules by which sessions change their checks.
+
+Consul writes another ``Output``, and fails a check even if a second session has the
+name. Both programs encode a session's commands alike, so the rules belong to the
+cluster instead of the command. See ``docs/design/log-rules.md``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pyconsul.state.commands import SYSTEM_METADATA, encode_plain
+from pyconsul.state.memdb.schema import Table
+from pyconsul.types.gomsgpack import Plain
+from pyconsul.types.records import Session
+
+CONSUL_SINCE = (1, 21)
+"""The first Consul version that has session checks."""
+LEVEL = 5
+"""The first ``serf.consul.FEATURE_LEVEL`` that has Consul's rules."""
+KEY = "pyconsul-session-checks"
+FOLLOW_CONSUL = encode_plain(
+    SYSTEM_METADATA, {"Entry": {"Key": KEY, "Value": "consul"}, "Op": "upsert"}
+)
+"""The Raft command after which Consul's rules apply."""
+
+
+@dataclass(slots=True)
+class SessionCheckRules:
+    """The rules that are in force in one state store."""
+
+    metadata: Table[Plain] | None = None
+    is_consul_log: bool = False
+    """Whether Consul began the log, and no release below ``LEVEL`` has applied it."""
+
+    @property
+    def follows_consul(self) -> bool:
+        """Whether Consul's rules apply."""
+        return self.is_consul_log or bool(self.metadata and self.metadata.find(KEY))
+
+    def output(self, session: Session, *, is_active: bool) -> str:
+        """Return the ``Output`` of the checks of a session that began or ended."""
+        if self.follows_consul:
+            return f"Session '{session.id}' {'in force' if is_active else 'is invalid'}"
+        return f"Session '{session.name}' {'is active' if is_active else 'has ended'}"
