@@ -13,9 +13,10 @@ from pathlib import Path
 from running_agent import free_port
 
 from differential.known import avoid_splitter_crash
+from differential.newer_writes import newer_sequence
 from differential.recordings import record
 from differential.runs import RELOAD, Runner
-from differential.servers import PROGRAMS, MixedCluster
+from differential.servers import PROGRAMS, MixedCluster, is_consul_1_22
 from differential.writes import sequence
 
 
@@ -45,7 +46,8 @@ def compare_state(runner, options):
     for seed in options.only or itertools.count(options.seed):
         if counts["operations"] >= options.operations:
             break
-        operations = sequence(seed)
+        is_newer = seed % 7 == 6 and is_consul_1_22()
+        operations = newer_sequence(seed) if is_newer else sequence(seed)
         if runner.cluster.leader.program == "consul":  # pyconsul rejects the write.
             avoid_splitter_crash(operations)
         if options.reload and seed % options.reload == 0:

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 
 from differential import answers
+from differential.newer_writes import newer_sequence
+from differential.servers import data_version, is_consul_1_22
 from differential.writes import sequence
 from pyconsul.net.disk.records import HEADER_BYTES, parse_record
 
@@ -23,13 +25,14 @@ def cases():
     return json.loads(CASES.read_text())
 
 
-def _file(leader):
-    return CASES.parents[1] / "data" / "consul-1.20" / f"differential-{leader}.json.xz"
+def _file(leader, version):
+    directory = CASES.parents[1] / "data" / f"consul-{version}"
+    return directory / f"differential-{leader}.json.xz"
 
 
-def load(leader):
+def load(leader, version="1.20"):
     """Return the log as pairs of index and command, and the result of each case."""
-    stored = json.loads(lzma.decompress(_file(leader).read_bytes()))
+    stored = json.loads(lzma.decompress(_file(leader, version).read_bytes()))
     log = [(index, base64.b64decode(data)) for index, data in stored["log"]]
     return log, stored["cases"]
 
@@ -39,6 +42,8 @@ def record(runner):
     cluster, results = runner.cluster, {}
     consul = cluster.servers["consul"]
     generated = {f"seed {seed}": sequence(seed) for seed in _SEEDS}
+    if is_consul_1_22():
+        generated |= {f"newer {seed}": newer_sequence(seed) for seed in _SEEDS}
     for name, operations in (cases() | generated).items():
         found = runner.apply(operations)
         assert not found, (name, found)
@@ -59,7 +64,7 @@ def record(runner):
         if entry.type == _COMMAND and not _SYNC.search(entry.data)
     ]
     content = json.dumps({"log": log, "cases": results}).encode()
-    _file(cluster.leader.program).write_bytes(lzma.compress(content))
+    _file(cluster.leader.program, data_version()).write_bytes(lzma.compress(content))
 
 
 def _entries(data_dir):

@@ -3,10 +3,11 @@
 import http.client
 import json
 import os
+import re
 import subprocess
 import sys
 import uuid
-from functools import partial
+from functools import cache, partial
 
 import polling
 
@@ -19,6 +20,18 @@ _TIMEOUT_S = 120
 
 
 until = partial(polling.until, seconds=_TIMEOUT_S, ignored=OSError, pause=0.1)
+
+
+@cache
+def is_consul_1_22():
+    """Return whether ``CONSUL_NEW`` is Consul 1.22 or later."""
+    text = subprocess.check_output([*PROGRAMS["consul"], "version"], text=True)
+    return tuple(map(int, re.search(r"v(\d+)\.(\d+)", text).groups())) >= (1, 22)
+
+
+def data_version():
+    """Return the version in the name of the directory for recorded data."""
+    return "1.22" if is_consul_1_22() else "1.20"
 
 
 class Server:

@@ -377,7 +377,7 @@ class Writes:
         config |= self.choose(
             ({}, {"ClaimMappings": {"a": "b"}}, {"ClockSkewLeeway": 5})
         )
-        body = self._fields(acl.ACLAuthMethod, "TokenLocality") | {
+        body = self._fields(acl.ACLAuthMethod, "TokenLocality", "TokenNameFormat") | {
             "Name": name,
             "Type": "jwt",
             "TokenLocality": self.values.text(("", "local", "global")),

@@ -7,6 +7,7 @@ import polling
 import pytest
 from captured_consul import SNAPSHOT
 from certificates import server_files
+from differential.servers import is_consul_1_22
 from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, Application, envoys, fetch, wait_for_response
 from real_consul import NewConsul, needs_new_consul, save_and_restore
@@ -250,7 +251,11 @@ def test_a_consul_server_joins_a_restored_cluster_and_stores_newer_fields(agents
     status, text = leader.request(
         "PUT", "/v1/catalog/register", node | {"Service": service}
     )
-    assert (status, 'server "follower"' in text) == (400, True)
+    if is_consul_1_22():
+        (found,) = follower.eventually("/v1/health/service/a?stale", bool)
+        assert found["Service"]["Ports"] == service["Ports"]
+    else:
+        assert (status, 'server "follower"' in text) == (400, True)
 
 
 def wait_for_listener(port):

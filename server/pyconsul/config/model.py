@@ -43,7 +43,7 @@ class Ports:
 class Limits:
     """Connection, rate and size limits."""
 
-    grpc_max_conns_per_client: int = 1024
+    grpc_max_conns_per_client: int = 0
     http_max_conns_per_client: int = 200
     https_handshake_timeout: int = 5 * SECOND
     rpc_handshake_timeout: int = 5 * SECOND

@@ -792,7 +792,7 @@ SCHEMA = obj(
     limits=obj(
         grpc_max_conns_per_client=I(
             "Maximum number of gRPC connections from one IP address that have had no "
-            "authorized stream."
+            "authorized stream. With 0, it is 1024."
         ),
         http_max_request_body_size=I("", ENTERPRISE),
         http_max_conns_per_client=I(

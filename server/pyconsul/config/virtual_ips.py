@@ -7,7 +7,6 @@ from ipaddress import ip_network
 from typing import Any
 
 from pyconsul.config.model import AgentConfig
-from pyconsul.types.virtual_range import DEFAULT_RANGE, VirtualRange
 
 _ADDRESSES_MIN = 4
 
@@ -34,10 +33,9 @@ def _is_usable(text: str, version: int) -> bool:
     return network.version == version and network.num_addresses >= _ADDRESSES_MIN
 
 
-def virtual_range(config: AgentConfig) -> VirtualRange:
-    """Return a server's range.
+def virtual_cidr(config: AgentConfig) -> str:
+    """Return a server's configured range, or ``""``.
 
     IPv6 needs its key, because existing clusters on IPv6 have IPv4 virtual IPs.
     """
-    text = (":" in config.bind_addr and _cidr(config.raw, 6)) or _cidr(config.raw, 4)
-    return VirtualRange(ip_network(text, strict=False)) if text else DEFAULT_RANGE
+    return (":" in config.bind_addr and _cidr(config.raw, 6)) or _cidr(config.raw, 4)

@@ -33,6 +33,7 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
+from pyconsul.mesh.virtual_range import OFFSET_MAX, VirtualRange
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import configured_services
@@ -53,7 +54,6 @@ from pyconsul.types.tagged_addresses import (
     VIRTUAL,
     receives_mesh_traffic,
 )
-from pyconsul.types.virtual_range import OFFSET_MAX, VirtualRange
 from pyconsul_support.limits import Limit
 
 T = TypeVar("T")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import types
+from collections.abc import Iterator
 from functools import cache
 from itertools import islice
 from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin
@@ -93,6 +94,17 @@ def decode_untrusted(data: bytes, struct: type[S], max_fields: int) -> S:
         return _Decoder(max_fields, "strict").struct(data, struct)
     except UnicodeDecodeError:
         raise DecodeError("a string is not valid UTF-8") from None
+
+
+def unknown_fields(data: bytes, struct: type[msgspec.Struct]) -> Iterator[str]:
+    """Yield the numbers of the non-empty fields that decoding skips, as in ``17.4``."""
+    for number, value in protobuf.fields(data):
+        field = _fields(struct).get(number)
+        if field is None:
+            if value:
+                yield str(number)
+        elif isinstance(value, bytes) and issubclass(field.kind, msgspec.Struct):
+            yield from (f"{number}.{at}" for at in unknown_fields(value, field.kind))
 
 
 class _Decoder:

@@ -60,6 +60,14 @@ Record types that are not listed are written last.
 """
 
 _LOG_RULES = "LogRules"
+HEADER_FIELDS = frozenset(
+    (
+        "LastIndex",
+        _LOG_RULES,
+        "SamenessGroups",
+        *(virtual_ips.HEADER_FIELD, overrides.HEADER_FIELD),
+    )
+)
 _KV_HISTORY = "KVHistory"
 """The field of an index record that holds a part of KV history. Consul ignores it."""
 _SLICE = 1000  # records per chunk

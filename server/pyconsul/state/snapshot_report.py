@@ -21,7 +21,13 @@ from pyconsul.acl.rules import tenancy_blocks
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.mesh import guards
-from pyconsul.state.commands import KVS, REGISTER, SKIPPED_TYPES, TOMBSTONE
+from pyconsul.state.commands import (
+    KVS,
+    RECORD_NAMES,
+    REGISTER,
+    SKIPPED_TYPES,
+    TOMBSTONE,
+)
 from pyconsul.state.snapshot import MALFORMED_ERRORS
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_inspect import check_state
@@ -137,6 +143,9 @@ class _Survey:
     def add(self, number: int, body: Any) -> None:
         if number in SKIPPED_TYPES:
             self._has_skipped_records = True
+            return
+        if number not in RECORD_NAMES and number not in UNUSED_TYPES:
+            self.malformed[number] = f"Unrecognized msg type {number}"
             return
         unused = UNUSED_TYPES.get(number, "")
         if number in PARTLY_USED_TYPES:

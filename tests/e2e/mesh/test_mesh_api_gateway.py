@@ -238,6 +238,36 @@ def test_weights_rewrites_and_headers(mesh):
     assert get(mesh.plain, "/v1/x", "split")[1]["x-gateway"] == "edge"
 
 
+def test_a_service_with_the_weight_0_gets_no_requests(mesh):
+    own = {"Filters": {"Headers": [{"Set": {"x-added": "new"}}]}}
+    services = [{"Name": "web", "Weight": 0}, {"Name": "canary", "Weight": 1, **own}]
+    mesh.route("parked", {"Services": services}, Hostnames=["parked"])
+    wait_for_response(mesh.plain, "/", "parked", "canary / new")
+    assert {fetch(mesh.plain, "/", "parked") for _ in range(30)} == {"canary / new"}
+
+
+@pytest.mark.parametrize(("how", "other"), [("exact", "canary"), ("present", "web")])
+def test_invert_negates_a_header_match(mesh, how, other):
+    header = {"Match": how, "Name": "outside", "Value": "yes", "Invert": True}
+    rules = to("canary", Matches=[{"Headers": [header]}]), to("web")
+    mesh.route(f"not-{how}", *rules, Hostnames=[how])
+    wait_for_response(mesh.plain, "/", how, "canary /")
+    assert get(mesh.plain, "/", how, outside="yes")[0] == "web /"
+    assert get(mesh.plain, "/", how, outside="no")[0] == f"{other} /"
+
+
+@pytest.mark.parametrize("protocol", ["http2", "grpc"])
+def test_a_listener_for_http2_serves_http_routes_and_offers_h2(mesh, protocol):
+    port = mesh.listen(Protocol=protocol, TLS={"Certificates": [{"Name": "shop"}]})
+    name = "server.dc1.consul"
+    eventually(lambda: serves(mesh, port, name, "web /"))
+    context = ssl.create_default_context(cafile=mesh.files[0].ca_file)
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    with context.wrap_socket(socket.socket(), server_hostname=name) as client:
+        client.connect(("127.0.0.1", port))
+        assert client.selected_alpn_protocol() == "h2"
+
+
 REWRITES = [  # The table of the Gateway API, and then its neighbors.
     ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
     ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),

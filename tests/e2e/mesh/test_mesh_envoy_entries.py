@@ -349,6 +349,11 @@ def test_the_mesh_entry_sets_tls_versions_and_cipher_suites(mesh, tmp_path):
     wait_for_response(mesh.to_api, "/", "localhost", "503")
     mesh.write("mesh", TLS=incoming)
     wait_for_response(mesh.to_api, "/", "localhost", "ok")
+    only = {"TLSMinVersion": "TLSv1_3", "ECDHCurves": ["P-384"]}
+    mesh.write("mesh", TLS={"Incoming": only, "Outgoing": {"ECDHCurves": ["P-256"]}})
+    wait_for_response(mesh.to_api, "/", "localhost", "503")
+    mesh.write("mesh", TLS={"Incoming": only, "Outgoing": only})
+    wait_for_response(mesh.to_api, "/", "localhost", "ok")
 
 
 def test_an_ingress_listener_has_its_own_tls_settings(mesh):

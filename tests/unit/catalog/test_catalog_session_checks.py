@@ -1,6 +1,10 @@
 """Catalog checks of type ``session`` follow the sessions of their node."""
 
+import pytest
 from catalog_api import with_api
+
+from pyconsul.endpoints.leader.session_check_rules import follow_consul_if_needed
+from pyconsul.serf.member import Member, MemberEvent, Status
 
 
 def check(name):
@@ -68,3 +72,42 @@ def test_a_session_that_depends_on_two_failing_checks_ends_once():
         await api.register(Check={"Name": "x", "Status": "critical"})
         assert await api.get("session/list") == []
         assert await statuses(api) == ["critical", "critical"]
+
+
+@pytest.mark.parametrize(
+    ("others", "follows_consul"),
+    [
+        ([{"build": "1.22.0:a"}], True),
+        ([{"build": "1.20.0:a"}], False),
+        ([{"build": "1.22.0:a"}, {"build": "1.22.0:", "ft_nf": "4"}], False),
+    ],
+)
+def test_consuls_rules_apply_only_if_they_make_all_servers_agree(
+    others, follows_consul
+):
+    tags = {"role": "consul", "port": "1", "vsn": "2", "raft_vsn": "3"}
+    members = [
+        Member(
+            name=f"s{at}",
+            host="127.0.0.1",
+            port=1,
+            tags=tags | own,
+            status=Status.ALIVE,
+        )
+        for at, own in enumerate(others)
+    ]
+
+    @with_api
+    async def _(api):
+        await api.register(Check=check("a"))
+        api.server.older_servers.on_members(MemberEvent(kind="join", members=members))
+        follow_consul_if_needed(api.server)
+        first, _ = await create(api, "a"), await create(api, "a")
+        api.restore_own_snapshot()
+        await api.ok(f"PUT session/destroy/{first}")
+        (found,) = await api.get("health/node/n1")
+        assert (found["Status"], found["Output"]) == (
+            ("critical", f"Session '{first}' is invalid")
+            if follows_consul
+            else ("passing", "Session 'a' is active")
+        )

@@ -125,11 +125,14 @@ def member(name, build, status=1, **tags):
         (member("b", "1.20.0"), 0, "one at a time: a, b\nnote: Run this"),
         (member("b", "1.16.2+ent"), 0, "versions of these agents: b (1.16.2)"),
         (member("b", "1.15.4"), 2, "upgrade these servers: b (1.15.4)"),
-        (member("b", "2.0.0"), 0, "other than Consul 1.7 to 1.22: b (2.0.0)"),
+        (member("b", "2.0.0"), 0, "one at a time: a, b\n"),
+        (member("b", "2.1.3"), 0, "not run with any Consul 2.x. Save a snapshot"),
+        (member("b", "2.2.0"), 0, "other than Consul 1.7 to 2.1: b (2.2.0)"),
+        (member("b", "2.1.0", role="node"), 0, "these agents: b (2.1.0)"),
         (member("b", "1.7.3", raft_vsn="2"), 0, "raft_protocol = 3: b"),
         (member("b", "1.7.3", acls="2"), 0, "legacy ACL system: b"),
         (member("b", "1.7.3", status=4), 2, "failed servers first: b"),
-        (member("b", "2.0.0", role="node"), 2, "with the servers: b (2.0.0)"),
+        (member("b", "2.2.0", role="node"), 2, "with the servers: b (2.2.0)"),
     ],
 )
 def test_cluster_findings(agent, run, other, status, text):

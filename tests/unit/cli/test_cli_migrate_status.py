@@ -85,7 +85,7 @@ def status(run, *flags):
         ("py1 go-client py-client-failed", {}, (2, "wait", "")),
         ("py1 py-client-left", {}, (0, "done", "")),
         ("py1 py-client", {}, (0, "done", "")),
-        ("go1", {"build": "2.0.0:abc"}, (3, "stop", "")),
+        ("go1", {"build": "2.2.0:abc"}, (3, "stop", "")),
     ],
 )
 def test_the_next_step(agent, run, names, tags, expected):
@@ -298,7 +298,7 @@ def test_a_network_area_stops_a_rollback(agent, run, names):
 @pytest.mark.parametrize(
     ("names", "tags", "flags", "finding"),
     [
-        ("go1", {"build": "2.0.0:abc"}, [], "consul-version"),
+        ("go1", {"build": "2.2.0:abc"}, [], "consul-version"),
         ("py1", {"segment": "a"}, ["-rollback"], "network-segments"),
         ("go1", {"raft_vsn": "2"}, [], ""),
         ("go1 py-new", {}, [], ""),
@@ -432,3 +432,10 @@ def test_both_commands_name_an_unreadable_file(agent, run, tmp_path, name, code)
     assert "might not rejoin" in report["Restart"][0]
     assert str(broken) in report["Restart"][1]
     assert status(run, "-ignore=unreadable-files")[0] == 0
+
+
+def test_a_migration_from_consul_2_proceeds_with_a_note(agent, run):
+    cluster(agent, "go1", build="2.1.0:abc")
+    code, report = status(run)
+    assert (code, report["NextStep"]["Action"]) == (0, "add-server")
+    assert "not run with any Consul 2.x" in report["Notes"][0]

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from ipaddress import ip_network
 
 import pytest
 from jumping_time import run
+from polling import until_async
 
-from pyconsul.agent.cluster.log_rules import POLL_S, LogRules, mark_unversioned_log
+from pyconsul.agent.cluster.log_rules import (
+    POLL_S,
+    LogRules,
+    mark_unversioned_log,
+    read_rules,
+)
+from pyconsul.mesh.virtual_range import VirtualRange
 from pyconsul.raft.messages import Configuration, Peer
 from pyconsul.serf.consul import ServerTags, lan_tags
 from pyconsul.serf.member import Member, Status
@@ -206,3 +214,42 @@ def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path, 
     (tmp_path / "consul-rules").write_text("")
     with pytest.raises(StartError, match="consul-rules is damaged"):
         World().rules.open(tmp_path, bootstrap=True)
+
+
+@pytest.mark.parametrize(
+    ("peers", "is_imported", "expected"),
+    [
+        ([], False, False),
+        ([], True, True),
+        ([CONSUL, DOWN], False, True),
+        ([CONSUL, reporting()], True, False),
+        ([reporting()], True, False),
+        ([reporting(has_consul_sessions=True)], False, True),
+    ],
+)
+def test_a_new_server_gets_the_session_check_rules_of_its_cluster(
+    tmp_path, peers, is_imported, expected
+):
+    async def main():
+        world = World(*peers)
+        world.rules.open(tmp_path, bootstrap=False)
+        world.elect("127.0.0.1:2" if peers else OWN)
+        await until_async(lambda: not world.is_paused)
+        return world.state
+
+    if is_imported:
+        (tmp_path / "taken-over").touch()
+    running, restarted = asyncio.run(main()), StateStore()
+    read_rules(tmp_path, restarted)
+    restarted.restore(running.snapshot().chunks())
+    for state in (running, restarted):
+        assert state.session_check_rules.follows_consul is expected
+
+
+def test_a_stopped_servers_log_is_replayed_with_its_virtual_ip_range(tmp_path):
+    for cidr in ("2000::/3", "240.0.0.0/4"):
+        world, stopped = World(), StateStore()
+        world.state.virtual_ips.range = VirtualRange(ip_network(cidr))
+        world.rules.open(tmp_path, bootstrap=True)
+        read_rules(tmp_path, stopped)
+        assert str(stopped.virtual_ips.range.network) == cidr

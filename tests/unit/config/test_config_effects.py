@@ -33,6 +33,7 @@ from pyconsul.config.key_table import leaves
 from pyconsul.config.key_types import SUPPORTED, ListOf, S, Scalar
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names, grpc_requires_tls
+from pyconsul.config.virtual_ips import virtual_cidr
 
 ROOT = Path(__file__).parents[3]
 HOST = HostFacts("box", lambda: ["10.0.0.7"], lambda: ["2001:db8::7"])
@@ -83,6 +84,8 @@ SAMPLES: dict[str, Any] = {
     "connect.ca_config": {"leaf_cert_ttl": "24h"},
     "connect.ca_provider": "vault",
     "connect.enabled": False,
+    "connect.virtual_ip_cidr_v4": "127.9.0.0/16",
+    "connect.virtual_ip_cidr_v6": "2000::/3",
     "dns_config.recursor_strategy": "random",
     "dns_config.service_ttl": {"web": "9s"},
     "dns_config.soa.expire": 99,
@@ -132,6 +135,7 @@ ALONG: dict[str, dict[str, Any]] = {
     "ca_path": {"enable_agent_tls_for_checks": True},
     "cert_file": {"enable_agent_tls_for_checks": True},
     "enable_agent_tls_for_checks": {"ca_file": "x"},
+    "connect.virtual_ip_cidr_v6": {"bind_addr": "::1"},
     "segment": {"server": False},
     "key_file": {"enable_agent_tls_for_checks": True},
     **{
@@ -206,6 +210,7 @@ def given(config: AgentConfig) -> dict[str, Any]:
         "requests": request_limits(config.limits),
         "acl": acl_options(config),
         "connect": connect_options(config),
+        "virtual_ips": virtual_cidr(config),
         "times": rpc_timeouts(config),
         "telemetry": telemetry_settings(config.raw, config.prometheus_retention),
         "checks_tls": check_tls(config),
@@ -235,7 +240,7 @@ def given(config: AgentConfig) -> dict[str, Any]:
         "rpc_handshake_timeout",
         "rpc_rate",
     )
-    more = ("rpc_max_burst", "rpc_max_conns_per_client")
+    more = ("rpc_max_burst", "rpc_max_conns_per_client", "grpc_max_conns_per_client")
     shown["limits"] = [getattr(config.limits, name) for name in left + more]
     return shown
 

@@ -13,6 +13,8 @@ from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.tls import grpc_requires_tls
+from pyconsul.config.virtual_ips import virtual_cidr
+from pyconsul.mesh.virtual_range import parse_range
 from pyconsul.types.errors import ConfigError, StartError
 
 HOST = HostFacts("box", lambda: ["127.0.0.1"], lambda: ["::1"])
@@ -53,6 +55,11 @@ def test_keys_without_a_meaning_are_accepted_silently(fragment):
     [
         ('partition = "default"', "Consul Enterprise"),
         ("reporting { license { enabled = false } }", "Consul Enterprise"),
+        ('token_dirs = "/a"', "has no effect"),
+        ("limits { rpc_max_header_bytes = 1024 }", "has no effect"),
+        ("limits { http_max_request_body_size = 1 }", "Consul Enterprise"),
+        ("feature_gates { bootstrap = { a = true } }", "has no effect"),
+        ('tls { grpc { tls_ecdh_curves = "X25519" } }', "has no effect"),
         ("enable_xds_load_balancing = true", "has no effect"),
         ('start_join = ["127.0.0.2"]', "Use the 'retry_join' field"),
     ],
@@ -67,6 +74,8 @@ def test_keys_of_missing_or_deprecated_features_warn(fragment, text):
     [
         ('partition = "team"', '"partition" is a Consul Enterprise feature'),
         ("acl { msp_disable_bootstrap = true }", '"acl.msp_disable_bootstrap" is a'),
+        ('connect { virtual_ip_cidr_v4 = "127.9.0.0/31" }', "at least 4 addresses"),
+        ('connect { virtual_ip_cidr_v6 = "127.9.0.0/16" }', "must be an IPv6 CIDR"),
         ('version = "latest"', "version must be a version number"),
     ],
 )
@@ -143,3 +152,18 @@ def test_validate_rejects_a_provider_that_does_not_exist(key, provider):
     assert [text.partition(":")[0] for text in validate_join_entries(mixed)] == [key]
     with pytest.raises(StartError, match=f"{key}: .*provider {provider}"):
         validate_join_entries(config(f'{key} = ["provider={provider} a=b"]'))
+
+
+@pytest.mark.parametrize(
+    ("bind", "keys", "first"),
+    [
+        ("::1", "", "240.0.0.1"),
+        ("::1", 'virtual_ip_cidr_v6 = "2000::/3"', "2000::ffff:0:1"),
+        ("127.0.0.1", 'virtual_ip_cidr_v6 = "2000::/3"', "240.0.0.1"),
+        ("127.0.0.1", 'virtual_ip_cidr_v4 = "127.9.0.0/16"', "127.9.0.1"),
+    ],
+)
+def test_the_range_of_virtual_ips(bind, keys, first):
+    settings = config(f'bind_addr = "{bind}" connect {{ {keys} }}')
+    addresses = parse_range(virtual_cidr(settings))
+    assert (addresses.address(1), addresses.offset_of(first)) == (first, 1)

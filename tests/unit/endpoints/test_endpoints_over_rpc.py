@@ -37,6 +37,7 @@ from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply
+from pyconsul.types.operator import FeatureGateQuery
 
 Line = tuple[str, Any]
 Outcome = tuple[int, bytes, bytes, bytes]
@@ -64,6 +65,7 @@ ASKED_BY_CONSUL = set(UNSUPPORTED) | {
     "Internal.CatalogProxy",
     "Internal.ExportedServicesForPeer",
     "Internal.ServiceGateways",
+    "Operator.FeatureGateGet",
     "Operator.Usage",
     "Operator.AutopilotState",
     "PreparedQuery.ExecuteRemote",
@@ -814,3 +816,11 @@ def both(
     ]
     assert different == []
     return direct, callers[0].called
+
+
+def test_the_feature_gates_are_the_same_over_the_wire():
+    async def main():
+        server, call = Cluster().server, ("Operator.FeatureGateGet", FeatureGateQuery())
+        assert OverTheWire(server).call(*call).value == server.call(*call).value
+
+    run(main)

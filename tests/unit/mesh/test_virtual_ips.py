@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from pyconsul.dns.names import NOTHING, Lookup, parse_name
 from pyconsul.endpoints import catalog
 from pyconsul.endpoints import virtual_ip_allocator as allocator
 from pyconsul.endpoints.catalog_writes import propose_register
+from pyconsul.mesh.virtual_range import VirtualRange
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot_inspect import plain, records
@@ -408,3 +410,17 @@ def test_a_chosen_address_is_skipped_by_later_assignments(kind, is_scanned):
 )
 def test_newer_dns_names(name, lookup):
     assert parse_name(name, is_srv=True) == lookup
+
+
+@pytest.mark.parametrize("by_consul", ["", "true"])
+def test_addresses_come_from_the_configured_range_until_it_is_full(by_consul):
+    async def main():
+        mesh = Mesh()
+        mesh.state.virtual_ips.range = VirtualRange(ip_network("127.9.0.0/30"))
+        rules = record(31, {"Key": "virtual-ips", "Value": by_consul})
+        await mesh.start(rules, virtual_ip("a", 1))
+        await mesh.register(*map(proxy, "abc"))
+        assert [*map(mesh.address, "abc")] == ["127.9.0.1", "127.9.0.2", ""]
+        assert (mesh.tag("b-proxy"), mesh.tag("c-proxy")) == ("127.9.0.2", None)
+
+    run(main)

@@ -26,6 +26,7 @@ from pyconsul.lib import protobuf
 from pyconsul.lib.grpc import Status, framed
 from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.mesh.virtual_range import DEFAULT_RANGE
 from pyconsul.peering import core, sizes
 from pyconsul.peering.instances import decode_service, encode_instance
 from pyconsul.peering.messages import STREAM_PATH, Open, ResourceType, StreamError
@@ -442,7 +443,7 @@ def test_an_imported_mesh_service_has_its_own_virtual_ip_until_it_is_removed():
 
         def address(scope):
             row = west.state.virtual_ips.find(scope.service_key("web"))
-            return row and row.address
+            return row and DEFAULT_RANGE.address(row.offset)
 
         await until(lambda: address(Scope("east")) and address(LOCAL))
         local, imported = address(LOCAL), address(Scope("east"))

@@ -13,9 +13,9 @@ its data directory or asks the other servers, and saves the result in a file. Se
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
-from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,10 +23,12 @@ from pyconsul.agent.cluster.way_back import TAKEN_OVER_FILE
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, server_of
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
+from pyconsul.mesh.virtual_range import DEFAULT_RANGE, VirtualRange, parse_range
 from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.serf.consul import UNVERSIONED_BUILD, server_info
 from pyconsul.serf.member import Status
 from pyconsul.state import commands
+from pyconsul.state.rules import session_checks
 from pyconsul.state.rules.versions import DEFAULT, LATEST, RULES, V1, V2, Rules
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
@@ -38,7 +40,6 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.messages import EmptyRequest
 from pyconsul.types.operator import LogRulesStatus
-from pyconsul.types.virtual_range import DEFAULT_RANGE, VirtualRange
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.system.atomic_files import replace_file
 
@@ -210,7 +211,7 @@ def _save_range(path: Path, addresses: VirtualRange) -> None:
 
 def _read_range(path: Path) -> VirtualRange:
     try:
-        return VirtualRange(ip_network(path.read_text().strip()))
+        return parse_range(path.read_text().strip())
     except FileNotFoundError:
         return DEFAULT_RANGE
     except ValueError:
@@ -381,10 +382,14 @@ class LogRules:
             server, info = server_of(member, self._datacenter), server_info(member)
             if not (server and info) or server.address == self._driver.address:
                 continue
-            if info.is_consul or member.status is not Status.ALIVE:
+            if info.is_consul or member.status is Status.LEFT:
                 continue
-            if (status := await self._status_of(server.address)) and status.initial:
-                return status.has_consul_sessions
+            if info.feature_flags.get("nf", 0) < session_checks.LEVEL:
+                return False
+            # A follower that is down must not keep this server from applying the log.
+            with contextlib.suppress(ConsulError, OSError):
+                if (status := await self._status_of(server.address)) and status.initial:
+                    return status.has_consul_sessions
         return True
 
     async def _next_index_of(self, address: str) -> int:

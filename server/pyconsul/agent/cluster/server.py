@@ -49,7 +49,7 @@ from pyconsul.calls.rate_limit import RATE, RequestLimits
 from pyconsul.config.addresses import ANY
 from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.config.tls import issues_agent_certificates
-from pyconsul.config.virtual_ips import virtual_range
+from pyconsul.config.virtual_ips import virtual_cidr
 from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
 from pyconsul.endpoints.clock_watch import watch_clocks
@@ -66,6 +66,7 @@ from pyconsul.endpoints.server import Server
 from pyconsul.lib.pem_expiry import Certificate, earliest_expiry
 from pyconsul.lib.system_clock import SystemClock
 from pyconsul.lib.tasks import Tasks
+from pyconsul.mesh.virtual_range import parse_range
 from pyconsul.net.disk.store import LogStore, MemoryStore
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.net.gossip.pool import GossipPool
@@ -190,7 +191,7 @@ class ServerDelegate:
             config.node_id, address, timeout_s=max(1.0 * scale, 1.0), tls=tls
         )
         self.state = StateStore()
-        self.state.virtual_ips.range = virtual_range(config)
+        self.state.virtual_ips.range = parse_range(virtual_cidr(config))
         self.state.on_dropped = partial(report_dropped, config.data_dir)
         self._bootstraps = bool(
             config.bootstrap or config.raw.get("bootstrap", config.dev_mode)

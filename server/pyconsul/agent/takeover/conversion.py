@@ -54,6 +54,7 @@ _REPLACED = (
     # ``state`` is before ``log-rules``, because ``state`` without it means release 0.1.
     *("state", log_rules.FILE, log_rules.NEW_LOG_FILE, log_rules.CONSUL_RULES_FILE),
     *(log_rules.CONSUL_ENTRIES_FILE, bootstrap_guard.FILE, history_file.FILE),
+    *(log_rules.CONSUL_SESSIONS_FILE, log_rules.VIRTUAL_RANGE_FILE),
     *(SPARE_FILE, TAKEN_OVER_FILE, APPLIED_FILE, STALE_BOLT_FILE),
     *(SNAPSHOTS, WAL_DIRECTORY),
 )

@@ -47,7 +47,9 @@ def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Re
         if (row := table.find(key)) is not None:
             chain = replace(
                 chain,
-                auto_virtual_ips=[row.address],
+                auto_virtual_ips=[
+                    *filter(None, [server.state.virtual_ips.range.address(row.offset)])
+                ],
                 manual_virtual_ips=[*row.manual] or None,
             )
     read.value = DiscoveryChain(chain=chain, entries=read.value.entries)

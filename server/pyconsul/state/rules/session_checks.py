@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pyconsul.state.commands import SYSTEM_METADATA, encode_plain
 from pyconsul.state.memdb.schema import Table
 from pyconsul.types.gomsgpack import Plain
 from pyconsul.types.records import Session
@@ -19,10 +18,7 @@ CONSUL_SINCE = (1, 21)
 LEVEL = 5
 """The first ``serf.consul.FEATURE_LEVEL`` that has Consul's rules."""
 KEY = "pyconsul-session-checks"
-FOLLOW_CONSUL = encode_plain(
-    SYSTEM_METADATA, {"Entry": {"Key": KEY, "Value": "consul"}, "Op": "upsert"}
-)
-"""The Raft command after which Consul's rules apply."""
+"""The system metadata key with which a leader selects Consul's rules."""
 
 
 @dataclass(slots=True)

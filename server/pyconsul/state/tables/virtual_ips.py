@@ -19,6 +19,7 @@ import msgspec
 from pyconsul.entry_kinds.base import Role
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import kinds_with
+from pyconsul.mesh.virtual_range import DEFAULT_RANGE, OFFSET_MAX
 from pyconsul.state.commands import (
     IGNORE_UNKNOWN,
     MANUAL_VIRTUAL_IPS,
@@ -39,7 +40,6 @@ from pyconsul.types.gomsgpack import (
 )
 from pyconsul.types.mesh import ManualIPsResult, PeeredName, ServiceName
 from pyconsul.types.records import NodeService, Record
-from pyconsul.types.virtual_range import DEFAULT_RANGE, OFFSET_MAX
 from pyconsul.types.wire_fields import wire_name
 
 SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
@@ -127,7 +127,7 @@ def is_readable(number: int, body: Plain) -> bool:
     Every record needs a valid address. A type 32 record, which assigns the address to a
     service, also needs a service name.
     """
-    return _offset_in(body) > 0 and (number == FREE_VIRTUAL_IP or bool(_name_in(body)))
+    return offset_in(body) > 0 and (number == FREE_VIRTUAL_IP or bool(_name_in(body)))
 
 
 class VirtualIPTable:
@@ -309,7 +309,7 @@ class VirtualIPTable:
         """
         self.as_records = True
         self._journal.raise_index(_TABLE, last_index)
-        offset = _offset_in(body)
+        offset = offset_in(body)
         if number == SERVICE_VIRTUAL_IP:
             stored = from_plain(body, _ManualChange)
             manual, created = tuple(stored.manual_ips or ()), body.get("CreateIndex")
@@ -375,7 +375,8 @@ def _packed_ip(offset: int) -> bytes:
     return _IPV4_IN_16_BYTES + offset.to_bytes(4, "big")
 
 
-def _offset_in(body: Plain) -> int:
+def offset_in(body: Plain) -> int:
+    """Return the offset in a snapshot record of type 32 or 33, or 0."""
     ip = body.get("IP")
     packed = raw_bytes(ip) if isinstance(ip, str | bytes) else b""
     offset = int.from_bytes(packed[-4:], "big") if len(packed) in (4, 16) else 0

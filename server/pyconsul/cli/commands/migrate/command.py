@@ -102,21 +102,33 @@ def _cluster_of_server(
 ) -> Iterator[tuple[str, Iterator[Finding]]]:
     """Yield the cluster as a source, if the files are those of a server."""
     from pyconsul.agent.main import validated_config
+    from pyconsul.config.virtual_ips import virtual_cidr
 
     try:
         config, _ = validated_config(files)
     except ConsulError:
         return  # The configuration's findings have the cause.
     if config.server:
-        yield "cluster", _check_in_place(flags, has_grpc_tls=config.ports.grpc_tls > 0)
+        yield (
+            "cluster",
+            _check_in_place(
+                flags,
+                has_grpc_tls=config.ports.grpc_tls > 0,
+                has_range=bool(virtual_cidr(config)),
+            ),
+        )
 
 
-def _check_in_place(flags: Flags, *, has_grpc_tls: bool) -> Iterator[Finding]:
+def _check_in_place(
+    flags: Flags, *, has_grpc_tls: bool, has_range: bool
+) -> Iterator[Finding]:
     from pyconsul.cli.commands.migrate.data import for_server_in_place
 
     try:
         findings = _check_cluster(AgentClient(flags))
-        yield from for_server_in_place(findings, has_grpc_tls=has_grpc_tls)
+        yield from for_server_in_place(
+            findings, has_grpc_tls=has_grpc_tls, has_range=has_range
+        )
     except (CommandError, ClientError, OSError) as error:
         # Installers also run this check without a token, or after Consul has stopped.
         text = f"The running cluster could not be checked: {error}"

@@ -62,7 +62,7 @@ _PROTOBUF_KINDS: dict[int, tuple[str, Callable[[Any], Any], str]] = {
 _SHORTENED = (3, 7)
 _FEDERATION_STATE, _VIRTUAL_IP, _FREE_VIRTUAL_IP = 30, 32, 33
 _SKIPPED = (5, 6, 11, 16, 29, 34, *SKIPPED_TYPES)
-"""Tombstones, coordinates, indexes, unfinished commands, and derived or skipped data."""
+"""Tombstones, coordinates, indexes, unfinished commands, derived and skipped data."""
 _INDEXES = ("CreateIndex", "ModifyIndex")
 _NODE_FIELDS = ("Address", "NodeMeta", "TaggedAddresses", "ModifyIndex")
 """Consul omits a node's other fields from its snapshots, depending on the version."""

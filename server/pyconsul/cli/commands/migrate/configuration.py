@@ -11,6 +11,7 @@ from pyconsul.agent.main import validated_config
 from pyconsul.agent.takeover.preview import preview_import
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.commands.migrate.datacenter import CLIENT, PYCONSUL, read_members
+from pyconsul.cli.commands.migrate.directory import check_directory, check_saved_fields
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.restart import (
     check_files,
@@ -58,6 +59,7 @@ def check_configuration(
         yield from _check_import(config, is_in_place)
     elif config.data_dir != _UNSET_DATA_DIR:
         yield from _check_files(config)
+    yield from check_saved_fields(config.data_dir)
     yield from _check_joining(config, http_flags)
 
 
@@ -118,6 +120,8 @@ def _check_import(config: AgentConfig, is_in_place: bool) -> Iterator[Finding]:
     # Only the user knows whether the server will start with an empty data_dir instead.
     obstacle = Severity.BLOCKER if is_in_place else Severity.NOTE
     yield Finding(obstacle if preview.is_refused else Severity.NOTE, preview.message)
+    if not preview.is_refused:
+        yield from check_directory(config)
     for finding in _check_files(config):
         # ``_check_server_data`` has reported the warnings about registrations.
         if finding.severity is Severity.BLOCKER:

@@ -10,6 +10,7 @@ from typing import Any, BinaryIO, cast
 
 from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.commands.migrate.newer_data import OTHER_RANGE, NewerData
 from pyconsul.cli.commands.migrate.usage import read_usage
 from pyconsul.endpoints.authmethod import validators
 from pyconsul.endpoints.connect.config_entry import normalise
@@ -18,14 +19,15 @@ from pyconsul.mesh import guards
 from pyconsul.mesh.settings import plain_names
 from pyconsul.state.commands import KVS, REGISTER
 from pyconsul.state.snapshot_archive import read_archive_file
-from pyconsul.state.snapshot_records import split_state, unpack_for_display
-from pyconsul.state.snapshot_report import report_archive
+from pyconsul.state.snapshot_records import RawRecord, split_state, unpack_for_display
+from pyconsul.state.snapshot_report import SnapshotReport, report_archive, report_state
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
 from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.state.unused_records import describe_unused, imported_from
 from pyconsul.types.acl import ACLAuthMethod
 from pyconsul.types.errors import ConsulError
+from pyconsul.types.gomsgpack import pack
 
 _CHUNK_BYTES = 1 << 20
 _RESERVED = HIDDEN_PREFIX.encode()
@@ -81,8 +83,7 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
     report = report_archive(archive)
     for reason in report.rejections:
         yield Finding(Severity.BLOCKER, f"The restore would be rejected: {reason}")
-    for what, count in report.without_effect.items():
-        yield Finding(Severity.WARNING, f"Kept, but without effect: {what} ({count})")
+    yield from _without_effect(report)
     if report.needs_newer_servers:
         major, minor = report.readable_since
         yield Finding(
@@ -97,6 +98,11 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
         state.seek(0)
         yield from _check_records(iter(partial(state.read, _CHUNK_BYTES), b""))
         state.seek(0)
+        header, _, records = split_state(iter(partial(state.read, _CHUNK_BYTES), b""))
+        newer = NewerData()
+        newer.add_snapshot(header, records)
+        yield from newer.findings()
+        state.seek(0)
         usage = read_usage(iter(partial(state.read, _CHUNK_BYTES), b""))
     for finding, names in (
         (_ACCEPTED_PEERINGS, usage.dialing_peers),
@@ -106,11 +112,28 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
             yield Finding(finding.severity, f"{finding.message}: {listed(names)}")
 
 
+def _without_effect(report: SnapshotReport) -> Iterator[Finding]:
+    for what, count in report.without_effect.items():
+        yield Finding(Severity.WARNING, f"Kept, but without effect: {what} ({count})")
+
+
+def unused_in(records: Iterable[RawRecord]) -> Iterator[Finding]:
+    """Report the settings of these records that pyconsul would not apply."""
+    state = [pack({}), *(b"%c%b" % record for record in records)]
+    yield from _without_effect(report_state(state))
+    for finding in _check_records(state):
+        # These records can be outdated, so they must not block a migration.
+        if not finding.message.startswith(_JWT_ALGORITHMS.message):
+            yield Finding(Severity.WARNING, finding.message)
+
+
 def for_server_in_place(
-    findings: Iterable[Finding], *, has_grpc_tls: bool
+    findings: Iterable[Finding], *, has_grpc_tls: bool, has_range: bool = False
 ) -> Iterator[Finding]:
     """Adapt a cluster's findings to a server that keeps its ``data_dir``."""
     for finding in findings:
+        if has_range and finding.message.startswith(OTHER_RANGE):
+            continue  # The check of the data_dir uses the configured range.
         if has_grpc_tls and finding.message.startswith(_ACCEPTED_PEERINGS.message):
             yield Finding(Severity.NOTE, finding.message)
         elif not finding.message.startswith(_SERVICES_ON_SERVERS.message):

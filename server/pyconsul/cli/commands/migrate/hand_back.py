@@ -27,7 +27,7 @@ OLDEST_HAND_BACK = (1, 20)
     Flag("data-dir", "Data directory of the stopped server. Required.", DIRECTORY),
     Flag(
         "consul-version",
-        "Consul version that will run on the data, as MAJOR.MINOR.",
+        "Consul version that will run on the data, as MAJOR.MINOR[.PATCH].",
         default="1.20",
     ),
     client=False,
@@ -49,7 +49,7 @@ def _hand_back(flags: Flags) -> int:
 
 
 def _parse_version(text: str) -> Version:
-    match = re.fullmatch(r"v?([0-9]{1,4})\.([0-9]{1,4})(\.[0-9]+)?", text)
+    match = re.fullmatch(r"v?([0-9]{1,4})\.([0-9]{1,4})(?:\.([0-9]{1,9}))?", text)
     if match is None:
         raise CommandError(
             "-consul-version must have the form MAJOR.MINOR, such as 1.20"
@@ -59,7 +59,7 @@ def _parse_version(text: str) -> Version:
             "The hand-back supports Consul 1.20 and later. For an older version, roll "
             "back server by server, as 'pyconsul migrate status -rollback' directs"
         )
-    return version
+    return (*version, int(match[3])) if match[3] else version
 
 
 async def _convert(directory: Path, version: Version) -> str:

@@ -13,14 +13,15 @@ from pyconsul.serf.consul import (
     build_version,
     runs_consul,
 )
-from pyconsul.types.consul_versions import LATEST, Version
+from pyconsul.types.consul_versions import Version
 
 Tags = Mapping[str, str]
 
 OLDEST_MIXED = (1, 7)
-_MIXED_RANGE = "Consul 1.7 to 1.22"
-"""The versions that can share a cluster with pyconsul, up to ``LATEST``."""
-_TESTED = ((1, 7), (1, 10), (1, 20))
+_NEWEST_MIXED = (2, 1)
+_MIXED_RANGE = "Consul 1.7 to 2.1"
+"""The versions that can share a cluster with pyconsul."""
+_TESTED = ((1, 7), (1, 10), (1, 20), (1, 22))
 
 
 class Obstacle(NamedTuple):
@@ -49,6 +50,7 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
                 f"run with the versions of these agents: {listed(names)}"
             )
     yield from (Finding(Severity.NOTE, note) for note in notes)
+    yield from check_untested(servers)
     if names := _versioned(servers, lambda version: (1, 11) <= version < (1, 16)):
         yield Finding(
             Severity.WARNING,
@@ -66,6 +68,17 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
         yield Finding(
             Severity.WARNING,
             f"Repair or remove the failed servers first: {listed(names)}",
+        )
+
+
+def check_untested(servers: Mapping[str, Tags]) -> Iterator[Finding]:
+    """Yield a note if any of these Consul servers runs version 2.0 or 2.1."""
+    if names := _versioned(servers, lambda version: (2, 0) <= version <= _NEWEST_MIXED):
+        yield Finding(
+            Severity.NOTE,
+            "pyconsul was not run with any Consul 2.x. Save a snapshot, replace one "
+            "follower first, and compare the data with 'pyconsul migrate status'. "
+            f"Servers: {listed(names)}",
         )
 
 
@@ -95,7 +108,9 @@ def server_obstacles(servers: Mapping[str, Tags]) -> list[Obstacle]:
 
 def _unmixable(members: Mapping[str, Tags]) -> list[str]:
     """Return the members whose Consul version cannot share a cluster with pyconsul."""
-    return _versioned(members, lambda version: not OLDEST_MIXED <= version <= LATEST)
+    return _versioned(
+        members, lambda version: not OLDEST_MIXED <= version <= _NEWEST_MIXED
+    )
 
 
 def _versioned(

@@ -29,6 +29,7 @@ from pyconsul.cli.commands.migrate.datacenter import (
 from pyconsul.cli.commands.migrate.finding import listed, one_line
 from pyconsul.cli.commands.migrate.hand_back import OLDEST_HAND_BACK
 from pyconsul.cli.commands.migrate.losses import state_losses
+from pyconsul.cli.commands.migrate.members import check_untested
 from pyconsul.cli.commands.migrate.next_step import (
     Evidence,
     Step,
@@ -239,6 +240,11 @@ def _open_findings(report: _Report) -> list[str]:
     return names if finding in names else [finding] if finding else []
 
 
+def _notes(datacenter: Datacenter) -> list[str]:
+    consul = {one.name: one.tags for one in datacenter.servers if one.program == CONSUL}
+    return [finding.message for finding in check_untested(consul)]
+
+
 def _print_report(report: _Report) -> None:
     datacenter, comparison = report.datacenter, report.evidence.comparison
     rows = [
@@ -260,6 +266,7 @@ def _print_report(report: _Report) -> None:
         if len(differences) > _SHOWN:
             lines.append("  Use -format=json to list all differences.")
     lines += [f"Restart: {finding.message}" for finding in report.evidence.restart]
+    lines += [f"Note: {note}" for note in _notes(datacenter)]
     if report.ignored:
         lines.append(f"Ignored: {listed(report.ignored, _SHOWN)}")
     lines += [f"Rollback: {_rollback(report)[1]}", f"Next step: {report.step.message}"]
@@ -300,6 +307,7 @@ def _as_json(report: _Report) -> dict[str, object]:
         ],
         "Data": data,
         "Restart": [finding.message for finding in report.evidence.restart],
+        "Notes": _notes(datacenter),
         "Ignored": report.ignored,
         "Rollback": {"Version": dotted(version), "Message": message},
         "NextStep": {

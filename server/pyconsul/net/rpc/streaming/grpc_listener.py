@@ -39,8 +39,8 @@ class GrpcListener:
     has to report that it has closed, because its descriptor shows that.
     """
 
-    def __init__(self, max_per_client: int = CLIENT_CONNECTIONS) -> None:
-        self._max_per_client = max_per_client
+    def __init__(self, max_per_client: int = 0) -> None:
+        self._max_per_client = max(max_per_client, 0)
         self._tasks = Tasks()
         self._lock = Lock()
         self._addresses: dict[socket.socket, str] = {}
@@ -106,7 +106,7 @@ class GrpcListener:
                 self._forget(closed)
         files = open_files_limit()
         own, total = len(self._by_address.get(address, ())), len(self._addresses)
-        if 0 < self._max_per_client <= own or 0 < files <= 4 * own:
+        if own >= (self._max_per_client or CLIENT_CONNECTIONS) or 0 < files <= 4 * own:
             CLIENT_CONNECTIONS.reached()
             return False
         if total >= CONNECTIONS or 0 < files <= 2 * total:

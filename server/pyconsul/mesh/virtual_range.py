@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network, IPv6Network, ip_address
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
 OFFSET_MAX = (1 << 28) - 2
@@ -41,3 +41,8 @@ class VirtualRange(NamedTuple):
 
 
 DEFAULT_RANGE = VirtualRange(IPv4Network("240.0.0.0/4"))
+
+
+def parse_range(cidr: str) -> VirtualRange:
+    """Return the range of a CIDR block, or the default; raises ``ValueError``."""
+    return VirtualRange(ip_network(cidr, strict=False)) if cidr else DEFAULT_RANGE
