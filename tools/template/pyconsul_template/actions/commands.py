@@ -292,7 +292,8 @@ class Commands:
                 from pyconsul_template.actions.haproxy.reload_command import purpose
 
                 own = [p for p, c in due.files.items() if c.plan.haproxy == address]
-                kind = purpose(command)
+                # With false, a plain reload must still start a new process.
+                kind = purpose(command, due.plan.command_only_reloads or None)
                 reload = self.haproxy(address).reload(
                     own, is_plain=kind == "reload", is_certain=kind != "more"
                 )
