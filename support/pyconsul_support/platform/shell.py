@@ -37,6 +37,8 @@ else:
 
 _TRAPS = "trap exit INT QUIT TERM; trap : HUP USR1 USR2; "
 _SHELLS = frozenset(("ash", "bash", "dash", "ksh", "sh", "zsh"))
+_NO_SHELLS = frozenset(("", "false", "nologin", "null", "true"))
+"""The login shells of service accounts, which run no command."""
 
 
 def system_argv(command: str) -> list[str]:
@@ -49,7 +51,8 @@ def user_argv(command: str) -> list[str]:
 
     Windows ignores ``SHELL``, because Git Bash sets it to a path that only it knows.
     """
-    if sys.platform != "win32" and (shell := os.environ.get("SHELL")):
+    shell = os.environ.get("SHELL", "")
+    if sys.platform != "win32" and os.path.basename(shell) not in _NO_SHELLS:
         return [shell, "-c", command]
     return system_argv(command)
 
