@@ -54,6 +54,16 @@ def locked(agents: Callable[..., Any]) -> Any:
     return agents("-dev", f"-hcl={LOCKED}")
 
 
+def test_python_writes_to_the_catalog_with_a_token(locked: Any) -> None:
+    consul = pytest.importorskip("consul", reason="py-consul is missing")
+    root = consul.Consul(port=locked.ports["http"]).acl.bootstrap()["SecretID"]
+    catalog = consul.Consul(port=locked.ports["http"], token=root).catalog
+    assert catalog.register("ext", "127.0.0.9", service={"Service": "db"})
+    assert [row["Node"] for row in catalog.service("db")[1]] == ["ext"]
+    assert catalog.deregister("ext")
+    assert catalog.service("db")[1] == []
+
+
 def test_python(locked: Any) -> None:
     consul = pytest.importorskip("consul", reason="py-consul is missing")
     client = consul.Consul(port=locked.ports["http"])

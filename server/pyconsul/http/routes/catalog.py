@@ -10,7 +10,7 @@ from pyconsul.acl.permissions import (
     BY_SERVICE,
 )
 from pyconsul.calls.methods import rpc_acl
-from pyconsul.http.bodies.decoding import Shape, build, decode
+from pyconsul.http.bodies.decoding import STRING, Shape, build, decode
 from pyconsul.http.bodies.encoding import (
     body_response,
     encode,
@@ -50,6 +50,10 @@ from pyconsul.types.service_validation import port_problem
 from pyconsul.types.tagged_addresses import wan_instance, wan_node, wan_node_services
 
 _MERGE = "merge-central-config"
+# py-consul and python-consul repeat the request's token in this field. It is ignored.
+_WRITE_REQUEST = Shape({"Token": STRING})
+_REGISTER = REGISTER.with_field("WriteRequest", _WRITE_REQUEST)
+_DEREGISTER = DEREGISTER.with_field("WriteRequest", _WRITE_REQUEST)
 
 
 def add_routes(routes: Routes) -> None:
@@ -147,18 +151,20 @@ def _decode(body: bytes, shape: Shape) -> dict[str, Any]:
     Consul Enterprise feature.
     """
     try:
-        return decode(body, shape)
+        fields = decode(body, shape)
     except BadRequestError as error:
         if str(error).endswith('unknown field "Namespace"'):
             reason = "Namespaces are a Consul Enterprise feature"
             raise BadRequestError(f"{error} - {reason}") from None
         raise
+    fields.pop("WriteRequest", None)
+    return fields
 
 
 def register(request: Request) -> HandlerResult:
     """Register a node, service and checks in the datacenter given in the body."""
     check_edition(request)
-    fields = _decode(request.body, REGISTER)
+    fields = _decode(request.body, _REGISTER)
     fields["Datacenter"] = fields.get("Datacenter") or request.app.options.datacenter
     fields["Token"] = token_of(request)
     args = build(fields, RegisterRequest)
@@ -183,7 +189,7 @@ def validate_ports(service: NodeService) -> None:
 def deregister(request: Request) -> HandlerResult:
     """Remove a service, a check or a whole node."""
     check_edition(request)
-    fields = _decode(request.body, DEREGISTER)
+    fields = _decode(request.body, _DEREGISTER)
     fields["Datacenter"] = fields.get("Datacenter") or request.app.options.datacenter
     fields.pop("Address", None)
     fields["Token"] = token_of(request)
