@@ -77,6 +77,7 @@ def test_names_and_trees_that_match_nothing_are_no_error(agent: Any, run: Any) -
 def test_the_separator_can_be_empty(agent: Any, run: Any) -> None:
     agent.answer("GET /v1/kv/a?keys&separator", ["a/b", "a/c/d"])
     assert run("kv", "get", "-keys", "-separator=", "a")[1] == "a/b\na/c/d\n"
+    assert run("kv", "get", "-keys", "-recurse", "a")[1] == "a/b\na/c/d\n"
 
 
 def test_a_name_is_percent_encoded_but_for_slashes(agent: Any, run: Any) -> None:

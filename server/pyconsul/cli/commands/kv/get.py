@@ -38,7 +38,7 @@ T = TypeVar("T")
     Flag(
         "keys",
         "Print only the key names under the prefix. Each name is truncated at the "
-        "next -separator, as in a directory listing.",
+        "next -separator. Add -recurse for full names.",
         BOOL,
     ),
     Flag("limit", "With -keys or -recurse, print at most this many keys.", UINT),
@@ -73,13 +73,18 @@ def _get(flags: Flags) -> int:
     return _get_key(client, key, flags)
 
 
+def _separator(flags: Flags) -> str:
+    is_whole_tree = flags.switch("recurse") and "separator" not in flags.given
+    return "" if is_whole_tree else flags.text("separator")
+
+
 def _get_earlier(client: AgentClient, key: str, flags: Flags) -> int:
     from pyconsul.cli.commands.kv.history import earlier_entries
 
     many = flags.switch("keys") or flags.switch("recurse")
     entries = earlier_entries(client, key, many, flags.text("at"))
     if flags.switch("keys"):
-        separator, names = flags.text("separator"), dict[str, None]()
+        separator, names = _separator(flags), dict[str, None]()
         for name in (str(entry["Key"]) for entry in entries):
             cut = name.find(separator, len(key)) if separator else -1
             names[name if cut < 0 else name[: cut + len(separator)]] = None
@@ -122,7 +127,7 @@ def _listing(
 
 
 def _list_keys(client: AgentClient, prefix: str, flags: Flags) -> int:
-    query = {"keys": "", "separator": flags.text("separator")}
+    query = {"keys": "", "separator": _separator(flags)}
     names = _listing(client, prefix, query, flags, AgentResponse.strings, str)
     return _print_names(names, prefix, flags)
 
