@@ -50,6 +50,10 @@ class SingleMemberPool:
         """Return this server as the only member."""
         return self._members
 
+    async def current_tags(self, member, timeout_s):
+        """Return the tags of this server."""
+        return member.tags
+
     def coordinate_of(self, name: str) -> Coord | None:
         """Return the initial coordinate for this server, and ``None`` for others."""
         return origin() if name == self._name else None

@@ -273,7 +273,9 @@ class Memberlist:
             ping = decode_ping(body)
             if ping.node and ping.node != self.local.name:
                 return None
-            return self._outbox.encode_reply(encode_ack(Ack(ping.seq)))
+            # Unlike gossiped metadata, this copy cannot be outdated.
+            ack = Ack(ping.seq, self.local.meta)
+            return self._outbox.encode_reply(encode_ack(ack))
         if kind == _USER:
             self._delegate.on_message(decode_user_stream(body))
             return None

@@ -1,11 +1,15 @@
 """A failed node's old tags never count again before its agent has synced."""
 
+import socket
 import time
 
 import pytest
 from foreign import eventually
 
 from pyconsul.agent.checks.freezes import FROZEN_S, TICK_S
+from pyconsul.gossip.codec import encode_alive
+from pyconsul.gossip.messages import VERSIONS_DEFAULT, Alive
+from pyconsul.serf.tags import encode_tags
 from pyconsul.testing import run_cluster
 
 PRIMARIES = "/v1/health/service/db?tag=primary&passing"
@@ -22,19 +26,23 @@ def member(server, client):
     return next(one for one in members if one["Name"] == client.name)
 
 
-@pytest.mark.parametrize("outage", ["restart", "partition"])
+def deliver_old_removal(server, client):
+    """Deliver the gossip message that removed the tag before the partition."""
+    tags = member(server, client)["Tags"]
+    tags.pop("unsynced", None)
+    address = "127.0.0.1", client.ports["serf_lan"]
+    alive = Alive(1000, client.name, *address, encode_tags(tags), VERSIONS_DEFAULT)
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.sendto(encode_alive(alive), ("127.0.0.1", server.ports["serf_lan"]))
+
+
+@pytest.mark.parametrize("outage", ["restart", "partition", "delayed gossip"])
 def test_a_former_primary_returns_as_a_replica(outage):
     settings = {"performance": {"rpc_hold_timeout": "100ms"}}
     with run_cluster(1, 1, settings=settings, process=True) as cluster:
         server, client = cluster.agents
         register(client, "primary")
         server.wait_for(PRIMARIES, seconds=WAIT_S)
-        # A removal of the tag that the partition delays would revive the member.
-        server.wait_for(
-            "/v1/agent/members",
-            lambda _: "unsynced" not in member(server, client)["Tags"],
-            WAIT_S,
-        )
         cluster.partition(client)
         server.wait_for(PRIMARIES, lambda rows: not rows, WAIT_S)
         register(client, "replica")
@@ -46,6 +54,8 @@ def test_a_former_primary_returns_as_a_replica(outage):
         # Only gossip returns, which keeps the window before the sync open.
         client._update(blocked_ports=frozenset([server.ports["server"]]))
         server.cut_off([])
+        if outage == "delayed gossip":
+            deliver_old_removal(server, client)
         join = f"/v1/agent/join/127.0.0.1:{server.ports['serf_lan']}"
         client.request("PUT", join)
         server.wait_for(

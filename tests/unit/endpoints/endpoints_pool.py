@@ -73,10 +73,14 @@ class FakePool:
         self.known = {member.name: member for member in members}
         self.events: list[tuple[str, bytes]] = []
         self.gone: list[str] = []
+        self.own_tags = {}
         self.coordinates: dict[str, Coord] = {}
 
     def members(self) -> Sequence[Member]:
         return list(self.known.values())
+
+    async def current_tags(self, member, timeout_s):
+        return self.own_tags.get(member.name, member.tags)
 
     def user_event(self, name: str, payload: bytes) -> None:
         self.events.append((name, payload))

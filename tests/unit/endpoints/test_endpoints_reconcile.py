@@ -393,3 +393,33 @@ def test_an_older_server_becomes_a_peer_only_if_it_can_read_the_state(records):
         fleet.server.stop()
 
     run(main)
+
+
+@pytest.mark.parametrize(
+    ("own_tags", "fails_again", "statuses"),
+    [
+        ({"unsynced": "1"}, False, ["critical", "passing"]),
+        ({"unsynced": "1"}, True, ["critical", "critical"]),
+        ({}, False, ["passing", "passing"]),  # An older or unreachable agent
+    ],
+)
+def test_outdated_gossip_revives_no_unsynced_node(own_tags, fails_again, statuses):
+    async def main():
+        tags = client(1).tags | {"pyconsul": "1"}
+        alive = msgspec.structs.replace(client(1), tags=tags)
+        fleet = Fleet(alive)
+        fleet.log.lead(True)
+        await settle()
+        fleet.tell("failed", client(1, Status.FAILED))
+        await settle()
+        fleet.pool.own_tags["c1"] = own_tags
+        fleet.tell("join", alive)
+        for status in statuses:
+            await asyncio.sleep(5)
+            assert fleet.state.get_check("c1", "serfHealth").status == status
+            fleet.pool.own_tags.clear()
+            if fails_again:
+                fleet.tell("failed", client(1, Status.FAILED))
+        fleet.server.stop()
+
+    run(main)

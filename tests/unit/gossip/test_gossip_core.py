@@ -146,7 +146,7 @@ def test_user_messages_and_pings_in_streams() -> None:
     )
     assert me.layer.messages == [b"hello"]
     ack = run_to_end(me.one.receive_stream(codec.encode_ping(Ping(7, "me")), me.now))
-    assert ack == codec.encode_ack(Ack(7))
+    assert ack == codec.encode_ack(Ack(7, me.one.local.meta))
     assert (
         run_to_end(me.one.receive_stream(codec.encode_ping(Ping(7, "you")), me.now))
         is None

@@ -24,6 +24,10 @@ class Pool(Protocol):
         """Return all known members, including failed members and members that left."""
         ...
 
+    async def current_tags(self, member: Member, timeout_s: float) -> Mapping[str, str]:
+        """Request a member's tags from the member itself; return none on failure."""
+        ...
+
     def coordinate_of(self, name: str) -> Coord | None:
         """Return a member's network coordinate, or ``None`` if it is unknown."""
         ...

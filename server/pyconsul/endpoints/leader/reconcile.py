@@ -18,10 +18,11 @@ from pyconsul.endpoints.catalog_writes import propose_deregister, propose_regist
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.autopilot import Autopilot
 from pyconsul.endpoints.leader.gossip_pools import SegmentPools, ServerMember, server_of
+from pyconsul.endpoints.leader.returning_nodes import ReturningNodes
 from pyconsul.lib.futures import log_failure
 from pyconsul.lib.tasks import Timer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
-from pyconsul.serf.consul import ROLE_CLIENT, ROLE_SERVER, UNSYNCED_TAG
+from pyconsul.serf.consul import PYCONSUL_TAG, ROLE_CLIENT, ROLE_SERVER, UNSYNCED_TAG
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.catalog_keys import node_key
 from pyconsul.types.errors import ConsulError
@@ -48,6 +49,7 @@ class MemberReconciler:
         self.pool = pool
         self._autopilot = autopilot
         self._timer = Timer()
+        self._returning = ReturningNodes()
         self._queue: OrderedDict[tuple[str, str], Callable[[], None]] = OrderedDict()
         """The pending reconciliation of each member, keyed by node name and node ID.
 
@@ -71,6 +73,7 @@ class MemberReconciler:
     def stop(self) -> None:
         """Cancel the periodic reconciliation and discard the queued members."""
         self._queue.clear()
+        self._returning.stop()
         self._pass_began = None
         self._timer.cancel()
 
@@ -97,6 +100,7 @@ class MemberReconciler:
         self._start_draining()
 
     def _enqueue(self, name: str, node_id: str, step: Callable[[], None]) -> None:
+        self._returning.cancel(name)
         key = name, node_id
         self._queue[key] = step
         self._queue.move_to_end(key)
@@ -150,9 +154,24 @@ class MemberReconciler:
         if info is not None:
             service = _service(member, info)
             self._join(info)
-        state = self._server.state
-        if UNSYNCED_TAG in member.tags and self._is_critical(member.name):
+        tags = member.tags
+        mark_alive = partial(self._mark_alive, member, service)
+        is_critical = self._is_critical(member.name)
+        if is_critical and UNSYNCED_TAG in tags:
             return  # Its old tags and check results would count again.
+        pool = self.pool.pools.get(tags.get("segment", ""))
+        if not is_critical or PYCONSUL_TAG not in tags or pool is None:
+            mark_alive()
+            return
+
+        def revive() -> None:
+            self._enqueue(member.name, tags.get("id", ""), mark_alive)
+            self._start_draining()
+
+        self._returning.confirm(pool, member, revive)
+
+    def _mark_alive(self, member: Member, service: NodeService | None) -> None:
+        state = self._server.state
         node = state.get_node(node_key(member.name))
         node_id = member.tags.get("id", "")
         keep = node is not None and _same_node(node, node_id, member.host)

@@ -53,6 +53,7 @@ from pyconsul.serf.outputs import (
 )
 from pyconsul.serf.queries import QueryParams
 from pyconsul.serf.snapshot import SnapshotState
+from pyconsul.serf.tags import decode_tags
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError, multi_error
 from pyconsul_support.meters import NO_METERS
@@ -293,6 +294,14 @@ class GossipPool:
 
     async def ping_over_tcp(self, member: Member, timeout_s: float) -> str:
         """Ping a member on a new connection, and return the error or ``""``."""
+        return (await self._ping(member, timeout_s))[1]
+
+    async def current_tags(self, member: Member, timeout_s: float) -> Mapping[str, str]:
+        """Request a member's tags from the member itself; return none on failure."""
+        meta, _ = await self._ping(member, timeout_s)
+        return decode_tags(meta) if meta else {}
+
+    async def _ping(self, member: Member, timeout_s: float) -> tuple[bytes, str]:
         assert self._streams is not None
         address = member.host, member.port
         return await self._streams.ping(member.name, address, timeout_s)

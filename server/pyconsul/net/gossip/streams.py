@@ -81,16 +81,21 @@ class StreamExchanges:
         reply, failure = await self._send(stream)
         await self._process(reply or b"", self._done(stream.id, reply, failure))
 
-    async def ping(self, node: str, address: tuple[str, int], timeout_s: float) -> str:
-        """Ping a node outside the failure detector; return the error or ``""``."""
+    async def ping(
+        self, node: str, address: tuple[str, int], timeout_s: float
+    ) -> tuple[bytes, str]:
+        """Ping a node outside the failure detector.
+
+        Return the payload of its ack, and the error or ``""``.
+        """
         settings = self._options.memberlist_settings()
         data = seal_stream(encode_ping(Ping(1, node)), self._keyring, settings)
         deadline = asyncio.get_running_loop().time() + timeout_s
         stream = OpenStream(0, address, data, True, deadline, node)
         reply, failure = await self._send(stream)
-        if failure or await self._process(reply or b"", ack_in(reply)):
-            return failure
-        return "the ping was not acknowledged"
+        if not failure and (ack := await self._process(reply or b"", ack_in(reply))):
+            return ack.payload, ""
+        return b"", failure or "the ping was not acknowledged"
 
     async def _send(self, stream: OpenStream) -> tuple[bytes | None, str]:
         reply: bytes | None = None
