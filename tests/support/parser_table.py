@@ -29,6 +29,7 @@ from parser_samples.parser_inputs import KIB, MIB, any_of, array_of, numbered
 from pyconsul.acl import aws_iam, rules
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.legacy_rules import translate_steps
+from pyconsul.agent.checks.http_response import CheckResponse
 from pyconsul.config import decode as config_decode
 from pyconsul.config import json_text, kv_files
 from pyconsul.filter.schema import HEALTH_CHECK
@@ -815,6 +816,17 @@ def _connection_parsers() -> dict[str, Parser]:
             ],
             largest=[lambda: b"HTTP/1.1 200 OK\r\n\r\n" + bytes(MIB)],
             beyond=[(lambda: b"HTTP/1.1 200 OK\r\n\r\n" + bytes(MIB + 1), "")],
+        ),
+        "check response": Parser(
+            modules="checks/http_response",
+            parse=lambda data: CheckResponse(KIB, searched=b"a").feed(data),
+            errors=(ProtocolError,),
+            samples=[
+                b"HTTP/1.1 100 Go\n\nHTTP/1.1 200 OK\nContent-Length: 21\n"
+                b"Content-Encoding: gzip\n\n" + zlib.compress(b"a", wbits=31)
+            ],
+            largest=[lambda: b"HTTP/1.1 200 OK" + b"\nlocation:" * 26_000 + b"\n\n"],
+            beyond=[(lambda: b"HTTP/1.1 200 OK\n" + bytes(256 * KIB), "")],
         ),
         "jwt": _network(
             "jwt",

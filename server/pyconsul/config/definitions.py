@@ -27,6 +27,7 @@ _META_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _ALLOWED_TAG = re.compile(r"[^\s,]+")
 _KINDS_WITH_OUTPUT = ("script", "docker", "http", "ttl")
 ALLOWED_VALUES_MAX = 128
+EXPECTED_BODY_MAX = 4096
 META_PAIRS = 64
 META_KEY_LENGTH = 128
 META_VALUE_LENGTH = 512
@@ -107,6 +108,8 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
     output_max_size: int = 0
     allowed_tags: Annotated[list[str] | None, Trait.SNAKE_CASE] = None
     allowed_weights: Annotated[list[int] | None, Trait.SNAKE_CASE] = None
+    expected_status: Annotated[list[int] | None, Trait.SNAKE_CASE] = None
+    expected_body: _SnakeText = ""
 
     @property
     def changes_service(self) -> bool:
@@ -175,6 +178,23 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
             )
         if self.changes_service:
             self._validate_allowed_values()
+        if self.expected_status or self.expected_body:
+            self._validate_expectations()
+
+    def _validate_expectations(self) -> None:
+        codes = self.expected_status or []
+        if self.kind != "http":
+            raise BadRequestError("ExpectedStatus and ExpectedBody need an HTTP check")
+        if len(codes) > len({*codes}) or not all(200 <= code <= 599 for code in codes):
+            raise BadRequestError(
+                "ExpectedStatus must list distinct status codes from 200 to 599"
+            )
+        if len(self.expected_body) > EXPECTED_BODY_MAX:
+            raise BadRequestError(
+                f"ExpectedBody can have at most {EXPECTED_BODY_MAX} characters"
+            )
+        if self.expected_body and self.method.upper() == "HEAD":
+            raise BadRequestError("ExpectedBody needs a Method other than HEAD")
 
     def _validate_allowed_values(self) -> None:
         tags, weights = self.allowed_tags or [], self.allowed_weights or []

@@ -146,7 +146,7 @@ class Connection:
 
     A new instance already has its connection preface queued for ``data_to_send``.
     If a server sets ``held_bytes``, a client can send only that much of each request
-    until ``open_window`` is called.
+    until ``open_window`` is called. ``ignored_headers`` are removed from responses.
     """
 
     def __init__(
@@ -157,6 +157,7 @@ class Connection:
         max_streams: int = STREAMS_MAX,
         max_header_bytes: int = hpack.HEADER_BYTES_MAX,
         held_bytes: int = 0,
+        ignored_headers: frozenset[bytes] = frozenset(),
     ) -> None:
         self.is_established = False
         """Whether the peer's first SETTINGS frame has arrived."""
@@ -178,6 +179,7 @@ class Connection:
         self._handler = handler
         self._is_client = is_client
         self._held_bytes = held_bytes
+        self._ignored_headers = ignored_headers
         self._max_streams = max_streams
         self._max_header_bytes = max_header_bytes
         self._streams: dict[int, _Stream] = {}
@@ -533,6 +535,8 @@ class Connection:
         stream = self._receiving_stream(stream_id)
         if stream is None:
             return
+        if ignored := self._ignored_headers:
+            fields = [field for field in fields if field[0] not in ignored]
         if stream.has_headers:
             headers = messages.trailers(fields)
             if headers is None or not is_last or stream.expected_bytes > 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import gzip
 import ssl
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -21,6 +22,11 @@ from cryptography.x509.oid import NameOID
 from pyconsul.agent.checks.dial import ClientTls
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
+from pyconsul.agent.checks.http_response import (
+    DECOMPRESSED_BYTES_MAX,
+    SEARCHED_BYTES,
+    CheckResponse,
+)
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -101,6 +107,7 @@ def test_what_is_sent() -> None:
             b"Host: web.test",
             b"Accept: text/plain, text/*, */*",
             b"Authorization: Basic dXNlcjpwQHNz",
+            b"Accept-Encoding: gzip",
             b"X-A: 1",
             b"X-A: 2",
             b"User-Agent: me",
@@ -209,7 +216,7 @@ def test_secrets_and_bodies_of_redirects(
     async def run() -> None:
         async with serving(OK) as (other, target):
             answer = (
-                f"HTTP/1.1 {status} Go\r\nLocation: http://127.0.0.1:{other}/there\r\n"
+                f"HTTP/1.1 {status} Go\r\nLocation: http://localhost:{other}/there\r\n"
                 "Content-Length: 0\r\n\r\n"
             )
             async with serving(answer.encode()) as (port, _):
@@ -227,7 +234,7 @@ def test_secrets_and_bodies_of_redirects(
         assert seen.endswith(b"\r\n\r\n" + body)
         assert b"X-A: b" in seen
         assert b"secret" not in seen
-        assert f"Host: 127.0.0.1:{other}\r\n".encode() in seen
+        assert f"Host: localhost:{other}\r\n".encode() in seen
 
     idle_time.run(run())
 
@@ -387,3 +394,48 @@ def test_udp_passes_on_an_answer_and_on_silence(answers: bool) -> None:
             assert output.startswith(f"dial udp {address}: ")
 
     idle_time.run(run())
+
+
+def zipped(body):
+    return b"200 OK\nContent-Encoding: gzip\n\n" + gzip.compress(body)
+
+
+@pytest.mark.parametrize(
+    ("answer", "codes", "status", "text"),
+    [
+        (b"401 No\n\nu.p", [200, 401], "passing", "401 No Output: u.p"),
+        (b"302 Go\nLocation: /\n\nu.p", [302], "passing", "302 Go Output"),
+        (b"200 OK\n\nu.p", [204, 401], "critical", "(expected_status is 204, 401)"),
+        (b"429 Busy\n\n", [200], "warning", "(expected_status is 200)"),
+        (b"500 Bad\n\nu.p", [], "critical", "500 Bad Output"),
+        (b"200 OK\nX: u.p\n\nuxp", [], "critical", "expected_body is not in the body"),
+        (zipped(bytes(SEARCHED_BYTES - 3) + b"u.p" + bytes(99)), [], "passing", "OK"),
+        (zipped(bytes(SEARCHED_BYTES - 2) + b"u.p"), [], "critical", "first 1048576"),
+    ],
+    ids=range(8),
+)
+def test_expected_status_and_body(answer, codes, status, text):
+    async def run():
+        async with serving(b"HTTP/1.1 " + answer) as (port, _):
+            url = f"http://127.0.0.1:{port}/"
+            expected = {"expected_status": codes, "expected_body": "u.p"}
+            return await once(HttpProbe(url, 5, 9, **expected))
+
+    result = idle_time.run(run())
+    assert result[0] == status
+    assert text in result[1]
+
+
+def test_a_response_can_arrive_byte_by_byte():
+    data = b"\r\nHTTP/1.1 100 Go\n\nHTTP/1.1 200 OK\nTransfer-Encoding: chunked\r\n\r\n"
+    data += b"1\r\nu\r\n1\r\np\r\n0\r\n\r\n"
+    response = CheckResponse(9, searched=b"up")
+    ends = [response.feed(bytes([byte])) for byte in data]
+    assert ends.index(True) == len(data) - 1
+    assert (response.status, response.has_searched_text) == (200, True)
+
+
+def test_decompression_is_limited():
+    response = CheckResponse(9)
+    assert response.feed(b"HTTP/1.1 " + zipped(bytes(2 * DECOMPRESSED_BYTES_MAX)))
+    assert response.size == DECOMPRESSED_BYTES_MAX

@@ -8,15 +8,21 @@ import re
 import socket
 import ssl
 from collections.abc import Callable
-from typing import TypeVar
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from typing import Any, TypeVar
 
 import msgspec
 
+from pyconsul.agent.checks.fallback import first_success
+from pyconsul.agent.checks.target_tls import accept_older_servers
 from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
 from pyconsul_support.outbound import tls_context
+from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -31,10 +37,15 @@ _GO_MESSAGES = {
     errno.EMFILE: "socket: too many open files",
 }
 _ERRNO = re.compile(r"\[Errno (\d+)\]")
+_THIS_HOST = {"": ["127.0.0.1"], "0.0.0.0": ["127.0.0.1"], "::": ["::1", "127.0.0.1"]}
 
 
-def split_address(address: str) -> tuple[str, int]:
-    """Split ``host:port`` or ``[IPv6 address]:port`` into a host and a port."""
+def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
+    """Split ``host:port`` into a host and a port, which can be a service name."""
+    host, colon, port = address.rpartition(":")
+    if colon and not port.isdecimal():
+        with suppress(OSError, ValueError):
+            address = f"{host}:{socket.getservbyname(port.lower(), network)}"
     try:
         return split_host_port(address)
     except ValueError as error:
@@ -106,6 +117,7 @@ class ClientTls(msgspec.Struct):
                 ca_file=self.ca_file,
                 verify=not skip_verify,
             )
+            accept_older_servers(made)
             if self.cert_file:
                 made.load_cert_chain(self.cert_file, self.key_file or None)
             elif self.made:
@@ -114,6 +126,62 @@ class ClientTls(msgspec.Struct):
                 made.set_alpn_protocols(["h2"])
             self._contexts[key] = made
         return made
+
+
+def tls_name(host: str, server_name: str) -> str:
+    """Return the name for SNI and for verifying the certificate."""
+    return (server_name or host).partition("%")[0].removesuffix(".") or "localhost"
+
+
+async def resolve(host: str, port: int, kind: int) -> list[tuple[int, Any]]:
+    """Return the families and socket addresses of a host, which can be empty."""
+    lookup = asyncio.get_running_loop().getaddrinfo
+    return [
+        (family, address)
+        for name in _THIS_HOST.get(host, [host])
+        for family, *_, address in await lookup(name, port, type=kind)
+    ]
+
+
+async def _connect(host: str, port: int) -> socket.socket:
+    """Connect to the first of a host's addresses that responds; raises ``OSError``."""
+
+    async def connect(family: int, address: Any) -> socket.socket:
+        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        try:
+            sock.setblocking(False)
+            await asyncio.get_running_loop().sock_connect(sock, address)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    found = await resolve(host, port, socket.SOCK_STREAM)
+    attempts = [partial(connect, *target) for target in found]
+    return await first_success(attempts, socket.socket.close)
+
+
+def _is_one_address(host: str) -> bool:
+    try:
+        return not ip_address(host).is_unspecified
+    except ValueError:
+        return False
+
+
+async def dial_unix(
+    make: Callable[[], P], path: str, tls: Context | None, server_name: str
+) -> tuple[asyncio.Transport, P]:
+    """Do what ``dial`` does, but for a Unix socket."""
+    if not HAS_UNIX_SOCKETS:
+        raise ValueError(NO_UNIX_SOCKETS)
+    try:
+        context = tls() if callable(tls) else tls
+        name = tls_name("", server_name) if context else None
+        return await asyncio.get_running_loop().create_unix_connection(
+            make, path, ssl=context, server_hostname=name
+        )
+    except OSError as error:
+        raise ValueError(dial_error("unix", path, error)) from None
 
 
 async def dial(
@@ -132,12 +200,14 @@ async def dial(
     loop = asyncio.get_running_loop()
     try:
         context = tls() if callable(tls) else tls
+        name = tls_name(host, server_name) if context else None
+        if _is_one_address(host):
+            return await loop.create_connection(
+                make, host, port, ssl=context, server_hostname=name
+            )
+        sock = await _connect(host, port)
         return await loop.create_connection(
-            make,
-            host,
-            port,
-            ssl=context,
-            server_hostname=(server_name or host) if context else None,
+            make, sock=sock, ssl=context, server_hostname=name
         )
     except UnicodeError:
         raise ValueError(f"dial tcp: lookup {host}: no such host") from None

@@ -109,7 +109,7 @@ def make_probe(
     """
     commands = ("script", "docker", "os_service")
     default = SCRIPT_TIMEOUT_S if definition.kind in commands else TIMEOUT_S
-    timeout = definition.timeout / SECOND or default
+    timeout = max(definition.timeout, 0) / SECOND or default
     server_name = definition.tls_server_name or tls.server_name
     match definition.kind:
         case "http":
@@ -125,6 +125,8 @@ def make_probe(
                 tls_skip_verify=definition.tls_skip_verify,
                 tls_server_name=server_name,
                 exposed=exposed,
+                expected_status=definition.expected_status or (),
+                expected_body=definition.expected_body,
             )
         case "tcp":
             context = _context(tls, definition, definition.tcp_use_tls)

@@ -1,30 +1,38 @@
 """HTTP health checks.
 
-A 2xx response is passing, 429 is warning, and anything else is critical. Each probe
-uses a new connection and keeps only the end of the response body. Redirects are
-followed in the same way as by Go's HTTP client, and so are the proxy variables.
+By default, a 2xx response is passing, 429 is warning, and anything else is critical.
+Each probe uses a new connection and keeps only the end of the response body. Redirects
+are followed in the same way as by Go's HTTP client, and so are the proxy variables.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple
-from urllib.parse import quote, urljoin, urlsplit
+from urllib.parse import quote, unquote, urljoin, urlsplit
 
-from pyconsul.agent.checks.dial import ClientTls, dial
-from pyconsul.agent.checks.http_client import (
-    request_bytes,
-    request_once,
-    response_parser,
-)
+from pyconsul.agent.checks.dial import ClientTls, Context, P, dial
+from pyconsul.agent.checks.http2_client import Http2Request, request_fields
+from pyconsul.agent.checks.http_client import request_bytes, request_once
 from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
+from pyconsul.agent.checks.http_response import REDIRECTS, SEARCHED_BYTES, CheckResponse
 from pyconsul.agent.checks.runner import Probe
 from pyconsul.agent.secrets import hide_password
-from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
+from pyconsul_client.http.asyncio_connection import Exchange
 
 MAX_REDIRECTS = 10
-_REDIRECTS = frozenset({301, 302, 303, 307, 308})
+_HTTP1_REJECTIONS = frozenset({400, 403, 421, 426, 464, 505})
+"""The statuses with which a server can demand HTTP/2."""
+_DEFAULT_HEADERS = {
+    "User-Agent": "Consul Health Check",
+    "Accept": "text/plain, text/*, */*",
+}
+_BRACKETED_IPV4 = re.compile(r"^(\w+://)\[([\d.]+)\]")
 _PLAIN = "/?%:@!$&'()*+,;=~[]-._"
 _PRIVATE = ("authorization", "cookie", "cookie2", "www-authenticate")
 _TIMEOUT_MESSAGE = (
@@ -52,6 +60,8 @@ class HttpProbe(Probe):
         tls_skip_verify: bool = False,
         tls_server_name: str = "",
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
+        expected_status: Sequence[int] = (),
+        expected_body: str = "",
     ) -> None:
         """Create the probe of an HTTP health check.
 
@@ -59,45 +69,46 @@ class HttpProbe(Probe):
         exposes this check (``expose.checks``), or ``None`` if no proxy does.
         """
         self.timeout = timeout
-        self._url = url
+        self._url = _BRACKETED_IPV4.sub(r"\1\2", url)
         self._method = (method or "GET").upper()
         self._output_max = output_max
         self._header = header or {}
         self._body = body.encode()
-        self._redirects = 0 if disable_redirects else MAX_REDIRECTS
+        self._expected_status = expected_status
+        self._expected_body = expected_body.encode("utf-8", "replace")
+        self._followed = REDIRECTS.difference(
+            REDIRECTS if disable_redirects else expected_status
+        )
         self._tls = tls or ClientTls()
         self._skip_verify = tls_skip_verify
         self._server_name = tls_server_name
         self._exposed = exposed
         self._first: _Hop | None = None
         self._current_url = self._url
-        self._response: ResponseParser | None = None
+        self._response: CheckResponse | None = None
 
     async def run(self) -> tuple[str, str]:
         """Send the request, follow redirects and return the check status and output."""
         if self._first is None:
-            self._first = self._hop(self._url, self._method, self._body, True)
+            self._first = self._hop(self._url, self._method, self._body)
         hop, method, body = self._first, self._method, self._body
         url = self._url
         response = await self._through_proxy(hop)
         if response is None:
             response = await self._send(hop, method, url)
         followed = 0
-        while (
-            response.status in _REDIRECTS
-            and (location := response.headers.get("location"))
-            and self._redirects
-        ):
-            if followed == self._redirects:
+        while response.location:
+            if followed == MAX_REDIRECTS:
                 raise ValueError(
                     f"{_error_prefix(method, url)}: stopped after 10 redirects"
                 )
             followed += 1
-            url = urljoin(url, location)
+            location = quote(response.location, _PLAIN + "#", errors="surrogateescape")
+            previous, url = url, urljoin(url, location)
             if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
                 method, body = "GET", b""
-            same = urlsplit(url).netloc == urlsplit(self._url).netloc
-            response = await self._send(self._hop(url, method, body, same), method, url)
+            hop = self._hop(url, method, body, previous)
+            response = await self._send(hop, method, url)
         self._response = None
         return self._result(response)
 
@@ -113,17 +124,24 @@ class HttpProbe(Probe):
             what = f"dial tcp {host}: i/o timeout"
         return "critical", f"{_error_prefix(self._method, self._current_url)}: {what}"
 
-    def _result(self, response: ResponseParser) -> tuple[str, str]:
+    def _result(self, response: CheckResponse) -> tuple[str, str]:
         status = response.status
         text = response.body.decode("utf-8", "replace")
         reason = response.reason or _phrase(status)
         url = hide_password(self._url)
-        output = f"HTTP {self._method} {url}: {status} {reason} Output: {text}"
-        if 200 <= status <= 299:
-            return "passing", output
-        return "warning" if status == 429 else "critical", output
+        verdict, problem = "passing", ""
+        if status not in (self._expected_status or range(200, 300)):
+            verdict = "warning" if status == 429 else "critical"
+            if expected := ", ".join(map(str, self._expected_status)):
+                problem = f" (expected_status is {expected})"
+        elif not response.has_searched_text:
+            is_cut = response.size > SEARCHED_BYTES
+            where = f"first {SEARCHED_BYTES} bytes" if is_cut else "body"
+            verdict, problem = "critical", f" (expected_body is not in the {where})"
+        summary = f"HTTP {self._method} {url}: {status} {reason}{problem}"
+        return verdict, f"{summary} Output: {text}"
 
-    async def _through_proxy(self, hop: _Hop) -> ResponseParser | None:
+    async def _through_proxy(self, hop: _Hop) -> CheckResponse | None:
         """Send the check's HTTP request ``hop`` through the mesh proxy that exposes it.
 
         Return the response. Return ``None`` if no proxy exposes the check, if the check
@@ -134,47 +152,79 @@ class HttpProbe(Probe):
             return None
         try:
             if hop.proxy is not None:
-                hop = self._hop(self._url, self._method, self._body, True, direct=True)
-            there = _Hop(*place, False, hop.request)
+                hop = self._hop(self._url, self._method, self._body, direct=True)
+            there = hop._replace(host=place[0], port=place[1])
             return await self._send(there, self._method, self._url)
         except ValueError:
             return None
 
-    async def _send(self, hop: _Hop, method: str, url: str) -> ResponseParser:
+    async def _send(self, hop: _Hop, method: str, url: str) -> CheckResponse:
+        """Send a request over HTTP/1.1, or over HTTP/2 if the server requires that."""
         self._current_url = url
         self._response = None
         context = self._tls.context(self._skip_verify) if hop.secure else None
         try:
-            if hop.proxy is None:
-                _, exchange = await dial(
-                    Exchange, hop.host, hop.port, context, self._server_name
-                )
-            else:
-                exchange = await hop.proxy.connect(
-                    hop.host, hop.port, context, self._server_name
-                )
-            response = response_parser(self._output_max, takes_body=method != "HEAD")
-            self._response = response
+            _, exchange = await self._connect(Exchange, hop, context)
+            response = self._response = self._new_response(method)
             await request_once(exchange, hop.request, response)
         except (OSError, ValueError) as error:
+            was_reached = self._response is not None or str(error).startswith("tls:")
+            if was_reached and (retried := await self._send_http2(hop, method)):
+                return retried
             raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
+        if response.status in _HTTP1_REJECTIONS.difference(self._expected_status):
+            return await self._send_http2(hop, method) or response
         return response
 
-    def _hop(
-        self, url: str, method: str, body: bytes, same: bool, *, direct: bool = False
-    ) -> _Hop:
-        """Build the HTTP request for a health check's URL or for a redirect target.
+    async def _send_http2(self, hop: _Hop, method: str) -> CheckResponse | None:
+        if not hop.secure:
+            return None
+        response = self._new_response(method)
+        make = partial(Http2Request, hop.fields, hop.body, response)
+        with suppress(OSError, ValueError):
+            context = self._tls.context(self._skip_verify, http2=True)
+            transport, request = await self._connect(make, hop, context)
+            try:
+                await request.ended
+            finally:
+                transport.abort()
+                if response.status:
+                    self._response = response
+        return response if response.status else None
 
-        ``same`` is true if ``url`` has the same host as the check's configured URL. A
-        request to another host omits the credential headers and the ``Host`` header
-        that the check configures.
-        """
+    async def _connect(
+        self, make: Callable[[], P], hop: _Hop, tls: Context | None
+    ) -> tuple[asyncio.Transport, P]:
+        if hop.proxy is None:
+            return await dial(make, hop.host, hop.port, tls, self._server_name)
+        if hop.proxy.is_http and not hop.secure:
+            return await hop.proxy.connect(make)
+        return await hop.proxy.tunnel(make, hop.host, hop.port, tls, self._server_name)
+
+    def _new_response(self, method: str) -> CheckResponse:
+        return CheckResponse(
+            self._output_max,
+            takes_body=method != "HEAD",
+            searched=self._expected_body,
+            followed=self._followed,
+        )
+
+    def _hop(
+        self,
+        url: str,
+        method: str,
+        body: bytes,
+        previous: str = "",
+        *,
+        direct: bool = False,
+    ) -> _Hop:
+        """Build the request for a check's URL, or for a redirect from ``previous``."""
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         if parts.scheme not in ("http", "https"):
             text = f'unsupported protocol scheme "{parts.scheme}"'
             raise ValueError(f"{_error_prefix(method, url)}: {text}")
-        if not parts.hostname:
+        if not (authority := _authority(url)):
             raise ValueError(
                 f"{_error_prefix(method, url)}: http: no Host in request URL"
             )
@@ -185,32 +235,58 @@ class HttpProbe(Probe):
         target = quote(parts.path, safe=_PLAIN) or "/"
         if parts.query:
             target += "?" + quote(parts.query, safe=_PLAIN)
-        given = {name.lower(): values for name, values in self._header.items()}
-        host = parts.netloc.rpartition("@")[2]
-        proxy = None if direct else Proxy.for_url(url)
-        proxy_headers: list[tuple[str, str]] = []
-        if proxy is not None and not secure:
-            target, proxy_headers = f"http://{host}{target}", proxy.headers
-        if same and given.get("host"):
-            host = given["host"][0]
-        headers = [("Host", host), *proxy_headers]
-        if "user-agent" not in given:
-            headers.append(("User-Agent", "Consul Health Check"))
-        if "accept" not in given:
-            headers.append(("Accept", "text/plain, text/*, */*"))
-        if parts.username is not None and "authorization" not in given:
-            headers.append(("Authorization", basic_authorization(parts)))
-        for name, values in self._header.items():
-            low = name.lower()
-            if low in ("host", "content-length", "connection", "transfer-encoding"):
-                continue
-            if same or low not in _PRIVATE:
-                headers.extend((name, value) for value in values)
-        headers.append(("Connection", "close"))
+        headers = self._headers(url, method, previous)
+        tls = partial(self._tls.context, self._skip_verify)
+        proxy = None if direct else Proxy.for_url(url, tls)
+        if proxy is not None and proxy.is_http and not secure:
+            target = f"http://{authority}{target}"
+            headers += proxy.headers
         if body or method in ("POST", "PUT", "PATCH"):
             headers.append(("Content-Length", str(len(body))))
         request = request_bytes(method, target, headers, body)
-        return _Hop(parts.hostname, port, secure, request, proxy)
+        fields = request_fields(method, target, headers) if secure else []
+        host = _ascii_host(parts.hostname or "")
+        return _Hop(host, port, secure, request, fields, body, proxy)
+
+    def _headers(self, url: str, method: str, previous: str) -> list[tuple[str, str]]:
+        """Return the headers; only the host and its subdomains get credentials."""
+        parts, own = urlsplit(url), urlsplit(self._url)
+        same = parts.netloc == own.netloc
+        is_related = own.hostname and f".{parts.hostname}".endswith(f".{own.hostname}")
+        given = {name.lower(): v[0] for name, v in self._header.items() if v}
+        headers = [("Host", (same and given.get("host")) or _authority(url))]
+        defaults = dict(_DEFAULT_HEADERS)
+        if parts.username is not None:
+            defaults["Authorization"] = basic_authorization(parts)
+        if method != "HEAD" and "range" not in given:
+            defaults["Accept-Encoding"] = "gzip"
+        if previous and (origin := urlsplit(previous)).scheme in ("http", parts.scheme):
+            # The query can have a secret.
+            path = quote(origin.path, safe=_PLAIN)
+            defaults["Referer"] = f"{origin.scheme}://{_authority(previous)}{path}"
+        headers += (item for item in defaults.items() if not given.get(item[0].lower()))
+        skipped = {name.lower() for name, _ in headers}
+        skipped |= {"content-length", "connection", "transfer-encoding"}
+        skipped.update(() if same or is_related else _PRIVATE)
+        for name, values in self._header.items():
+            if name.lower() not in skipped:
+                headers.extend((name, value) for value in values)
+        return [*headers, ("Connection", "close")]
+
+
+def _ascii_host(host: str) -> str:
+    """Return a URL's host as the resolver needs it."""
+    host = host.replace("%25", "%") if ":" in host else unquote(host)
+    return host if host.isascii() else host.encode("idna").decode()
+
+
+def _authority(url: str) -> str:
+    """Return a URL's ``Host`` header, which has no IPv6 zone."""
+    authority = urlsplit(url).netloc.rpartition("@")[2]
+    if authority.startswith("["):
+        return re.sub(r"%[^]]*", "", authority)
+    host, colon, port = authority.partition(":")
+    return _ascii_host(host) + colon + port
 
 
 class _Hop(NamedTuple):
@@ -223,6 +299,9 @@ class _Hop(NamedTuple):
     port: int
     secure: bool
     request: bytes
+    fields: list[tuple[bytes, bytes]]
+    """The headers for HTTP/2."""
+    body: bytes
     proxy: Proxy | None = None
 
 

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
 from urllib.parse import unquote
 
-from pyconsul.agent.checks.dial import Context, dial, split_address
+from pyconsul.agent.checks.dial import Context, dial, dial_unix, split_address
+from pyconsul.agent.checks.fallback import first_success
+from pyconsul.agent.checks.http2_client import Http2Exchange
+from pyconsul.agent.checks.http_proxy import Proxy
 from pyconsul.agent.checks.runner import Probe
 from pyconsul.lib import protobuf
-from pyconsul.lib.futures import fail, succeed
 from pyconsul.lib.grpc import HEALTH_CHECK, Status, framed, only_message
 from pyconsul_support.formats.host_port import join_host_port
-from pyconsul_support.http2 import core, hpack
-from pyconsul_support.http2.errors import RemoteProtocolError
-from pyconsul_support.http2.messages import Headers
 
-RESPONSE_BYTES_MAX = 1 << 20
-"""The check fails if a server sends more bytes than this."""
 MAX_TEXT = 1024
 """The maximum number of characters to show from a server's error message."""
 SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
@@ -37,76 +32,8 @@ def rpc_error(code: int, text: str) -> str:
     return f"rpc error: code = {name} desc = {text[:MAX_TEXT]}"
 
 
-class _Exchange(asyncio.Protocol):
-    """An HTTP/2 client connection that sends one gRPC request, or else a PING.
-
-    The future ``ended`` resolves when the response is complete. It fails with
-    ``OSError`` if the connection closes, and with ``ValueError`` if the server does not
-    speak HTTP/2.
-    """
-
-    def __init__(self, headers: Headers | None = None, message: bytes = b"") -> None:
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._http = core.Connection(self, is_client=True)
-        self._transport: asyncio.Transport
-        self._received = 0
-        self._is_ping = headers is None
-        self._fields: dict[bytes, str] = {}  # The response's headers and trailers.
-        self._body = bytearray()
-        if headers is None:
-            self._http.ping()
-        else:
-            block = hpack.encode(headers.items())
-            stream_id = self._http.open_stream(block, is_last=False)
-            self._http.send_data(stream_id, framed(message), is_last=True)
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        self._transport.write(self._http.data_to_send())
-
-    def data_received(self, data: bytes) -> None:
-        try:
-            self._read(data)
-        except RemoteProtocolError as error:
-            fail(self.ended, ValueError(f"HTTP/2: {error}"))
-        self._transport.write(self._http.data_to_send())
-
-    def _read(self, data: bytes) -> None:
-        # Parsed as a frame header, this would announce a frame of several megabytes.
-        if not self._received and data.startswith(b"HTTP/1"):
-            raise RemoteProtocolError("the server responded with HTTP/1")
-        self._received += len(data)
-        if self._received > RESPONSE_BYTES_MAX:
-            raise RemoteProtocolError("the response is too long")
-        self._http.feed(data)
-        self._http.process(time.monotonic())
-        if self._is_ping and self._http.is_ping_acknowledged:
-            succeed(self.ended, None)
-        elif self._http.is_closing:
-            self.on_reset(0, 0)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        fail(self.ended, exc or ConnectionError("transport is closing"))
-
-    def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
-        for name, value in headers.items():
-            self._fields[name] = value.decode(errors="replace")
-        self.on_data(stream_id, b"", is_last)
-
-    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
-        self._body += data
-        if is_last:
-            succeed(self.ended, None)
-
-    def on_trailers(self, stream_id: int, headers: Headers) -> None:
-        self.on_headers(stream_id, headers, True)
-
-    def on_reset(self, stream_id: int, code: int) -> None:
-        text = "no response" if self._is_ping else "the server ended the call"
-        fail(self.ended, ConnectionError(text))
-
-    def on_drained(self, stream_id: int) -> None:
-        pass
+class _Exchange(Http2Exchange):
+    """One call of the gRPC health service."""
 
     def serving(self) -> int:
         """Return the gRPC health status in the response, where 1 means SERVING.
@@ -137,11 +64,6 @@ class _Http2Probe(Probe):
     tls: Context | None
     server_name: str
 
-    async def _dial(
-        self, address: str, protocol: Callable[[], _Exchange]
-    ) -> tuple[asyncio.BaseTransport, _Exchange]:
-        return await dial(protocol, *split_address(address), self.tls, self.server_name)
-
 
 class PingProbe(_Http2Probe):
     """A probe that passes if the server acknowledges an HTTP/2 PING."""
@@ -149,7 +71,9 @@ class PingProbe(_Http2Probe):
     async def run(self) -> tuple[str, str]:
         """Send a PING and return the check status and output."""
         try:
-            transport, ping = await self._dial(self.address, _Exchange)
+            transport, ping = await dial(
+                Http2Exchange, *split_address(self.address), self.tls, self.server_name
+            )
         except ValueError as error:
             return "critical", f"Failed to dial to {self.address}: {error}"
         try:
@@ -187,13 +111,33 @@ class GrpcProbe(_Http2Probe):
             call = call or await self._call(address, service)
         except ValueError as error:
             return "critical", rpc_error(Status.UNAVAILABLE, str(error))
-        status = call.serving()
+        try:
+            status = call.serving()
+        except ValueError:
+            if not (self.tls and self.server_name):
+                raise
+            # A gateway can route by this name, which Consul sends as the authority.
+            status = (await self._call(address, service, self.server_name)).serving()
         if status == 1:
             return "passing", f"gRPC check {self.address}: success"
         shown = SERVING.get(status, str(status))
         return "critical", f"gRPC {self.address} serving status: {shown}"
 
-    async def _call(self, address: str, service: str) -> _Exchange:
+    async def _dial(
+        self, address: str, make: Callable[[], _Exchange]
+    ) -> tuple[asyncio.Transport, _Exchange]:
+        """Connect to a gRPC target directly, or else through ``HTTPS_PROXY``."""
+        scheme, _, rest = address.partition(":")
+        if scheme == "unix" and not rest.isdecimal():
+            return await dial_unix(make, rest, self.tls, self.server_name)
+        host, port = split_address(address)
+        ways = [partial(dial, make, host, port, self.tls, self.server_name)]
+        with suppress(ValueError):
+            if proxy := Proxy.for_url(f"https://{join_host_port(host, port)}"):
+                ways.append(partial(proxy.tunnel, *ways[0].args))
+        return await first_success(ways, lambda made: made[0].abort())
+
+    async def _call(self, address: str, service: str, authority: str = "") -> _Exchange:
         """Send one gRPC health check request and return the completed call.
 
         Raises ``ValueError`` if the connection fails.
@@ -202,11 +146,13 @@ class GrpcProbe(_Http2Probe):
             b":method": b"POST",
             b":scheme": b"https" if self.tls else b"http",
             b":path": HEALTH_CHECK.encode(),
-            b":authority": address.encode(),
+            b":authority": (authority or address).encode(),
             b"content-type": b"application/grpc",
             b"te": b"trailers",
         }
-        protocol = partial(_Exchange, headers, protobuf.text(1, service))
+        protocol = partial(
+            _Exchange, [*headers.items()], framed(protobuf.text(1, service))
+        )
         try:
             transport, call = await self._dial(address, protocol)
         except ValueError as error:

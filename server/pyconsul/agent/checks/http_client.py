@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 from pyconsul_client.errors import TransportError
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
+_TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 MAX_HEAD = 256 << 10
 """The maximum size of the response headers in bytes."""
 MAX_BODY = 16 << 20
@@ -14,14 +17,9 @@ A longer body is truncated, and the status code still determines the check resul
 """
 
 
-def response_parser(keep: int, *, takes_body: bool = True) -> ResponseParser:
-    """Return an HTTP response parser that keeps the last ``keep`` bytes of the body.
-
-    Set ``takes_body`` to false if the response has no body, as for a ``HEAD`` request.
-    """
-    return ResponseParser(
-        tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD, takes_body=takes_body
-    )
+def response_parser(keep: int) -> ResponseParser:
+    """Return a strict parser that keeps the last ``keep`` bytes of the body."""
+    return ResponseParser(tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD)
 
 
 async def request_once(
@@ -44,7 +42,7 @@ def request_bytes(
     method: str, target: str, headers: list[tuple[str, str]], body: bytes = b""
 ) -> bytes:
     """Encode an HTTP/1.1 request; raise ``ValueError`` for a bad method or header."""
-    if not method.isascii() or not method.replace("-", "").isalnum():
+    if not _TOKEN.fullmatch(method):
         raise ValueError(f'net/http: invalid method "{method}"')
     lines = [f"{method} {target} HTTP/1.1"]
     for name, value in headers:

@@ -1,105 +1,183 @@
-"""Connect an HTTP check through the proxy that the agent's environment names."""
+"""Connect a check through the proxy that the agent's environment names."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import ssl
-from functools import cache
-from urllib.parse import SplitResult, unquote, urlsplit
+from collections.abc import Callable
+from functools import cache, partial
+from ipaddress import ip_address
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
-from pyconsul.agent.checks.dial import dial, dial_error
+from pyconsul.agent.checks.dial import Context, P, dial, dial_error, tls_name
+from pyconsul.agent.checks.fallback import first_success
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
-from pyconsul_client.http.asyncio_connection import Exchange
+from pyconsul.agent.checks.http_response import BLANK_LINE
 from pyconsul_support.formats.host_port import join_host_port
 from pyconsul_support.outbound import proxy_for, tls_context
 
-_PORTS = {"http": 80, "https": 443}
+_PORTS = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
 _proxy_tls = cache(tls_context)
+
+
+def _credentials(url: SplitResult) -> list[bytes]:
+    return [unquote_to_bytes(part or "") for part in (url.username, url.password)]
 
 
 def basic_authorization(url: SplitResult) -> str:
     """Return the header value for the user and password in a URL."""
-    user = f"{unquote(url.username or '')}:{unquote(url.password or '')}"
-    return f"Basic {base64.b64encode(user.encode()).decode()}"
+    return f"Basic {base64.b64encode(b':'.join(_credentials(url))).decode()}"
 
 
 class Proxy:
-    """An HTTP or HTTPS proxy."""
+    """An HTTP, HTTPS or SOCKS5 proxy.
 
-    def __init__(self, url: str) -> None:
+    An HTTPS proxy must satisfy either the host's CAs or the context ``check_tls``.
+    """
+
+    def __init__(self, url: str, check_tls: Context | None) -> None:
         try:
-            parts = urlsplit(url)
+            parts = self._url = urlsplit(url)
             default_port = _PORTS[parts.scheme]
             self._address = parts.hostname or "", parts.port or default_port
         except (KeyError, ValueError):
             raise ValueError(
-                "proxyconnect: HTTP_PROXY and HTTPS_PROXY must be HTTP or HTTPS URLs"
+                "proxyconnect: HTTP_PROXY and HTTPS_PROXY must be HTTP, HTTPS or "
+                "SOCKS5 URLs"
             ) from None
-        self._is_tls = parts.scheme == "https"
+        self._check_tls = check_tls
+        self.is_http = parts.scheme.startswith("http")
         self.headers: list[tuple[str, str]] = []
         """The request headers that only the proxy may receive."""
         if parts.username is not None:
             self.headers.append(("Proxy-Authorization", basic_authorization(parts)))
 
     @classmethod
-    def for_url(cls, url: str) -> Proxy | None:
+    def for_url(cls, url: str, check_tls: Context | None = None) -> Proxy | None:
         """Return the proxy that Consul would use for a check's URL, if any."""
-        proxy = proxy_for(url, fallbacks=False)
-        return cls(proxy) if proxy else None
+        proxy = urlsplit(url).hostname and proxy_for(url, fallbacks=False)
+        return cls(proxy, check_tls) if proxy else None
 
-    async def connect(
-        self, host: str, port: int, tls: ssl.SSLContext | None, server_name: str
-    ) -> Exchange:
-        """Connect to the proxy and, with ``tls``, tunnel to the host.
-
-        Raises ``ValueError`` on failure.
-        """
-        own_tls = await asyncio.to_thread(_proxy_tls) if self._is_tls else None
+    async def connect(self, make: Callable[[], P]) -> tuple[asyncio.Transport, P]:
+        """Connect to the proxy itself; raises ``ValueError``."""
+        contexts: list[Context | None] = [None]
+        if self._url.scheme == "https":
+            contexts = [await asyncio.to_thread(_proxy_tls)]
+            contexts += [self._check_tls] if self._check_tls else []
+        attempts = [partial(dial, make, *self._address, tls) for tls in contexts]
         try:
-            if tls is None:
-                return (await dial(Exchange, *self._address, own_tls))[1]
-            transport, reply = await dial(_ConnectReply, *self._address, own_tls)
+            return await first_success(attempts, lambda made: made[0].abort())
         except ValueError as error:
             raise ValueError(f"proxyconnect tcp: {error}") from None
-        address, exchange = join_host_port(host, port), Exchange()
-        secured = None
+
+    async def tunnel(
+        self,
+        make: Callable[[], P],
+        host: str,
+        port: int,
+        tls: Context | None = None,
+        server_name: str = "",
+    ) -> tuple[asyncio.Transport, P]:
+        """Do what ``dial`` does, but through the proxy."""
+        transport, replies = await self.connect(_Replies)
+        request = self._request_http if self.is_http else self._request_socks
+        result = None
         try:
-            headers = [("Host", address), *self.headers]
-            transport.write(request_bytes("CONNECT", address, headers))
-            if not (status := await reply.status).startswith("2"):
-                raise ValueError(f"proxyconnect: {status}")
-            secured = await asyncio.get_running_loop().start_tls(
-                transport, exchange, tls, server_hostname=server_name or host
-            )
+            await request(transport, replies, host, port)
+            context: ssl.SSLContext | None = tls() if callable(tls) else tls
+            if context is None:
+                result = transport
+            else:
+                replies = _Replies()
+                result = await asyncio.get_running_loop().start_tls(
+                    transport,
+                    replies,
+                    context,
+                    server_hostname=tls_name(host, server_name),
+                )
         except OSError as error:
+            address = join_host_port(host, port)
             raise ValueError(dial_error("tcp", address, error)) from None
         finally:
-            if secured is None:
+            if result is None:
                 transport.abort()
-        if secured is not None:
-            exchange.connection_made(secured)
-        return exchange
+        if result is None or result.is_closing():
+            raise ValueError("proxyconnect: EOF")
+        result.set_protocol(protocol := make())
+        protocol.connection_made(result)
+        if replies.unread and isinstance(protocol, asyncio.Protocol):
+            protocol.data_received(bytes(replies.unread))  # HTTP/2 servers speak first.
+        return result, protocol
+
+    async def _request_http(
+        self, transport: asyncio.Transport, replies: _Replies, host: str, port: int
+    ) -> None:
+        address = join_host_port(host, port)
+        headers = [("Host", address), *self.headers]
+        transport.write(request_bytes("CONNECT", address, headers))
+        while not (end := BLANK_LINE.search(replies.unread)):
+            await replies.wait()
+        line = (await replies.read(end.end())).splitlines()[0].decode("latin-1")
+        if not (status := line.partition(" ")[2].strip()).startswith("2"):
+            raise ValueError(f"proxyconnect: {status[:200]}")
+
+    async def _request_socks(
+        self, transport: asyncio.Transport, replies: _Replies, host: str, port: int
+    ) -> None:
+        """Follow RFC 1928, and RFC 1929 for a user and password."""
+        transport.write(b"\5" + _sized(b"\0\2" if self.headers else b"\0"))
+        _, problem = await replies.read(2)
+        if problem == 2:
+            transport.write(b"\1" + b"".join(map(_sized, _credentials(self._url))))
+            _, problem = await replies.read(2)
+        if problem:
+            raise ValueError("socks connect: authentication failed")
+        try:
+            packed = ip_address(host).packed
+            address = (b"\1" if len(packed) == 4 else b"\4") + packed
+        except ValueError:
+            address = b"\3" + _sized(host.encode())
+        transport.write(b"\5\1\0" + address + port.to_bytes(2))
+        _, problem, _, kind = await replies.read(4)
+        if problem:
+            raise ValueError(f"socks connect: the proxy returned error {problem}")
+        size = {1: 4, 4: 16}.get(kind) or (await replies.read(1))[0]
+        await replies.read(size + 2)
 
 
-class _ConnectReply(asyncio.Protocol):
-    """Reads the status and reason of the response to ``CONNECT``."""
+def _sized(data: bytes) -> bytes:
+    return bytes([len(data)]) + data
+
+
+class _Replies(asyncio.Protocol):
+    """Buffers the received bytes until a tunnel is open."""
 
     def __init__(self) -> None:
-        self.status: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._head = b""
+        self.unread = bytearray()
+        self._changed = asyncio.Event()
+        self._problem = ""
 
     def data_received(self, data: bytes) -> None:
-        self._head += data
-        if b"\r\n\r\n" in self._head:
-            line = self._head.partition(b"\r\n")[0].decode("latin-1")
-            self._finish(line.partition(" ")[2][:200])
-        elif len(self._head) > MAX_HEAD:
-            self._finish("the response headers are too large")
+        if len(self.unread) + len(data) > MAX_HEAD:
+            self._problem = "the response headers are too large"
+        else:
+            self.unread += data
+        self._changed.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._finish("EOF")
+        self._problem = self._problem or "EOF"
+        self._changed.set()
 
-    def _finish(self, status: str) -> None:
-        if not self.status.done():
-            self.status.set_result(status)
+    async def wait(self) -> None:
+        if self._problem:
+            raise ValueError(f"proxyconnect: {self._problem}")
+        self._changed.clear()
+        await self._changed.wait()
+
+    async def read(self, size: int) -> bytes:
+        while len(self.unread) < size:
+            await self.wait()
+        data = bytes(self.unread[:size])
+        del self.unread[:size]
+        return data

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import ExitStack, suppress
+from contextlib import suppress
+from ipaddress import ip_address
 
-from pyconsul.agent.checks.dial import Context, dial, dial_error, split_address
+from pyconsul.agent.checks.dial import Context, dial, dial_error, resolve, split_address
 from pyconsul.agent.checks.runner import Probe
 from pyconsul_support.platform.sockets import udp_error
 
@@ -66,33 +67,29 @@ class UdpProbe(Probe):
 
     async def run(self) -> tuple[str, str]:
         """Send one datagram, wait for a response and return the status and output."""
-        loop = asyncio.get_running_loop()
-        host, port = split_address(self._address)
         try:
-            with await _connect_udp(host, port) as sock, suppress(TimeoutError):
-                sock.send(DATAGRAM)
-                async with asyncio.timeout(self._wait):
-                    await loop.sock_recv(sock, _RESPONSE_BYTES)
+            await self._send(*split_address(self._address, "udp"))
         except OSError as error:
             return "critical", dial_error("udp", self._address, udp_error(error))
         return "passing", f"UDP connect {self._address}: Success"
 
-
-async def _connect_udp(host: str, port: int) -> socket.socket:
-    """Return a plain socket, because winloop's transports hide "port unreachable"."""
-    loop = asyncio.get_running_loop()
-    problem = OSError(f"no address found for {host}")
-    for family, *_, address in await loop.getaddrinfo(
-        host, port, type=socket.SOCK_DGRAM
-    ):
-        with ExitStack() as closing:
+    async def _send(self, host: str, port: int) -> None:
+        loop = asyncio.get_running_loop()
+        problem, was_sent = OSError(f"no address found for {host}"), False
+        for family, address in await resolve(host, port, socket.SOCK_DGRAM):
+            if was_sent and not ip_address(address[0]).is_loopback:
+                break  # A firewall's silence must not outweigh a refusal.
             try:
-                sock = closing.enter_context(socket.socket(family, socket.SOCK_DGRAM))
-                sock.setblocking(False)
-                sock.connect(address)
+                # winloop's transports would hide "port unreachable".
+                with socket.socket(family, socket.SOCK_DGRAM) as sock:
+                    sock.setblocking(False)
+                    sock.connect(address)
+                    was_sent = True
+                    sock.send(DATAGRAM)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(self._wait):
+                            await loop.sock_recv(sock, _RESPONSE_BYTES)
+                return
             except OSError as error:
                 problem = error
-            else:
-                closing.pop_all()
-                return sock
-    raise problem
+        raise problem

@@ -80,6 +80,18 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     token: SecretStr = ""
     source: str = "remote"
     has_own_token: bool | None = None
+    expected_status: list[int] | None = None
+    expected_body: str | None = None
+    """Both are stored outside ``chk_type``, where Consul ignores them."""
+
+    @property
+    def definition(self) -> CheckDefinition:
+        """The whole definition of a check that was read from its file."""
+        return structs.replace(
+            self.chk_type or CheckDefinition(),
+            expected_status=self.expected_status,
+            expected_body=self.expected_body or "",
+        )
 
 
 class StoredState(Record, frozen=True, kw_only=True):
@@ -392,10 +404,16 @@ def _for_consul(stored: StoredCheck) -> StoredCheck:
     Consul drops a check whose definition is empty or has one of the fields that are
     cleared here (observed). The rest of the record has their values.
     """
-    definition = None
-    if stored.chk_type is not None and stored.check.type != "maintenance":
-        definition = structs.replace(stored.chk_type, id="", service_id="", token="")
-    return structs.replace(stored, chk_type=definition)
+    given = stored.chk_type
+    if given is None or stored.check.type == "maintenance":
+        return structs.replace(stored, chk_type=None)
+    known = structs.replace(given, expected_status=None, expected_body="")
+    return structs.replace(
+        stored,
+        chk_type=structs.replace(known, id="", service_id="", token=""),
+        expected_status=given.expected_status or stored.expected_status,
+        expected_body=given.expected_body or stored.expected_body,
+    )
 
 
 def _without_nulls(value: Any) -> Any:

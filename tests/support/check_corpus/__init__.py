@@ -1,0 +1,1 @@
+"""Odd but real targets of health checks, which run in their own network namespace."""
