@@ -205,6 +205,10 @@ def validate_main(flags: ParsedFlags) -> int:
         config, warning_texts = validated_config(flags)
     except ConsulError as error:
         return _fail(f"Config validation failed: {error}")
+    from pyconsul.agent.local.shared_ids import shared_check_ids
+    from pyconsul.agent.start_warnings import start_warnings
+
+    warning_texts += [*shared_check_ids(config), *start_warnings(config)]
     if config.server and config.data_dir:
         from pyconsul.agent.takeover.preview import preview_import
 

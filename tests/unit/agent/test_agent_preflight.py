@@ -53,4 +53,38 @@ def test_a_flag_may_allow_the_scripts_of_a_file(
 ) -> None:
     text = 'check { name = "disk" args = ["true"] interval = "9s" }'
     assert validate(tmp_path / "a.hcl", text) == 0
-    assert capsys.readouterr() == ("Configuration is valid!\n", "")
+    output, warning = capsys.readouterr()
+    assert output == "Configuration is valid!\n"
+    assert "would not start" in warning
+    assert "enable_local_script_checks" in warning
+
+
+TTL = 'check { id = "c" name = "c" ttl = "9s" %s }'
+SIDECAR = 'services { name = "%s" port = 1 connect { sidecar_service {} } }'
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (TTL % 'service_id = "db"', 'service_id "db" does not exist'),
+        (TTL % 'allowed_tags = ["a"]', "need a check in a service"),
+        ('tls { defaults { ca_file = "gone.pem" } }', "gone.pem"),
+        ('pid_file = "gone/pid"', "pid_file: gone: No such file"),
+        ('enable_syslog = true syslog_facility = "x"', 'syslog_facility "x"'),
+        (
+            "".join(SIDECAR % n for n in "acb") + "ports { sidecar_max_port = 21001 }",
+            '"b": Invalid SidecarService: none left',
+        ),
+        (
+            "".join(f'services {{ name = "{n}" {TTL % ""} }}' for n in "ab"),
+            '"c" is used by both service "a" and service "b"',
+        ),
+        (SIDECAR % "a" + TTL % 'service_id = "a-sidecar-proxy"', ""),
+        ('pid_file = "d/pid" log_file = "gone/log"', ""),
+    ],
+)
+def test_a_warning_keeps_the_exit_status(tmp_path, capsys, text, warning):
+    assert validate(tmp_path / "a.hcl", text) == 0
+    printed = capsys.readouterr().err
+    assert warning in printed
+    assert len(printed.splitlines()) == bool(warning)

@@ -15,6 +15,8 @@ from pyconsul.agent.api.events import EventLog, matches_filters, validate_event
 from pyconsul.agent.api.registrations import Registrations, subscribe
 from pyconsul.agent.api.remote_exec import EVENT as REMOTE_EXEC
 from pyconsul.agent.api.remote_exec import RemoteExec
+from pyconsul.agent.checks.runner import TimedRunner
+from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.case_conflicts import warn_of_conflicts
 from pyconsul.agent.local.from_files import (
     explain_check_errors,
@@ -29,14 +31,17 @@ from pyconsul.agent.local.records import (
     PlannedService,
     default_sidecar_checks,
 )
+from pyconsul.agent.local.shared_ids import shared_check_ids, warn_if_shared
 from pyconsul.calls.watch import await_call
-from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
+from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.serf.consul import encode_user_event
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller
 from pyconsul.types.operator import EventFireRequest
 from pyconsul.types.records import UserEvent
+
+EARLY_RUNS_PER_S = 50
 
 log = logging.getLogger("agent")
 
@@ -75,6 +80,7 @@ class Agent(Registrations):
         If a definition cannot be registered, raise ``StartError``. Its message gives
         the step that failed and the reason.
         """
+        _warn_of_shared_ids(config)
         self._load_services(config)
         derived_checks = self._restore_services()
         self._load_checks(config)
@@ -82,6 +88,8 @@ class Agent(Registrations):
         for planned in derived_checks:
             if self.local.check(planned.check.check_id) is None:
                 self._add_check(planned, configured=False)
+        self._restore_ttl_results()
+        self.local.await_catalog_tags()
         warn_of_conflicts(self.local)
 
     def _load_services(self, config: AgentConfig) -> None:
@@ -222,6 +230,8 @@ class Agent(Registrations):
             if check.check_id in self._configured_checks or (
                 owner and self.local.service(owner) is None
             ):
+                if kept := self.local.check(check.check_id):
+                    warn_if_shared(self.local, check, kept)
                 self._store.drop_check(check.check_id)
                 continue
             if check.type != "maintenance":
@@ -231,28 +241,45 @@ class Agent(Registrations):
                 check = replace(
                     check, service_name=service.service, service_tags=service.tags
                 )
-            definition = stored.chk_type or CheckDefinition()
-            remaining: float | None = None
-            state = self._store.state(check.check_id, time.time())
-            if state is not None and definition.kind == "ttl":
-                check = replace(check, status=state.status, output=state.output)
-                remaining = state.expires - time.time()
             self._token_origins.note(stored)
             self.local.add_check(check, now, stored.token)
-            self._start_runner(check.check_id, definition, remaining)
+            self._start_runner(check.check_id, stored.definition)
+
+    def _restore_ttl_results(self) -> None:
+        """Give each TTL check its saved result, for the rest of that result's TTL."""
+        for check_id, runner in self._runners.items():
+            sets_tags = self._definitions[check_id].changes_service
+            if sets_tags and check_id in self._configured_checks:
+                continue  # A failover might have happened since the result.
+            if isinstance(runner, TtlRunner) and (
+                state := self._store.state(check_id, time.time())
+            ):
+                runner.restore(state.status, state.output, state.expires - time.time())
+
+    async def _run_critical_checks(self) -> None:
+        """Run the checks that start as critical, so that their services return soon."""
+        loop = asyncio.get_running_loop()
+        due = loop.time()
+        for check_id in list(self._runners):
+            runner, check = self._runners.get(check_id), self.local.check(check_id)
+            if isinstance(runner, TimedRunner) and check and check.status == "critical":
+                runner.run_early()
+                due += 1 / EARLY_RUNS_PER_S
+                await asyncio.sleep(due - loop.time())
 
     # -- lifecycle ----------------------------------------------------------
 
     async def run(self) -> None:
         """Run the agent's background tasks until cancelled.
 
-        One task syncs the local state to the catalog (anti-entropy). The other
+        One task syncs the local state to the catalog (anti-entropy). Another
         deregisters services that have been critical for too long.
         """
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.sync.run(), name="anti-entropy")
                 group.create_task(self._reap(), name="reaper")
+                group.create_task(self._run_critical_checks(), name="early checks")
         finally:
             self.remote_exec.stop()
             self.stop_checks()
@@ -277,6 +304,7 @@ class Agent(Registrations):
                 self._load_checks(before)
                 raise
             warn_of_conflicts(self.local)
+            _warn_of_shared_ids(config)
             self.local.set_meta(config.catalog_node_meta())
             self.local.options.discard_check_output = config.discard_check_output
             self.tokens.apply_config(config.acl_tokens)
@@ -332,6 +360,11 @@ class Agent(Registrations):
     def on_event(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback for new events; return a function to unsubscribe it."""
         return subscribe(self.event_log.on_change, callback)
+
+
+def _warn_of_shared_ids(config: AgentConfig) -> None:
+    for text in shared_check_ids(config):
+        log.warning("%s", text)
 
 
 def _check_ids(plans: Iterable[PlannedService]) -> set[str]:

@@ -21,7 +21,7 @@ from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.agent.api.exposed_checks import ExposedChecks
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.freezes import FreezeWatch
-from pyconsul.agent.checks.runner import ProbeLimiter, Runner
+from pyconsul.agent.checks.runner import ProbeLimiter, Runner, TimedRunner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.case_conflicts import reject_check_ids, reject_services
@@ -48,6 +48,7 @@ from pyconsul.agent.local.records import (
     validate_completed_sidecar,
     validate_service,
 )
+from pyconsul.agent.local.shared_ids import warn_if_shared
 from pyconsul.agent.local.state import LocalOptions, LocalState
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.config.definitions import (
@@ -484,6 +485,9 @@ class Registrations:
         check = plan.check
         old = self.local.check(check.check_id)
         if old is not None:
+            # Conflicts among the files are reported after all of them are loaded.
+            if not (configured and check.check_id in self._configured_checks):
+                warn_if_shared(self.local, old, check)
             # A redefined check keeps its last result.
             check = replace(
                 check,
@@ -498,14 +502,8 @@ class Registrations:
         else:
             self._configured_checks.discard(check.check_id)
 
-    def _start_runner(
-        self, check_id: str, definition: CheckDefinition, remaining: float | None = None
-    ) -> None:
-        """Start running a health check, and stop any earlier runner of the same check.
-
-        For a TTL check, ``remaining`` is the number of seconds until the check expires.
-        ``None`` selects the full TTL.
-        """
+    def _start_runner(self, check_id: str, definition: CheckDefinition) -> None:
+        """Start running a health check, and stop its earlier runner."""
         old = self._runners.pop(check_id, None)
         self._freezes.remove(check_id)
         if old is not None:
@@ -530,10 +528,10 @@ class Registrations:
         self._runners[check_id] = runner
         if definition.changes_service:
             self._freezes.add(check_id, runner)
-        if isinstance(runner, TtlRunner):
-            runner.start(remaining)
-        else:
-            runner.start()
+        runner.start()
+        was_early = isinstance(old, TimedRunner) and old.is_running_early
+        if was_early and isinstance(runner, TimedRunner):
+            runner.run_early()
 
     def deregister_check(self, check_id: str, token: str) -> Done:
         """Remove a check; an unknown ID is ignored."""

@@ -108,10 +108,22 @@ class TimedRunner:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         self._reported = ""
+        self.is_running_early = False
+        """Whether the running probe is the one that ``run_early`` started."""
 
     def start(self) -> None:
         """Schedule the first probe after a random fraction of the interval."""
-        self._timer.start(self._random.random() * self._interval, self._begin)
+        self._timer.start(self._random.random() * self._interval, self._on_due)
+
+    def _on_due(self) -> None:
+        if self._task is None:
+            self._begin()
+
+    def run_early(self) -> None:
+        """Run the probe of a critical check now, without moving its regular runs."""
+        if self._task is None and not self._stopped:
+            self._begin()
+            self.is_running_early = True
 
     def stop(self) -> None:
         """Cancel the timer and any running probe."""
@@ -125,6 +137,7 @@ class TimedRunner:
         self._timer.cancel()
         if self._task is not None:
             self._task.cancel()
+        self.is_running_early = False
         return self._begin()
 
     def _begin(self) -> asyncio.Task[None]:
@@ -152,10 +165,16 @@ class TimedRunner:
         self._task = None
         if self._stopped:
             return
-        self.report(status, output, at_once=at_once)
+        was_early, self.is_running_early = self.is_running_early, False
+        if was_early and status == "critical":
+            # The target might be booting. Counting this failure would make the first
+            # regular run wait for ``success_before_passing``.
+            log.info("Check is still critical after startup: check=%s", self._check_id)
+        else:
+            self.report(status, output, at_once=at_once)
         # Reporting the result might have stopped this check.
-        if not self._stopped:
-            self._timer.start(self._interval, self._begin)
+        if not self._stopped and not self._timer.is_pending:
+            self._timer.start(0 if was_early else self._interval, self._on_due)
 
     async def probe(self) -> tuple[str, str, bool]:
         """Run the probe once, with its timeout.

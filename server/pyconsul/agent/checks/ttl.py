@@ -26,6 +26,11 @@ class TtlRunner:
         delay = self.ttl if remaining is None else remaining
         self._timer.start(delay, self._expire)
 
+    def restore(self, status: str, output: str, remaining: float) -> None:
+        """Report a result from before the agent's restart, for the rest of its TTL."""
+        self._notify(status, output)
+        self.start(min(remaining, self.ttl))
+
     def stop(self) -> None:
         """Cancel the timer."""
         self._timer.cancel()

@@ -19,6 +19,7 @@ from random import Random
 
 from pyconsul.acl.denial_log import explain_hint
 from pyconsul.acl.envoy_overrides import envoy_overrides
+from pyconsul.agent.local.catalog_tags import read_catalog_tags
 from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.state import LocalState
@@ -300,9 +301,12 @@ class AntiEntropy:
 
         Return whether all RPCs succeeded.
         """
+        self._watch_progress()
+        if not await read_catalog_tags(self._local, self._caller):
+            self._pusher.was_unreachable = True
+            return False
         if self._has_left:
             return False
-        self._watch_progress()
         ok = await self._pusher.push()
         if ok:
             self._pusher.writes.succeeded()
@@ -489,6 +493,8 @@ class Pusher:
             self._local.done(step)
             word = "Deregistered" if step.method == "Catalog.Deregister" else "Synced"
             log.info("%s %s", word, step.what)
+        elif _might_lack_service(error) and self._local.retry_with_service(step):
+            log.debug("Retrying with the service: %s", step.what)
         elif isinstance(error, PermissionDeniedError):
             if self._local.blocked(step):
                 self._log_blocked(step, error)
@@ -550,6 +556,13 @@ class Pusher:
     def _release(self, key: int, *, ok: bool) -> None:
         for push in self._waiting.pop(key, ()):
             push.attempted(key, ok=ok)
+
+
+def _might_lack_service(error: BaseException) -> bool:
+    """Return whether servers give this error for a check of an unknown service."""
+    texts = ("Missing service registration", "Unknown service")
+    is_denied = isinstance(error, PermissionDeniedError)
+    return is_denied or any(text in str(error) for text in texts)
 
 
 class _Push:

@@ -19,6 +19,16 @@ class ServiceEntry(msgspec.Struct):
     deleted: bool = False
     denied: bool = False
     """Whether ACLs denied the latest registration, so that the catalog differs."""
+    awaits_tags: bool = False
+    """Whether the catalog's tags must be read before the service is sent again."""
+
+    def adopt_tags(self, remote: NodeService) -> None:
+        """Use the catalog's tags if the service has ``enable_tag_override``."""
+        # A registration that has not been sent yet can add the first tags.
+        is_sent = (self.in_sync or self.awaits_tags) and remote.enable_tag_override
+        if self.service.enable_tag_override and (is_sent or remote.tags is not None):
+            self.service = msgspec.structs.replace(self.service, tags=remote.tags)
+        self.awaits_tags = False
 
 
 @hide_secrets
@@ -36,6 +46,8 @@ class CheckEntry(msgspec.Struct):
     critical_since: float | None = None
     defer_until: float | None = None
     denied: bool = False
+    needs_service: bool = False
+    """Whether the servers have rejected an update that omitted the check's service."""
 
 
 class CheckEntries(dict[str, CheckEntry]):

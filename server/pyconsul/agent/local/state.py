@@ -187,6 +187,7 @@ class LocalState:
             tags = entry.service.tags  # The catalog decides.
         changed = (entry.service.tags, entry.service.weights) != (tags, weights)
         if changed:
+            entry.awaits_tags |= entry.in_sync and entry.service.enable_tag_override
             entry.service = replace(entry.service, tags=tags, weights=weights)
             entry.in_sync = False
             self._marked_services[service_id] = None
@@ -379,6 +380,27 @@ class LocalState:
         for callback in list(self.on_change):
             callback()
 
+    # -- tags that the catalog overrides
+
+    def await_catalog_tags(self) -> None:
+        """Keep the services that were loaded at startup from resetting their tags."""
+        for entry in self._services.values():
+            entry.awaits_tags = entry.service.enable_tag_override
+
+    def awaiting_tags(self) -> list[ServiceEntry]:
+        """Return the services that cannot be sent until their tags have been read."""
+        return [entry for _, entry in self._stale()[0] if entry.awaits_tags]
+
+    def retry_with_service(self, step: Step) -> bool:
+        """Add the omitted service to a rejected check update, if it had one."""
+        if not isinstance(step.args, RegisterRequest) or step.args.service:
+            return False
+        for entry, check in step.checks:
+            if not entry.needs_service and self.service(check.service_id):
+                entry.needs_service = True
+                return True
+        return False
+
     # -- synchronization
 
     def compare(
@@ -424,12 +446,13 @@ class LocalState:
             if remote is None:
                 if entry.deleted:
                     del self._services[key]
+                # ACLs might only hide the service from the agent's token.
+                entry.awaits_tags |= entry.in_sync and entry.service.enable_tag_override
                 entry.in_sync = False
             elif entry.deleted:
                 entry.in_sync = False
             else:
-                if entry.service.enable_tag_override and remote.tags is not None:
-                    entry.service = replace(entry.service, tags=remote.tags)
+                entry.adopt_tags(remote)
                 entry.in_sync = _same_service(self._storable(entry.service), remote)
                 entry.denied &= not entry.in_sync
         for key, remote in remote_services.items():
@@ -474,10 +497,11 @@ class LocalState:
                 node=True,
             )
         for key, service in services:
-            if not service.in_sync and self._services.get(key) is service:
+            if self.needs_sync(service) and not service.awaits_tags:
                 yield self._push_service(key, service)
         for key, check in checks:
-            if not check.in_sync and self._checks.get(key) is check:
+            owner = self._services.get(check.check.service_id)
+            if self.needs_sync(check) and not (owner and owner.awaits_tags):
                 yield self._push_check(key, check)
 
     def needs_sync(self, entry: ServiceEntry | CheckEntry | None) -> bool:
@@ -544,6 +568,7 @@ class LocalState:
         if entry is not None and entry.service is step.service_seen:
             entry.in_sync = True
         for check, seen in step.checks:
+            check.needs_service = False
             if check.check is seen:
                 check.in_sync = True
                 check.defer_until = None
@@ -627,12 +652,12 @@ class LocalState:
         )
 
     def _push_check(self, key: str, entry: CheckEntry) -> Step:
-        owner = self._services.get(entry.check.service_id)
+        service = self.service(entry.check.service_id)
+        if service and service.enable_tag_override and not entry.needs_service:
+            service = None  # The catalog can have newer tags.
         args = replace(
             self._registration(Identity.REGISTRATION, entry.token),
-            service=self._storable(owner.service)
-            if owner and not owner.deleted
-            else None,
+            service=self._storable(service) if service else None,
             check=entry.check,
         )
         return Step(

@@ -25,8 +25,9 @@ def _agent(flags: Flags) -> int:
 @command(
     "Usage: pyconsul validate [options] FILE_OR_DIRECTORY...\n\n"
     "  Checks configuration files for errors. It parses each given file or\n"
-    '  directory in the same way as "pyconsul agent". For a server, it also warns\n'
-    "  if Consul's Raft data in the data_dir cannot be imported.\n\n"
+    '  directory in the same way as "pyconsul agent". It also warns about shared\n'
+    "  check IDs, and about what would stop the agent, such as disabled script\n"
+    "  checks, missing TLS files, or Consul's Raft data that cannot be imported.\n\n"
     "  Returns 0 if the configuration is valid, or 1 if there are problems.",
     *VALIDATE_FLAGS.values(),
     operand=FILE,
