@@ -17,7 +17,9 @@ from pyconsul_client.override_names import maint_rule_name
 
 
 async def _apply(visit: PageRequest, rule: Override, **options: bool) -> OverrideResult:
-    return await visit.write("Override.Apply", override=rule, **options)
+    target = f'service "{rule.service}"' if rule.service else f'node "{rule.node}"'
+    needed = f'{target} {{ policy = "write" }}' if rule.node else ""
+    return await visit.write("Override.Apply", rule=needed, override=rule, **options)
 
 
 def _drain_rule(visit: PageRequest) -> Override:
