@@ -72,7 +72,7 @@ def test_the_template_tool_runs_without_root(dc):
         host.run(block)
     host.run("""
         pgrep -u templates
-        eventually '[ $(stat -c %U /run/haproxy/admin.sock) = templates ]'
+        journalctl -u pyconsul-template | fails grep 'Errno 13'
         eventually 'pyconsul-template status -config=/etc/pyconsul-template'
         [ -d /var/lib/pyconsul-template/pending-commands ]
         systemctl stop pyconsul-template
