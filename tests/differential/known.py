@@ -15,6 +15,9 @@ _IGNORED = re.compile(
         )
     )
 )
+_PORT_IN_NODE = re.compile(
+    r"(internal/ui/|catalog/)node\S* .*Services(\[\]|\.\w+)\.Port"
+)
 _ODD_TARGET = re.compile("'(Web|API|Peer)'|'(Namespace|Partition)': '(?!default')")
 
 
@@ -29,6 +32,8 @@ def is_known(read, field, get):
         gateways = get("config/terminating-gateway"), get("config/ingress-gateway")
         if "'Name': '*'" in str(gateways) and not (field and "health" in read):
             return True
+    if _PORT_IN_NODE.fullmatch(f"{read} {field}"):
+        return "'Default': True" in str(get(read))
     if read == "exported-services":
         exports = str(get("config/exported-services"))
         return re.search(r"'(\*|Web|API|HTTP)'", exports) is not None

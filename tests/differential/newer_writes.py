@@ -26,15 +26,15 @@ class _NewerWrites(Writes):
     def _service(self):
         if self._sometimes(0.2):
             return super()._service()
-        names = self.random.sample(("http", "admin"), self.choose((1, 2)))
+        names = self.random.sample(("http", "admin"), self.choose((1, 2, 2)))
         default = self.choose(names)
         ports = [
             {
                 "Name": name,
-                "Port": self.choose((80, 90)) + at,
+                "Port": self.choose((80, 80, 80, 90)) + len(name),
                 "Default": name == default,
             }
-            for at, name in enumerate(names)
+            for name in names
         ]
         both = {"Ports": ports, "Port": 80}
         native = {"Ports": ports, "Connect": {"Native": True}}
@@ -42,7 +42,10 @@ class _NewerWrites(Writes):
         return {"Service": self.choose(("web", "api")), **fields}
 
     def _check(self, node):
-        return super()._check(node) | {
+        check = super()._check(node)
+        if self._sometimes(0.6):  # A plain check is often written again unchanged.
+            check = {key: check[key] for key in ("Node", "CheckID", "Name")}
+        return check | {
             "Type": self.choose(("session", "session", "session", "", "http")),
             "Definition": {"SessionName": self.choose(_SESSION_NAMES)},
         }

@@ -135,6 +135,14 @@ def paths_are_normalized(consul, ours, _):
 
 
 @intended
+def a_route_without_a_rewrite_keeps_its_prefix(consul, ours, _):
+    """Early patches of Consul 1.22 remove it, which a later one corrected."""
+    is_removed = consul.get("regex_rewrite", {}).get("substitution") == r"/\2"
+    if is_removed and "prefix_rewrite" not in ours:
+        del consul["regex_rewrite"]
+
+
+@intended
 def clusters_of_routes_are_validated(consul, ours, _):
     consul.pop("validate_clusters", None)
     ours.pop("validate_clusters", None)

@@ -1,4 +1,4 @@
-"""The small data directories that Consul 1.20 has written, one for each log store.
+"""The small data directories of Consul 1.20 and 1.22, one for each log store.
 
 To write them again, run this file with ``CONSUL_NEW`` set and ``tests`` in
 ``PYTHONPATH``.
@@ -6,6 +6,7 @@ To write them again, run this file with ``CONSUL_NEW`` set and ``tests`` in
 
 import hashlib
 import json
+import shutil
 import tarfile
 import tempfile
 from pathlib import Path
@@ -14,14 +15,36 @@ DATA = Path(__file__).parents[1] / "data" / "consul-1.20"
 STORES = ("boltdb", "wal")
 
 
-def unpack(store, directory):
+def _archive(store, version):
+    return DATA.with_name(f"consul-{version}") / f"data-dir-{store}.tar.xz"
+
+
+def unpack(store, directory, version="1.20"):
     """Create ``directory/data``, and return it with each key's SHA-256."""
-    with tarfile.open(DATA / f"data-dir-{store}.tar.xz") as archive:
+    with tarfile.open(_archive(store, version)) as archive:
         archive.extractall(directory, filter="data")
     return directory / "data", json.loads((directory / "keys.json").read_text())
 
 
+def _write_newer_fields(server, node):
+    """Register a service with ports, and a check of which one of two sessions ends."""
+
+    def put(path, body=None):
+        return json.loads(server.succeed("PUT", path, body and json.dumps(body)))
+
+    ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "a", "Port": 81}]
+    check = {"Name": "held", "Type": "session", "Definition": {"SessionName": "lock"}}
+    parts = {"Service": {"Service": "ports", "Ports": ports}, "Check": check}
+    put("catalog/register", {"Node": node, "Address": "127.0.0.2", **parts})
+    session = {"Node": node, "Name": "lock", "NodeChecks": []}
+    first, _ = (put("session/create", session) for _ in range(2))
+    put(f"session/destroy/{first['ID']}")
+    limit = {"Kind": "service-defaults", "Name": node, "MaxRequestHeadersKB": 96}
+    put("config", limit)
+
+
 def _record(store, directory):
+    from differential.servers import data_version, is_consul_1_22
     from swapped_servers import NEW, SwappedCluster
 
     settings = {
@@ -42,16 +65,29 @@ def _record(store, directory):
                 key, value = f"load/{part}/{number}", bytes([65 + number]) * size
                 server.succeed("PUT", f"kv/{key}", value)
                 keys[key] = hashlib.sha256(value).hexdigest()
+            if is_consul_1_22():
+                _write_newer_fields(server, f"newer{part}")
             if part < 2:
                 server.succeed("GET", "snapshot")  # Consul also stores it.
         server.succeed("GET", "kv/sync?index=9999999&wait=2s")  # A checkpoint is due.
+    if is_consul_1_22():
+        # A snapshot empties the log, so Consul takes it from a copy of the directory.
+        shutil.copytree(server.data_dir, kept := directory / "kept")
+        with cluster:
+            cluster.callback(server.stop)
+            cluster.start(NEW)
+            (directory / "final.snap").write_bytes(server.succeed("GET", "snapshot"))
+        shutil.rmtree(server.data_dir)
+        kept.rename(server.data_dir)
     (directory / "keys.json").write_text(json.dumps(keys, indent=1))
 
     def anonymous(member):
         return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
-    with tarfile.open(DATA / f"data-dir-{store}.tar.xz", "w:xz") as archive:
+    with tarfile.open(_archive(store, data_version()), "w:xz") as archive:
         archive.add(directory / "keys.json", "keys.json", filter=anonymous)
+        if is_consul_1_22():
+            archive.add(directory / "final.snap", "final.snap", filter=anonymous)
         for name in ("node-id", "raft"):
             archive.add(server.data_dir / name, f"data/{name}", filter=anonymous)
 

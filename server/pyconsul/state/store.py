@@ -189,10 +189,11 @@ class StateStore:
             raise UnknownCommandError(f"Unrecognized msg type {number} {name}".rstrip())
         journal = self._journal
         try:
+            journal.is_marked = number != kind
             journal.as_consul = (
                 kind in IS_FROM_CONSUL
                 and index >= self.consul_rules_since
-                and (number != kind or IS_FROM_CONSUL[kind](command))
+                and (journal.is_marked or IS_FROM_CONSUL[kind](command))
             )
             if kind == CONFIG_ENTRY:
                 is_recent = index >= self.consul_entries_since

@@ -1,8 +1,9 @@
-"""A real server starts on the directories that Consul 1.20 has written."""
+"""A real server starts on the directories that Consul 1.20 and 1.22 have written."""
 
 import base64
 import fcntl
 import hashlib
+import io
 import json
 import shutil
 import signal
@@ -15,6 +16,10 @@ from power_cuts import read_image
 from raft_directories import seen_by_consul
 from scale import sampled
 from swapped_servers import PYCONSUL, SwappedCluster, until
+
+from pyconsul.cli.commands.migrate.comparison import differences_of, hash_records
+from pyconsul.cli.commands.migrate.data import check_snapshot
+from pyconsul.state.snapshot_archive import read_archive_file
 
 ROUTING = (
     {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
@@ -53,6 +58,22 @@ def test_a_server_takes_over_hands_back_and_takes_over_again(server, store):
     server.start(PYCONSUL)
     assert hashes_on(server) == hashes
     assert server.succeed("GET", "kv/later?raw") == b"1"
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_a_server_has_the_records_that_consul_1_22_had(server, store):
+    _, hashes = unpack(store, server.directory, "1.22")
+    archive = (server.directory / "final.snap").read_bytes()
+    assert "Unknown" not in str([*check_snapshot(io.BytesIO(archive))])
+    read_archive_file(io.BytesIO(archive), state := io.BytesIO())
+    in_consul = hash_records(0, [state.getvalue()])
+    assert ("check", "newer2/held") in in_consul.records  # Only the log has this one.
+    server.start(PYCONSUL)
+    assert hashes_on(server) == hashes
+    differences = differences_of([in_consul, server.records()])
+    assert [one for one in differences if "newer" in one.name] == []
+    instances = server.request("GET", "health/service/ports")[1]
+    assert [one["Service"]["Port"] for one in instances] == [80] * 3
 
 
 @pytest.mark.parametrize("is_waiting", sampled([False, True], 0))

@@ -47,9 +47,11 @@ def test_a_check_of_another_type_or_a_removed_check_is_left_alone():
         assert await statuses(api) == ["critical"]
 
 
-def test_a_long_chain_of_dependent_sessions_ends_at_once():
+@pytest.mark.parametrize("follows_consul", [False, True])
+def test_a_long_chain_of_dependent_sessions_ends_at_once(follows_consul):
     @with_api
     async def _(api):
+        api.state.session_check_rules.is_consul_log = follows_consul
         names = [f"s{number}" for number in range(300)]
         await api.register(Checks=[check(name) for name in names])
         # The first session depends on its own check, which is still critical.

@@ -1,4 +1,4 @@
-"""The cases of ``make differential`` give the answers that Consul 1.20 gave."""
+"""The cases of ``make differential`` give the answers that Consul gave."""
 
 import json
 import re
@@ -74,9 +74,9 @@ class Api(Cluster):
 
 
 @cache
-def replayed(leader, consul_rules_since=1):
+def replayed(leader, consul_rules_since=1, version="1.20"):
     """Apply a recorded log, and return the differences after each case."""
-    log, results = recordings.load(leader)
+    log, results = recordings.load(leader, version)
 
     # The recorded tokens expire an hour after the recording.
     created = max(re.findall(r'"CreateTime": "([^"]+)"', json.dumps(results)))
@@ -87,6 +87,7 @@ def replayed(leader, consul_rules_since=1):
         api, found = Api(acl=True, clock=clock), {}
         api.state.consul_rules_since = consul_rules_since
         api.state.consul_entries_since = consul_rules_since
+        api.state.session_check_rules.is_consul_log = leader == "consul"
         log.reverse()
         for name, result in results.items():
             while log and log[-1][0] <= result["index"]:
@@ -99,8 +100,9 @@ def replayed(leader, consul_rules_since=1):
 
 
 @pytest.mark.parametrize("leader", ["consul", "pyconsul"])
-def test_a_recorded_log_gives_the_answers_of_consul(leader):
-    found = replayed(leader)
+@pytest.mark.parametrize("version", ["1.20", "1.22"])
+def test_a_recorded_log_gives_the_answers_of_consul(leader, version):
+    found = replayed(leader, version=version)
     assert found.keys() > CASES.keys()
     assert {name: items for name, items in found.items() if items} == {}
 

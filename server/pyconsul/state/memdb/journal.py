@@ -41,6 +41,7 @@ class Journal:
         "ended_sessions",
         "indexes",
         "is_consul_entry",
+        "is_marked",
         "undo",
         "watch",
     )
@@ -51,6 +52,8 @@ class Journal:
         self.undo: list[Undo] | None = None
         self.as_consul = False
         """Whether ``state/rules/consul`` applies to the current command."""
+        self.is_marked = False
+        """Whether pyconsul wrote the current command for Consul's rules."""
         self.is_consul_entry = False
         """Whether the current config entry command also gets the rules of 0.5."""
         self.ended_sessions: list[tuple[Session, Sequence[str]]] = []

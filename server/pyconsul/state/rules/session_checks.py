@@ -1,8 +1,7 @@
 """Select the rules by which sessions change their checks.
 
-Consul writes another ``Output``, and fails a check even if a second session has the
-name. Both programs encode a session's commands alike, so the rules belong to the
-cluster instead of the command. See ``docs/design/log-rules.md``.
+Both programs encode a session's commands alike, so the rules belong to the cluster
+instead of the command. ``docs/design/log-rules.md`` lists the differences.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from dataclasses import dataclass
 
 from pyconsul.state.memdb.schema import Table
 from pyconsul.types.gomsgpack import Plain
-from pyconsul.types.records import Session
+from pyconsul.types.records import SESSION_CHECK, HealthCheck, Session
 
 CONSUL_SINCE = (1, 21)
 """The first Consul version that has session checks."""
@@ -33,6 +32,12 @@ class SessionCheckRules:
     def follows_consul(self) -> bool:
         """Whether Consul's rules apply."""
         return self.is_consul_log or bool(self.metadata and self.metadata.find(KEY))
+
+    def admits(self, critical: HealthCheck, session: Session) -> bool:
+        """Return whether a new session can depend on a critical check."""
+        if self.follows_consul:
+            return critical.type == SESSION_CHECK
+        return critical.follows(session)  # It is about to pass.
 
     def output(self, session: Session, *, is_active: bool) -> str:
         """Return the ``Output`` of the checks of a session that began or ended."""

@@ -26,7 +26,7 @@ from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul.state.memdb.journal import Journal, RecordChange
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
 from pyconsul.state.memdb.watch import Cell, InstanceKey, Read, ReadCell
-from pyconsul.state.rules.consul.catalog import with_ignored_fields
+from pyconsul.state.rules.consul.catalog import with_ignored_fields, with_ignored_ports
 from pyconsul.state.rules.versions import Rules
 from pyconsul.state.tables import overrides
 from pyconsul.state.tables.case_conflicts import (
@@ -166,12 +166,14 @@ class Catalog:
         return entry.check(check_id) if entry is not None else None
 
     def session_checks(self, session: Session) -> list[HealthCheck]:
-        """Return the ``session`` checks that track this session, sorted by ID."""
+        """Return the ``session`` checks that have this session's name, sorted by ID."""
         entry = self.nodes.get(self._node_key(session.node))
-        if entry is None or not session.name:
+        if entry is None:
             return []
         checks = (entry.checks[key].record for key in sorted(entry.session_checks))
-        return [check for check in checks if check.follows(session)]
+        return [
+            check for check in checks if check.definition.session_name == session.name
+        ]
 
     def serf_nodes(self) -> list[Node]:
         """Return the nodes that have a ``serfHealth`` check."""
@@ -465,7 +467,9 @@ class Catalog:
             service = self.virtual_ips.on_register(index, self, service)
         created = index
         if old is not None:
-            if self._is_unchanged(old.registered, service):
+            if self._is_unchanged(
+                old.registered, self._as_compared(service, old.registered)
+            ):
                 return old.registered
             created = old.svc.create_index
         stored = msgspec.structs.replace(
@@ -660,7 +664,9 @@ class Catalog:
 
     # -- checks ----------------------------------------------------------
 
-    def set_check(self, index: int, check: HealthCheck) -> HealthCheck:
+    def set_check(
+        self, index: int, check: HealthCheck, *, keeps_index: bool = False
+    ) -> HealthCheck:
         """Create or replace a health check and return the stored record.
 
         Raises ``CommandError`` if the check's node or service is not registered.
@@ -671,14 +677,18 @@ class Catalog:
         check = self._with_service_fields(entry, self._in_scope(check))
         old = entry.check(check.check_id)
         created = index
+        if check.status == "critical" and self.sessions and self._follows_consul:
+            # Consul ends the sessions first, so this write replaces their ``Output``.
+            self.sessions.check_failed(index, entry.key, check.check_id)
         if old is not None:
             if self._is_unchanged(old, check):
                 return old
             created = old.create_index
             if old.service_id != check.service_id:
                 self._check_changed(index, entry, old)
+        modified = check.modify_index if keeps_index else index
         stored = msgspec.structs.replace(
-            check, create_index=created, modify_index=index
+            check, create_index=created, modify_index=modified
         )
         if (
             old is None
@@ -754,6 +764,16 @@ class Catalog:
         """Add to the change history, which covers only the local catalog."""
         if not self.scope.peer:
             self.journal.changes += changes
+
+    @property
+    def _follows_consul(self) -> bool:
+        return self.sessions is not None and self.sessions.check_rules.follows_consul
+
+    def _as_compared(self, new: NodeService, old: NodeService) -> NodeService:
+        # Earlier releases lack this rule, so it begins with those for session checks.
+        if self.journal.as_consul and self._follows_consul:
+            return with_ignored_ports(new, old, is_marked=self.journal.is_marked)
+        return new
 
     def _is_unchanged(self, old: R, new: R) -> bool:
         """Return whether two records are equal apart from their Raft indexes."""

@@ -21,6 +21,7 @@ from pyconsul.state.tables.overrides import Drain
 from pyconsul.types.catalog_keys import NodeKey, Scope, ServiceKey
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
+    SESSION_CHECK,
     CheckServiceNode,
     HealthCheck,
     Node,
@@ -101,7 +102,7 @@ class NodeEntry:
                 del self._checks_of[service_id]
         if row is not None:
             self.checks[check_id] = row
-            if row.record.definition.session_name:
+            if row.record.type == SESSION_CHECK:
                 self.session_checks += (check_id,)
             service_id = self.fold(row.record.service_id)
             self._checks_of.setdefault(service_id, {})[check_id] = row

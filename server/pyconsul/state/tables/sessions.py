@@ -8,7 +8,7 @@ Raft logs written by earlier releases never contain ``SessionName``.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
@@ -94,11 +94,12 @@ class SessionTable(Table[Session]):
             check = self._catalog.get_check(node, check_id)
             if check is None:
                 raise CommandError(f"Missing check '{check_id}' registration")
-            # A check that follows this session is about to pass.
-            if check.status == "critical" and not check.follows(session):
+            if check.status == "critical" and not self.check_rules.admits(
+                check, session
+            ):
                 raise CommandError(f"Check '{check_id}' is in critical state")
         stored = self.put(index, replace(session, behavior=behavior))
-        for check in self._catalog.session_checks(stored):
+        for check in self._checks_of(stored):
             self._set_status(index, check, "passing", stored)
         return stored.id
 
@@ -109,21 +110,50 @@ class SessionTable(Table[Session]):
 
     def check_failed(self, index: int, node: NodeKey, check_id: str) -> None:
         """Invalidate the sessions that depend on a critical or deregistered check."""
+        for session in self._dependents(node, check_id):
+            self._invalidate(index, session)
+
+    def _dependents(self, node: NodeKey, check_id: str) -> Iterator[Session]:
         fold = self.rules.fold
         failed = fold(check_id)
         for session in self.of_node(node):
             if failed in map(fold, check_ids(session)):
-                self._invalidate(index, session)
+                yield session
 
     def of_node(self, node: NodeKey) -> list[Session]:
         """Return a node's sessions, sorted by ID."""
         return self.where("node", node)
 
-    def _invalidate(self, index: int, session: Session) -> None:
+    def _remove(self, index: int, session: Session) -> bool:
         if self.find(session.id) is None:
-            return  # It depended on the check of a session that has just ended.
+            return False  # It depended on the check of a session that has just ended.
         self.delete(index, session.id)
         self.journal.ended_sessions.append((session, self._release(index, session)))
+        return True
+
+    def _invalidate_as_consul(self, index: int, first: Session) -> None:
+        """End the sessions that depend on a check before that check is written."""
+
+        def end(session: Session) -> Iterator[Session]:
+            for check in (
+                self._checks_of(session) if self._remove(index, session) else ()
+            ):
+                yield from self._dependents(node_key(session.node), check.check_id)
+                self._set_status(index, check, "critical", session)
+
+        stack = [end(first)]  # Recursion would overflow in a long chain.
+        while stack:
+            if (dependent := next(stack[-1], None)) is None:
+                stack.pop()
+            else:
+                stack.append(end(dependent))
+
+    def _invalidate(self, index: int, session: Session) -> None:
+        if self.check_rules.follows_consul:
+            self._invalidate_as_consul(index, session)
+            return
+        if not self._remove(index, session):
+            return
         self._just_ended.append(session)
         # A failing check can end further sessions. The outermost call handles all of
         # them, so that a long chain cannot overflow the stack.
@@ -134,10 +164,13 @@ class SessionTable(Table[Session]):
             finally:
                 self._just_ended.clear()
 
+    def _checks_of(self, session: Session) -> list[HealthCheck]:
+        is_tracked = session.name or self.check_rules.follows_consul
+        return self._catalog.session_checks(session) if is_tracked else []
+
     def _fail_checks(self, index: int, ended: Session) -> None:
-        checks = self._catalog.session_checks(ended)
-        can_pass = checks and not self.check_rules.follows_consul
-        others = self.of_node(node_key(ended.node)) if can_pass else ()
+        checks = self._checks_of(ended)
+        others = self.of_node(node_key(ended.node)) if checks else ()
         if all(session.name != ended.name for session in others):
             for check in checks:
                 self._set_status(index, check, "critical", ended)
@@ -146,7 +179,11 @@ class SessionTable(Table[Session]):
         self, index: int, check: HealthCheck, status: str, session: Session
     ) -> None:
         output = self.check_rules.output(session, is_active=status == "passing")
-        self._catalog.set_check(index, replace(check, status=status, output=output))
+        self._catalog.set_check(
+            index,
+            replace(check, status=status, output=output),
+            keeps_index=self.check_rules.follows_consul,
+        )
 
 
 def check_ids(session: Session) -> list[str]:

@@ -25,3 +25,18 @@ def with_ignored_fields(new: R, old: R) -> R:
         timeout=old.timeout,
         exposed_port=old.exposed_port,
     )
+
+
+def with_ignored_ports(
+    new: NodeService, old: NodeService, *, is_marked: bool
+) -> NodeService:
+    """Return ``new`` with the old ``Ports`` if only their order or default differs.
+
+    A marked command also has the default in ``Port``, where Consul sees the change.
+    """
+    if not (new.ports and old.ports):
+        return new
+    before, after = ({p.name: p.port for p in one} for one in (old.ports, new.ports))
+    if before != after:
+        return new
+    return replace(new, ports=old.ports, port=new.port if is_marked else old.port)
