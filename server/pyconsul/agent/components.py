@@ -428,6 +428,8 @@ class Components:
     async def stop(self, status: int) -> None:
         """Shut down without leaving the cluster. A leader first hands over."""
         try:
+            # systemd also signals check scripts, whose failure would release locks.
+            self._agent.stop_checks(keeps_ttls=True)
             await self._delegate.prepare_to_stop()
         finally:
             if not self._end.event.is_set():

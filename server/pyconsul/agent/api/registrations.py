@@ -174,12 +174,12 @@ class Registrations:
 
     # -- lifecycle
 
-    def stop_checks(self) -> None:
-        """Stop all check runners."""
-        for check_id, runner in self._runners.items():
-            runner.stop()
-            self._freezes.remove(check_id)
-        self._runners.clear()
+    def stop_checks(self, *, keeps_ttls: bool = False) -> None:
+        """Stop the check runners. With ``keeps_ttls``, TTL updates still succeed."""
+        for check_id, runner in list(self._runners.items()):
+            if not (keeps_ttls and isinstance(runner, TtlRunner)):
+                self._runners.pop(check_id).stop()
+                self._freezes.remove(check_id)
 
     async def _reap(self) -> None:
         while True:
