@@ -1,5 +1,7 @@
 """Hosts are restarted, rebooted, rolled back and upgraded under traffic."""
 
+import pytest
+
 from pyconsul import __version__
 
 from . import images
@@ -63,14 +65,17 @@ def test_reboot_all_hosts(dc):
     dc.check_units()
 
 
-def test_roll_back_the_package_and_upgrade_again(dc):
+@pytest.mark.parametrize("version", images.RELEASES)
+def test_roll_back_the_package_and_upgrade_again(dc, version):
     before = dc.node_ids()
     check = quoted(PAGE, "Roll back the package", "journalctl")
     assert not any(dc.on_each(f"{check} || [ $? = 1 ]").values())
-    dc.use_package(images.last_package())
+    dc.use_package(images.package_of(version))
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
-        dc.run(code("operate/upgrade-older.md", "Roll back to 0.5")[0] + loop)
-    assert versions(dc) == {images.last_package().name.split("_")[1].removesuffix("-1")}
+        if version == "0.5":
+            dc.run(code("operate/upgrade-older.md", "Roll back to 0.5")[0])
+        dc.run(loop)
+    assert versions(dc) == {f"{version}.0"}
     dc.use_package()
     with dc.procedure(PAGE, "Upgrade the package") as (loop,):
         dc.run(loop)

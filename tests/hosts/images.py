@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / "build/hosts"
-LAST_RELEASE = "36b156e8"
+RELEASES = {"0.6": "a8da3de7", "0.5": "36b156e8"}
 PREVIOUS = "1ea88dd4"
 """The last release whose unit had a fixed data directory and a built-in sandbox."""
 _PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
@@ -46,8 +46,8 @@ def previous_package():
     return _released_package(PREVIOUS, "basic")
 
 
-def last_package():
-    return _released_package(LAST_RELEASE, "full")
+def package_of(version):
+    return _released_package(RELEASES[version], "full")
 
 
 def tree(variant):
