@@ -142,6 +142,29 @@ def test_the_longer_log_wins_a_recovery(survivors, missed):
             assert cluster.members(name) == members
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_the_longer_log_wins_a_recovery_that_both_servers_log(seed):
+    cluster = led_by(MixedCluster(seed, ["pyconsul"] * 3), "n0")
+    cluster.servers["n1"].crash()
+    cluster.write()
+    cluster.settle()
+    for server in cluster.servers.values():
+        server.crash()
+    members = Configuration(servers=(peer_of("n0"), peer_of("n1")))
+    for name in ("n0", "n1"):
+        cluster.servers[name].start()
+        raft = cluster.raft(name)
+        index, term = raft.log.last_index, raft.log.last_term
+        raft.become_follower(term + 1, "")
+        raft.recover(SnapshotMeta(index=index, term=term, configuration=members))
+        for attempt in (term, term + 1, term + 1):
+            raft.log_recovery(attempt)
+        assert (raft.log.last_index, raft.log.last_term) == (index + 1, term + 1)
+    cluster.settle()
+    assert not cluster.faults
+    assert cluster.leader() == "n0"
+
+
 def test_a_consul_leader_does_not_back_off_while_it_searches_our_log():
     cluster = MixedCluster(1, ["pyconsul", "wal", "wal"], threshold=1000)
     strand(cluster, "n0", 40)

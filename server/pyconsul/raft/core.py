@@ -303,6 +303,20 @@ class Raft(Node):
             # There is no leader to wait for.
             self.election_due = self.now + spread * self._rng.random()
 
+    def log_recovery(self, term: int) -> None:
+        """Append the recovered membership in ``term``, unless an election has begun.
+
+        pyconsul 0.6 does that in every recovery, so its log would otherwise always win.
+        """
+        members, index = self.configuration, self.log.last_index + 1
+        is_unused = (
+            self.term == term and not self.vote and self.last_leader_contact is None
+        )
+        if members is self.recovered and is_unused:
+            data = encode_configuration(members)
+            self.log.append([Entry(index, term, CONFIGURATION, data)])
+            self.adopt(index, Configuration(servers=members.servers))
+
     def appends_lost(self, peer: str, *, retry: bool) -> None:
         """Record that the connection to ``peer`` broke with AppendEntries requests in
         flight.

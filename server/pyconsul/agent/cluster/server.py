@@ -84,7 +84,7 @@ from pyconsul.net.rpc.streaming import agent_calls, subscribe
 from pyconsul.net.rpc.wan_caller import GATEWAY_LIMITS, WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
 from pyconsul.raft.messages import Settings
-from pyconsul.serf.consul import server_info
+from pyconsul.serf.consul import pyconsul_version, runs_consul, server_info
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.peerings import PEERINGS
@@ -444,6 +444,7 @@ class ServerDelegate:
             older_servers.expects_consul = way_back.has_consul_backup(directory)
         await self.driver.start()
         self._log_rules.on_log_loaded()
+        self._match_older_recovery(self._peers.values())
         _freeze()
         if self._config.data_dir:
             closing.push_async_callback(way_back.save_applied, directory, self.driver)
@@ -647,6 +648,18 @@ class ServerDelegate:
                 self.rpc_pool.retire_connection(server.address)
         self.server.cluster.on_members(event)
         self._bootstrap.on_members()
+        self._match_older_recovery(event.members)
+
+    def _match_older_recovery(self, members: Iterable[Member]) -> None:
+        """Let the longer log win a recovery that includes an older release."""
+        for member in members:
+            server = server_of(member, self._config.datacenter)
+            if (
+                server is not None
+                and not runs_consul(member.tags)
+                and (pyconsul_version(member) or (0, 1)) < (0, 7)
+            ):
+                self.driver.recover_like(server.id)
 
     def on_datacenters(self, event: MemberEvent) -> None:
         """Handle a membership event of the WAN pool."""

@@ -209,6 +209,12 @@ class RaftDriver(RaftPump):
             raise ConsulError(str(error)) from error
         self.schedule()
 
+    def recover_like(self, server_id: str) -> None:
+        """Log a recovery as the older release of this member does."""
+        if self.core is not None and self.configuration.get(server_id):
+            self.core.log_recovery(self._startup.recovery_term)
+            self.schedule()
+
     @property
     def has_state(self) -> bool:
         """Whether this server has any log, snapshot or term."""

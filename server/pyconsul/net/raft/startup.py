@@ -58,6 +58,8 @@ class StartupState(msgspec.Struct, kw_only=True):
     rng: random.Random
     recovery: SnapshotMeta | None = None
     """The unfinished outage recovery, which ``open_store`` sets."""
+    recovery_term: int = 0
+    """The term that the elections after that recovery skip."""
 
 
 async def open_store(
@@ -74,10 +76,17 @@ async def open_store(
             await asyncio.to_thread(write_peers_info, peers_file.parent)
         recovered = await open_in_thread(store.open, lambda _: store.close())
         me = Peer(id=startup.node_id, address=startup.address)
+        is_new_recovery = False
         if peers_file is not None:
+            is_new_recovery = await asyncio.to_thread(peers_file.exists)
             startup.recovery = await asyncio.to_thread(
                 _recovery, peers_file, recovered, me
             )
+        if is_new_recovery:
+            # An older release logs an entry in this term, which no leader may reuse.
+            startup.recovery_term = recovered.hard_state.term + 1
+            recovered.hard_state = HardState(term=startup.recovery_term)
+            await durably(partial(store.submit, recovered.hard_state, ()))
         if startup.bootstrap and _is_empty(recovered):
             await _write_configuration(
                 store, durably, recovered, Configuration(servers=(me,))
