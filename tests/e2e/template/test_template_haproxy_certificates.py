@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import re
 import socket
 import ssl
 from random import Random
@@ -155,6 +156,22 @@ def test_only_an_ambiguous_certificate_needs_a_reload(
     assert site.renew("a") == needs_reload
     assert 200 in site.visit(site.live, "known", None)
     assert 200 not in site.visit(site.live, "anonymous", None)
+
+
+def test_without_a_command_only_client_verification_stops_a_renewal(site):
+    site.start(LIST, ["a !*", "b"])
+    site.renew("a", can_reload=False)
+    assert 200 not in site.visit(site.live, "anonymous", None)
+    config = site.directory / "cfg"
+    config.write_text(re.sub(" verify required.*", "", config.read_text()))
+    site.reload()
+    before = site.visit(site.live, "anonymous", None)
+    old = (path := site.directory / "d/a").read_bytes()
+    site.issue("a")
+    worker, new = Worker(site.live.address), path.read_bytes()
+    asyncio.run(loaded_files.update(worker, path, old, new, can_reload=False))
+    after = site.visit(site.live, "anonymous", None)
+    assert (after[0] > before[0], after[-1]) == (True, 200)
 
 
 def test_without_a_command_a_shared_name_does_not_stop_renewals(site, caplog):

@@ -503,6 +503,28 @@ def test_another_service_is_reloaded_and_haproxy_is_updated(site):
     assert (site.presented(), site.reloads()) == (site.certificate, 0)
 
 
+def test_the_command_of_another_service_keeps_nothing_from_haproxy(site):
+    (site.directory / "twin.pem").write_text("".join(CA.issue("shop.test")))
+    twin = f"/front\n  bind {site.directory}/twin ssl crt {site.directory}/twin.pem\n"
+    site.edit("haproxy.cfg.j2", "/front\n", twin)
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    assert site.tool.end() == 0
+    blocks = [
+        each
+        if "haproxy.cfg.j2" in each
+        else each.replace(haproxy_guide.COMMAND, f"kill -0 {os.getpid()}")
+        for each in site.files["c.hcl"].split("template {")
+    ]
+    site.files = {"c.hcl": "template {".join(blocks)}
+    site.renew()
+    site.agent.put("/v1/kv/routes", b"x.test typo\ny.test service_shop")
+    site.start()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    site.until("the map is in use", lambda: site.served_by("y.test") == {"127.0.0.1"})
+    assert site.reloads() == 0
+
+
 def test_without_a_command_a_server_with_any_keyword_is_updated(site):
     site.edit("c.hcl", "servers_before_check = true", "")
     site.edit(

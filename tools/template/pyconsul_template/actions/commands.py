@@ -66,6 +66,10 @@ class Change(Struct, frozen=True):
     """The old and the new file, if HAProxy's runtime API might replace the command."""
     is_resumed: bool = False
     """Whether the file was written before the tool restarted."""
+    is_applied: bool = False
+    """Whether HAProxy already has the file, and the command might not reload it."""
+    is_for_other: bool = False
+    """Whether HAProxy's configuration is also known to have a different command."""
 
 
 class _ScheduledCommand(Struct):
@@ -123,7 +127,8 @@ class Commands:
         if not due.changes:  # A failed command returns to the configuration's order.
             self._due[plan.command] = self._due.pop(plan.command)
             due.plan, due.at = plan, 0.0
-        due.files.setdefault(change.target.path, change)
+        if due.files.setdefault(change.target.path, change).is_applied:
+            due.files[change.target.path] = change
         due.changes.append(change)
         due.is_fatal |= plan.command_error_fatal
         due.rolls_back |= plan.rolls_back
@@ -294,8 +299,11 @@ class Commands:
                 own = [p for p, c in due.files.items() if c.plan.haproxy == address]
                 # With false, a plain reload must still start a new process.
                 kind = purpose(command, due.plan.command_only_reloads or None)
+                is_certain = kind != "more"
+                if all(change.is_for_other for change in due.files.values()):
+                    own, is_certain = list[Path](), False
                 reload = self.haproxy(address).reload(
-                    own, is_plain=kind == "reload", is_certain=kind != "more"
+                    own, is_plain=kind == "reload", is_certain=is_certain
                 )
                 await reloads.enter_async_context(reload)
             if self.on_reload is not None:

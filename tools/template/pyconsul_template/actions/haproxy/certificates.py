@@ -117,10 +117,18 @@ async def _require_own_names(
     if not (problem := missing or loaded.shared_name(name, new)):
         return
     # Without a reload, the old certificate would expire. Only the loss of client
-    # verification is worse than that, and HAProxy 3.2 keeps it (observed).
-    if can_reload or (missing and worker.version < (3, 2)):
+    # verification is worse than that.
+    if can_reload or (missing and await _might_lose_verification(worker)):
         raise ReloadRequiredError("certificate", problem)
-    log.warning("%s: %s; give its template a reload command", name, problem)
+    log.warning("%s: %s; its template should reload HAProxy", name, problem)
+
+
+async def _might_lose_verification(worker: Worker) -> bool:
+    if worker.version >= (3, 2):  # It keeps a listener's options (observed).
+        return False
+    # Verification needs a CA file. HAProxy loads the system's for its own HTTP client.
+    lines = (await worker.send(["show ssl ca-file"])).strip().split("\n")
+    return not all(line.startswith(("# filename", "@system-ca ")) for line in lines)
 
 
 def _rejected(text: str) -> ReloadRequiredError:

@@ -27,6 +27,7 @@ from pyconsul_template.actions.haproxy import loaded_files, routing
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.reload_command import purpose
+from pyconsul_template.actions.haproxy.verification import read_files
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import restore
@@ -181,7 +182,7 @@ class HeldFiles:
                 update.rewrite()
                 if joins_reload:
                     raise ReloadRequiredError("pending", PENDING)
-                if missing.now and has_reload(self._scheduler, update.change.plan):
+                if missing.now and self._can_reload(update.change.plan):
                     raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
                 await self._apply(update)
             except OutputError as error:
@@ -261,8 +262,19 @@ class HeldFiles:
             or other.plan.command not in self._commands.errors
             or not self.is_data_file.get(other.target.path)
             for other in scheduler.unapplied()
-            if is_related(plan, other.plan)
+            if is_related(plan, other.plan) and not other.is_applied
         )
+
+    def _can_reload(self, plan: TemplatePlan) -> bool:
+        return has_reload(self._scheduler, plan) and _purpose(plan) != "other"
+
+    async def _has_own_command(self, state: TemplateState) -> bool:
+        """Return whether the rendered configurations all have another command."""
+        plans = [other.plan for other in self._related(state).values()]
+        commands = {p.target.path: p.command for p in plans if p.target}
+        files = await read_files(p for p in commands if not self.is_data_file.get(p))
+        used = {commands[p] for p, file in files.items() if has_sections(file.content)}
+        return bool(used) and state.plan.command not in used
 
     def _is_due(self, update: _Update, timers: Timers, now: float) -> bool:
         if self._settings.once:
@@ -277,14 +289,13 @@ class HeldFiles:
 
     async def _apply(self, update: _Update) -> None:
         plan, path = update.change.plan, update.change.target.path
-        kind = purpose(plan.command, plan.command_only_reloads) if plan.command else ""
+        kind = _purpose(plan)
         self._require_equivalence(plan, kind)
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
-        can_reload = has_reload(self._scheduler, plan)
         noun = await loaded_files.update(
-            worker, path, update.old, update.new, can_reload=can_reload
+            worker, path, update.old, update.new, can_reload=self._can_reload(plan)
         )
         is_repeated, update.pid = bool(update.pid), worker.pid
         update.until = anyio.current_time() + NEW_WORKER_S
@@ -292,6 +303,8 @@ class HeldFiles:
             return
         if kind == "other":
             # If that service is not HAProxy, only the update has delivered the file.
+            is_own = await self._has_own_command(update.state)
+            update.change = replace(update.change, is_applied=True, is_for_other=is_own)
             text = "the command might reload another service; see command_only_reloads"
             raise ReloadRequiredError("command", text)
         report_update(update.state, f"the {noun} {path}")
@@ -330,3 +343,7 @@ class HeldFiles:
         self._applied = {p: u for p, u in self._applied.items() if u.until > now}
         for update in self._applied.values():
             yield update.change.plan.haproxy, update.pid
+
+
+def _purpose(plan: TemplatePlan) -> str:
+    return purpose(plan.command, plan.command_only_reloads) if plan.command else ""
