@@ -30,9 +30,9 @@ class SiteCa:
         builder = builder.add_extension(extension, critical=True)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(PEM).decode()
 
-    def issue(self, name="", *more):
+    def issue(self, name="", *more, key=None):
         """Return a new certificate and its private key."""
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = key or ec.generate_private_key(ec.SECP256R1())
         hosts = [x509.DNSName(host) for host in (name, *more) if host]
         names = x509.SubjectAlternativeName(hosts or [x509.RFC822Name("a@b.test")])
         plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -9,6 +9,7 @@ import ssl
 from random import Random
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from haproxy_clients import get
 from haproxy_process import GLOBAL, VERSIONS, running_haproxy
 from scale import scaled
@@ -156,6 +157,15 @@ def test_only_an_ambiguous_certificate_needs_a_reload(
     assert site.renew("a") == needs_reload
     assert 200 in site.visit(site.live, "known", None)
     assert 200 not in site.visit(site.live, "anonymous", None)
+
+
+@pytest.mark.parametrize("name", ["b.test", "a.test"])
+def test_an_ed25519_certificate_competes_only_for_its_names(site, name):
+    site.start('crt d/a crt d/c\n  bind "$SOCKET.other" ssl crt d/b')
+    pem = CA.issue(name, key=Ed25519PrivateKey.generate())
+    (site.directory / "d/b").write_text("".join(pem))
+    site.reload()
+    assert site.renew("a") == (name == "a.test")
 
 
 def test_without_a_command_only_client_verification_stops_a_renewal(site):

@@ -93,10 +93,11 @@ async def names_of(worker: Worker, files: list[str]) -> dict[str, set[str]]:
     """Return the common and alternative names of certificates or of a transaction."""
     reply = await worker.send(f"show ssl cert {escape(file)}" for file in files)
     found: dict[str, set[str]] = {}
-    for text in reply.split("\n\n"):
+    for text in re.split(r"(?m)^(?=Filename: )", reply):
         fields: dict[str, str] = dict(_FIELD.findall(text))
         # The output ends early if the names do not fit into HAProxy's buffer.
-        if "SHA1 FingerPrint" in fields or fields.get("Status") == "Empty":
+        # For an Ed25519 key, it ends after the alternative names (observed).
+        if "\nAlgorithm:" in text or fields.get("Status") == "Empty":
             alternatives = fields.get("Subject Alternative Name", "")
             names = re.findall(r"DNS:([^,]+)", alternatives)
             names += re.findall(r"/CN=([^/]+)", fields.get("Subject", ""))
