@@ -375,6 +375,21 @@ def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
     assert (scene.folder / "log").read_text() == "full\n"
 
 
+@pytest.mark.parametrize("reader", ["$FILTER", '"${0%/*}/wrapper"'])
+def test_a_log_filter_that_another_file_names_finishes(scene, reader):
+    (folder := scene.folder / "bin").mkdir()
+    (folder / "settings").write_text("FILTER=sort")
+    (folder / "wrapper").write_text("#!/bin/sh\nexec sort")
+    (folder / "wrapper").chmod(0o755)
+    # A full pipe makes the job wait for its reader, and sleep keeps the pipe open.
+    (folder / "job").write_text(
+        f'. "${{0%/*}}/settings"; exec > >(exec {reader} > log) 2>&1\n'
+        "seq 50000; sleep 60 & exit 1"
+    )
+    assert scene.lock("bash bin/job").wait(60) == 2
+    assert (scene.folder / "log").read_text().count("\n") == 50000
+
+
 def test_a_log_filter_that_has_not_opened_its_input_finishes(scene):
     """The filter stays runnable until SIGCONT, like one that was not scheduled."""
     (scene.folder / "filter.sh").write_text(

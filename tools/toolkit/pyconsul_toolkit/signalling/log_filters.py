@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from pyconsul_support.platform.process_tree import Member, find
@@ -80,15 +80,15 @@ def _inherited_input() -> tuple[int, int] | None:
     return own.pipe(0) if (own := find(os.getpid())) else None
 
 
-def _log_pipes(texts: set[str]) -> int:
+def _log_pipes(texts: Collection[str]) -> int:
     """Return how many pipes the job can have for its log, or 0 if one carries data."""
     return 0 if any(map(writes_data, texts)) else sum(map(log_pipes, texts))
 
 
-def _match_redirections(found: set[Member], texts: set[str]) -> bool:
+def _match_redirections(found: set[Member], texts: dict[str, str]) -> bool:
     """Return whether the job's log redirections could have started all readers."""
     fifos = {os.path.basename(path) for text in texts for path in log_fifos(text)}
-    names = {name for text in texts for name in _filter_names(text)}
+    names = {name for text in texts for name in _filter_names(text, texts)}
     behind_fifo: set[tuple[int, int] | None] = set()
 
     def matches(reader: Member) -> bool:
@@ -111,10 +111,10 @@ def _match_redirections(found: set[Member], texts: set[str]) -> bool:
     return all(matches(each) or not each.is_alive for each in ordered)
 
 
-def _filter_names(text: str) -> Iterator[str]:
+def _filter_names(text: str, texts: dict[str, str]) -> Iterator[str]:
     """Yield the words by which a script can name its log filters."""
     for reader in custom_filters(text):
-        for part in _texts([[os.path.expandvars(reader)]]):
+        for part, _ in _texts([[os.path.expandvars(reader)]], ("", texts[text])):
             yield from _names(part)
         if (
             not reader
@@ -122,6 +122,12 @@ def _filter_names(text: str) -> Iterator[str]:
             or not all(map(shutil.which, programs_of(reader)))
         ):
             yield from _names(text)  # It defines the variable or the function.
+            words = _names(" ".join(programs_of(reader.replace('"', ""))))
+            unknown = {w for w in words if w.isidentifier() and not shutil.which(w)}
+            unknown -= {*LOG_PROGRAMS, *_names(text.replace(reader, ""))}
+            for names in map(_names, texts):  # So can a file that it includes.
+                if unknown.intersection(names):
+                    yield from names
 
 
 def _is_named(reader: Member, names: set[str]) -> bool:
@@ -138,18 +144,21 @@ def _names(text: str) -> list[str]:
     return [os.path.basename(word) for word in _WORD.findall(text)]
 
 
-def _job_texts(readers: set[Member], command: list[str]) -> set[str]:
+def _job_texts(readers: set[Member], command: list[str]) -> dict[str, str]:
+    """Map the job's command lines and scripts to their directories."""
     # A shell's subshell has the arguments of its script.
     lines = [command, *(each.arguments for each in readers if each.is_shell)]
-    return set(_texts(lines if readers else ()))
+    return dict(_texts(lines if readers else ()))
 
 
-def _texts(lines: Iterable[list[str]]) -> Iterator[str]:
+def _texts(
+    lines: Iterable[list[str]], directories: Collection[str] = ("",)
+) -> Iterator[tuple[str, str]]:
     """Yield command lines, and then the scripts that they name at any depth."""
-    queue = [(" ".join(line), "") for line in lines]
+    queue = [(" ".join(line), each) for line in lines for each in directories]
     seen: set[tuple[str, str]] = set()
     for text, directory in queue:
-        yield text
+        yield text, directory
         for word in _WORD.findall(text):
             if len(seen) >= WORDS_MAX or len(queue) >= FILES_MAX:
                 break
