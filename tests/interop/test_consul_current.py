@@ -364,7 +364,9 @@ def test_a_pyconsul_agent_transfers_the_leadership_of_a_consul_leader(
     settings = {"acl": acl, "autopilot": {"server_stabilization_time": "1s"}}
     (tmp_path / "acl.json").write_text(json.dumps(settings))
     config = f"-config-file={tmp_path / 'acl.json'}"
-    leader = agents("-dev", config, node="leader", kind=NewConsul)
+    # With -dev, a leader steps down if a follower is a few milliseconds late.
+    flags = "-server", "-bootstrap", f"-data-dir={tmp_path / 'leader-data'}"
+    leader = agents(*flags, config, node="leader", kind=NewConsul)
     # The client's first server runs Consul.
     client = join(agents, leader, config, kind=RunningAgent)
     follower = join(agents, leader, config, "-server", node="next", kind=RunningAgent)

@@ -8,6 +8,7 @@ from functools import partial
 import polling
 import pytest
 from certificates import server_files
+from differential.servers import is_consul_1_22
 from foreign import eventually
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from running_agent import RunningAgent
@@ -26,6 +27,8 @@ def default_deny(kind, folder, **settings):
     tokens = {"master": ROOT_TOKEN, "agent": ROOT_TOKEN}
     settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}
     settings["limits"] = {"http_max_conns_per_client": 200}
+    if kind is NewConsul and is_consul_1_22():
+        settings["disable_kv_key_validation"] = True  # Some tests use unusual keys.
     agent = kind(folder, "-dev", "-log-level=warn", f"-hcl={json.dumps(settings)}")
     try:
         agent.management_token = ROOT_TOKEN
