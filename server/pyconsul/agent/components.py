@@ -151,6 +151,7 @@ class Components:
             log=output,
         )
         agent = self._agent = FullAgent(config, side.caller, process)
+        agent.remote_exec.commands = lambda: agent.config.remote_exec_commands
         agent.sync.members = pools.alive
         agent.sync.on_synced = pools.advertise_synced
         side.on_server.append(agent.sync.server_up)

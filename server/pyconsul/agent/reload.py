@@ -38,6 +38,7 @@ RELOADABLE = frozenset(
         "raft_snapshot_threshold",
         "raft_trailing_logs",
         "recursors",
+        "remote_exec_commands",
         "services",
         "warnings",
         "watches",

@@ -211,6 +211,7 @@ class AgentConfig:
     discard_check_output: bool = False
     disable_coordinates: bool = False
     disable_remote_exec: bool = True
+    remote_exec_commands: tuple[list[str], ...] | None = None
     default_query_time: int = 300 * SECOND
     max_query_time: int = 600 * SECOND
     session_ttl_min: int = 10 * SECOND

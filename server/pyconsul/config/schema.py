@@ -979,6 +979,10 @@ SCHEMA = obj(
     recursors=LS("Upstream DNS servers that resolve names outside the Consul domain."),
     rejoin_after_leave=B("Rejoins the cluster at startup even after a graceful leave."),
     reporting=ANY("", ENTERPRISE),
+    remote_exec_commands=ListOf(LS)(
+        'The only commands that `pyconsul exec` can run, such as `[["uname", "-r"]]`. '
+        "They run without a shell. If the key is unset, any command is allowed."
+    ),
     retry_interval=DURATION("Time between `retry_join` attempts."),
     retry_interval_wan=DURATION("Time between `retry_join_wan` attempts."),
     retry_join=LS(

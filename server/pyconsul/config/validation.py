@@ -199,6 +199,9 @@ def _settings(fields: Fields, raw: Fields) -> Iterator[str]:
             f"Invalid log level: {level}. "
             f"Valid log levels are: [{' '.join(LOG_LEVELS)}]"
         )
+    for at, words in enumerate(raw.get("remote_exec_commands", ())):
+        if not words or not words[0]:
+            yield f'remote_exec_commands[{at}] must name a program, as in ["uptime"]'
     if raw.get("check_output_max_size", 1) < 1:
         yield (
             "check_output_max_size must be positive, to discard check output "

@@ -57,11 +57,12 @@ class Store:
         return Reply(True)
 
 
-def answers(store: Store, event: UserEvent = EVENT) -> dict[str, bytes]:
+def answers(store: Store, event: UserEvent = EVENT, commands=None) -> dict[str, bytes]:
     """Run the event's job to its end; the keys it wrote."""
 
     async def main() -> None:
         agent = RemoteExec("n1", store, lambda: "token")
+        agent.commands = lambda: commands
         agent.receive(event)
         await polling.until_async(lambda: not agent.running, 20, pause=0.005)
 
@@ -93,6 +94,40 @@ def test_what_is_run(job: dict[str, Any], out: bytes | None, code: bytes) -> Non
     store = Store(job)
     assert answers(store) == wanted
     assert store.tokens == {"token"}
+
+
+LISTED = [["true"], ["echo", "$HOME;", "a b"]]
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        {"Command": "echo $HOME; a b"},
+        {"Args": LISTED[1]},
+        {"Args": LISTED[1], "Command": "echo other"},
+    ],
+)
+def test_a_listed_command_runs_without_a_shell(job) -> None:
+    keys = answers(Store(job), commands=LISTED)
+    assert (keys["out/00000"], keys["exit"]) == (b"$HOME; a b\n", b"0")
+
+
+@pytest.mark.parametrize(
+    ("job", "commands"),
+    [
+        ({"Command": "true"}, []),
+        ({}, LISTED),
+        ({"Command": "true; echo other"}, LISTED),
+        ({"Args": ["true", "more"]}, LISTED),
+        ({"Args": ["echo", "$HOME;", "a", "b"]}, LISTED),
+        ({"Command": "true", "Args": ["echo"]}, LISTED),
+        ({"Command": "true", "Script": base64.b64encode(b"true").decode()}, LISTED),
+    ],
+)
+def test_any_other_job_is_rejected_with_a_reason(job, commands) -> None:
+    keys = answers(Store(job), commands=commands)
+    assert keys["exit"] == b"126"
+    assert b"remote_exec_commands" in keys["out/00000"]
 
 
 def test_scripts_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -142,6 +142,10 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
             "alt_domain cannot start with {service,connect,node,query,addr,dc1}",
         ),
         (
+            (*DEV, 'remote_exec_commands = [["uptime"], []]'),
+            'remote_exec_commands[1] must name a program, as in ["uptime"]',
+        ),
+        (
             ("-dev", "-check_output_max_size=0"),
             "check_output_max_size must be positive, to discard check output use "
             "the discard_check_output flag",

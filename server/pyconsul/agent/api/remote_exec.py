@@ -8,6 +8,10 @@ the keys are deleted when the session ends. At that point the sender has stopped
 listening, and the command is terminated. Other errors say nothing about the sender,
 so the command continues through an election or the rotation of the agent token.
 
+A sender that accounts for every node locks ``ack`` with a second session. It does so
+before the node writes the key to keep it from starting, or afterwards to prevent a
+repetition.
+
 Remote execution requires ``disable_remote_exec = false``. The protocol matches the
 observed behaviour of Consul 1.10.11.
 """
@@ -20,7 +24,7 @@ import logging
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -52,7 +56,12 @@ MAX_JOBS = Limit(64, "remote_exec_jobs")
 no response from this node.
 """
 NOT_STARTED = 255
+NOT_ALLOWED = 126
 KILLED = -1
+_ACK_SEEN = b"seen"
+"""The value of an ``ack`` key that the sender took over after this node wrote it."""
+
+Commands = Sequence[Sequence[str]]
 
 log = logging.getLogger("agent")
 
@@ -76,12 +85,25 @@ class Job(msgspec.Struct, frozen=True, rename="pascal"):
     script: bytes | None = None
     wait: int = 0
 
+    def restricted_to(self, commands: Commands | None) -> Job | None:
+        """Return the job that runs the equal entry of ``commands``, if there is one."""
+        if commands is None:
+            return self
+        for words in () if self.script else map(list, commands):
+            if self.args == words if self.args else self.command == " ".join(words):
+                return Job(args=words, wait=self.wait)
+        return None
+
 
 class _AbandonedError(Exception):
     """A ``consul exec`` job must stop because its results cannot be written.
 
     This happens when the job's session has ended or a KV write has failed.
     """
+
+
+class _LockedError(_AbandonedError):
+    """Another session holds a result key."""
 
 
 class RemoteExec:
@@ -91,6 +113,8 @@ class RemoteExec:
     """
 
     def __init__(self, node: str, caller: Caller, token: Callable[[], str]) -> None:
+        self.commands: Callable[[], Commands | None] = lambda: None
+        """Returns the current ``remote_exec_commands``; ``None`` allows any job."""
         self.is_leaving = False
         """Whether the agent is leaving, which ends the sessions of its own node."""
         self._node = node
@@ -136,14 +160,14 @@ class RemoteExec:
         base = f"{announcement.prefix}/{announcement.session}".removeprefix("/")
         try:
             job = await self._read(f"{base}/job")
-            if job is None or await self._was_started(f"{base}/{self._node}/ack"):
+            ack = f"{base}/{self._node}/ack"
+            if job is None or await self._was_started(ack):
                 return
             results = _ResultWriter(
                 self._kv, f"{base}/{self._node}/", announcement.session
             )
-            await results.write("ack", b"")
-            log.info("remote exec: session=%s", announcement.session)
-            code = await _execute(job, results, lambda: self.is_leaving)
+            await self._acknowledge(ack, results)
+            code = await self._run(job, results, announcement.session)
             await results.write("exit", str(code).encode())
         except ConsulError as error:
             log.error("failed to get remote exec job: error=%s", error)
@@ -151,6 +175,25 @@ class RemoteExec:
             log.error("failed to decode remote exec spec: error=%s", error)
         except _AbandonedError as error:
             log.error("remote exec stopped: %s", error)
+
+    async def _acknowledge(self, ack: str, results: _ResultWriter) -> None:
+        try:
+            await results.write("ack", b"")
+        except _LockedError:
+            # An earlier attempt might have been applied although its reply was lost.
+            row = await self._get(ack, stale=False)
+            if row is None or row.record.value != _ACK_SEEN:
+                raise
+
+    async def _run(self, job: Job, results: _ResultWriter, session: str) -> int:
+        allowed = job.restricted_to(self.commands())
+        if allowed is None:
+            reason = "the command is not in this agent's remote_exec_commands"
+            log.warning("remote exec rejected: %s: session=%s", reason, session)
+            await results.output(f"Rejected: {reason}.\n".encode())
+            return NOT_ALLOWED
+        log.info("remote exec: session=%s", session)
+        return await _execute(allowed, results, lambda: self.is_leaving)
 
     async def _read(self, key: str) -> Job | None:
         """Read a job from the KV store; return ``None`` if it does not exist.
@@ -232,7 +275,7 @@ class _ResultWriter:
         except ConsulError as error:
             raise _AbandonedError(f"failed to write {key}: {error}") from error
         if not written:
-            raise _AbandonedError(f"failed to acquire {key}")
+            raise _LockedError(f"failed to acquire {key}")
 
     async def output(self, data: bytes) -> None:
         """Write the next chunk of output; an empty chunk is a heartbeat."""
