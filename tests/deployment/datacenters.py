@@ -102,8 +102,8 @@ def copy_certificate(d, node):
 
 def _start_client(d, name):
     shutil.copytree(d.root / "shops/client", d.root / name / "config")
-    # The page prints the policy of the caller of `exec`, and then that of the agents.
-    rules = [one for one in policies("docs/how-to/use/locks.md") if "_rexec" in one][-1]
+    # The node identity replaces the other rules of the agents' shared policy.
+    rules = policies("docs/how-to/use/exec.md")[0].splitlines()[-1]
     identity = {"NodeName": name, "Datacenter": "shops"}
     token = d.create_token(name, rules, NodeIdentities=[identity])
     d.write(f"{name}/config/tokens.hcl", f'acl {{ tokens {{ agent = "{token}" }} }}')

@@ -34,7 +34,7 @@ def start(d):
     d.put("config/web/VERSION", "good-0")
     d.model.versions = {"good-0"}
     d.create_token("doctor", manual.doctor_policy())
-    d.create_token("exec", policy("docs/how-to/use/locks.md", 'event "_rexec"'))
+    d.create_token("exec", policy("docs/how-to/use/exec.md", 'event "_rexec"'))
     d.create_token("pipeline", policy("docs/how-to/tools/rollouts.md", '"rollouts/"'))
     for component in (_web, _worker, _haproxy, _watches, _locks, _shops, _replicators):
         component(d)

@@ -1,6 +1,5 @@
 """The first steps, and the tools of the set-up guide, on the shared cluster."""
 
-import re
 from base64 import b64encode
 
 import readme_examples
@@ -80,12 +79,6 @@ def test_the_template_tool_runs_without_root(dc):
         systemctl revert pyconsul-template
         systemctl start pyconsul-template
     """)
-
-
-def test_exec_runs_on_both_clients(dc):
-    with dc.procedure("operate/hosts.md", "Run a command on the nodes") as (block,):
-        output = dc.run(block)
-    assert sorted(re.findall(r"(\w+): Linux", output)) == ["c1", "c2"], output
 
 
 def test_take_backups_and_restore_one(dc):

@@ -202,6 +202,30 @@ def test_commands_run_on_both(pair: Pair) -> None:
             assert f"{node.node}: finished with exit code 3" in done.stdout
 
 
+def test_batches_run_once_on_both_although_events_repeat(pair: Pair, tmp_path) -> None:
+    pair.server.eventually("/v1/health/node/client", bool)
+    ours = next(one for one in pair if not isinstance(one, RealConsul))
+    command = f"cd {tmp_path}; echo ran >> log; until [ -e go ]; do sleep 0.1; done"
+    seen = base64.b64encode(b"seen").decode()
+    flags = ("-node=^(client|server)$", "-wait=10s", "-format=grouped")
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(ours.run, "exec", *flags, command)
+        try:
+            keys = ours.eventually(
+                "/v1/kv/_rexec/?recurse",
+                lambda found: sum(one["Value"] == seen for one in found) == 2,
+            )
+            job = {"Prefix": "_rexec", "Session": keys[0]["Key"].split("/")[1]}
+            ours.put("/v1/event/fire/_rexec", job)
+            ours.put("/v1/event/fire/after-repeat")
+            for one in pair:
+                one.eventually("/v1/event/list?name=after-repeat", bool)
+        finally:
+            (tmp_path / "go").touch()
+    assert running.result().stdout.endswith("2 node(s): 2 ok\n")
+    assert (tmp_path / "log").read_text() == "ran\nran\n"
+
+
 def test_dns_of_the_client_knows_services_and_nodes(pair: Pair) -> None:
     body = {"Node": "db1", "Address": "10.0.0.9"}
     body |= {"Service": {"Service": "db", "Port": 5432}}

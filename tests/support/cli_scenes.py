@@ -848,6 +848,26 @@ SCENES: dict[str, tuple[Step, ...]] = {
                 "Completed in <seconds> seconds",
             ),
         ),
+        Step(
+            "exec -service-name=consul -filter='Node.Node == n1' -batch=25% -drain=10s "
+            "-healthy-for=30s -health-timeout=1m -dry-run uptime",
+            out=(
+                "Batch  Node  Health",
+                "1      n1    passing",
+                "Would drain consul in each batch for 10s",
+                "Would run: uptime",
+                "Would wait until the checks have passed for 30s",
+            ),
+            err=("Warning: No selected instance has a check<any>",),
+        ),
+        Step(
+            "exec -node=^n1$ -wait=20s -timeout=100ms -max-failures=1 sleep 20",
+            status=2,
+            out=(
+                "==> n1: timeout (the command exceeded -timeout, and might still run)",
+                "1 node(s): 1 timeout",
+            ),
+        ),
         Step("exec -h -- ls", out=("<help>",)),
         Step(
             "exec -- echo -h",

@@ -25,6 +25,7 @@ HELP_GROUPS = (
     "Command",
     "Amazon S3",
     "Azure Blob Storage",
+    "Batch",
     "Google Cloud Storage",
     "HTTP API",
 )

@@ -195,7 +195,7 @@ def test_watch_with_its_documented_policy(secured):
 
 
 def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
-    *_, caller, agents = policies("docs/how-to/use/locks.md")
+    agents, caller = policies("docs/how-to/use/exec.md")
     env = secured.local | secured.token(caller)
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)
@@ -203,17 +203,19 @@ def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
     assert '(acl.tokens.agent) has key:write on "_rexec/"' in done.stderr
 
     policy = secured.api("GET", "acl/policy/name/agents")
-    update = {"Name": "agents", "Rules": f"{policy['Rules']}\n{agents}"}
+    update = {"Name": "agents", "Rules": agents}
     secured.api("PUT", f"acl/policy/{policy['ID']}", update)
     output = secured.output("pyconsul", "exec", *words, env=env)
     assert "==> app-1: finished with exit code 0" in output
 
-    servers = 'service "consul" { policy = "read" } node "remote" { policy = "read" }'
+    servers = 'service "consul" { policy = "read" }'
     env = secured.local | secured.token(caller + servers)
     words = ("exec", "-datacenter=dc2", "-wait=500ms", "true")
     finished = "==> remote: finished with exit code 0"
     # dc2 caches the agents' previous policy for policy_ttl.
     until(lambda: finished in secured.run("pyconsul", *words, env=env).stdout)
+    words = ("exec", "-datacenter=dc2", "-service-name=consul", "-wait=10s", "true")
+    assert "==> remote: ok" in secured.output("pyconsul", *words, env=env)
 
 
 def test_replicate_with_its_documented_policy(secured):

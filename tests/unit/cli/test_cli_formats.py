@@ -32,7 +32,6 @@ ONE_ANSWER = {
     "connect redirect-traffic",
     "debug",
     "event",
-    "exec",
     "external-checks",
     "force-leave",
     "intention check",

@@ -11,10 +11,10 @@ from client_stub import StubAgent
 from watch_mains import exec_main
 
 from pyconsul_client import Client
-from pyconsul_watch import exec_collector
-from pyconsul_watch.exec_job import MAX_SCRIPT, encode_job, make_job
-from pyconsul_watch.exec_nodes import expected_nodes
-from pyconsul_watch.exec_results import NodeResponse, Results, by_node
+from pyconsul_watch.remote_exec import collector
+from pyconsul_watch.remote_exec.job import MAX_SCRIPT, encode_job, make_job
+from pyconsul_watch.remote_exec.nodes import matching_nodes
+from pyconsul_watch.remote_exec.results import NodeResponse, Results, by_node
 
 KEYS = "/v1/kv/_rexec/id/"
 WROTE = ("ack", "exit")
@@ -63,6 +63,14 @@ def asked(agent, method, path):
         ("-bogus", "flag provided but not defined: -bogus\nUsage: "),
         ("-wait=x a", 'invalid value "x" for flag -wait: parse error\nUsage: '),
         ("-node=( a", "Failed to compile node filter regexp: error parsing regexp: "),
+        ("-batch=0 a", 'invalid value "0" for flag -batch: must be a number from 1'),
+        ("-batch=101% a", 'invalid value "101%" for flag -batch: must be a number'),
+        ("-service-name= a", "-service-name must not be empty.\n"),
+        ("-filter= a", "-filter must not be empty.\n"),
+        ("-timeout=-1s a", "-timeout must not be negative.\n"),
+        ("-service-name=w -drain=1s a", "-drain requires -service-name and -healthy"),
+        ("-health-timeout=1m a", "-health-timeout requires -healthy-for.\n"),
+        ("-healthy-for=6m a", "-health-timeout must be longer than -healthy-for.\n"),
         ("-tag=a a", "Cannot provide tag filter without service filter.\n"),
         ("-shell=false -", "Cannot configure -shell=false when reading from stdin\n"),
         ("-http-addr=ftp://x a", "Error connecting to Consul agent: Unknown protoc"),
@@ -113,7 +121,7 @@ def test_a_command_from_its_job_to_the_last_key(agent, capfdbinary):
 
 
 def test_a_failure_and_a_silence_are_status_2(agent, capfd, monkeypatch):
-    monkeypatch.setattr(exec_collector, "NODE_SILENCE_S", 0.0)
+    monkeypatch.setattr(collector, "NODE_SILENCE_S", 0.0)
     answer(agent, n1__ack=b"", n1__exit=b"7")
     code, out, _ = run(capfd, "-wait-repl=0", "false")
     assert code == 2
@@ -174,9 +182,9 @@ def test_acls_may_hide_nodes(agent, acls, known):
 
     async def main():
         async with Client(agent.address) as client:
-            return await expected_nodes(client, {})
+            return await matching_nodes(client, {})
 
-    assert asyncio.run(main()) == known
+    assert asyncio.run(main()) == ({"n1"}, known)
 
 
 def test_who_acknowledged_has_to_finish():
@@ -212,7 +220,9 @@ def test_who_reaches_nobody_is_told_why(agent, capfd, flags, reason):
     answer(agent)
     words = ("-wait-repl=0", "-wait=300ms", *flags.split(), "true")
     code, out, err = run(capfd, *words)
-    assert (code, out, err) == (0, "0 / 0 node(s) completed / acknowledged\n", "")
+    assert (code, out) == (0, "0 / 0 node(s) completed / acknowledged\n")
+    silent = "==> n1: no response\n==> n2: no response\n"
+    assert err == (silent if flags == "-service=web" else "")
     out = run(capfd, "-verbose", *words)[1]
     assert out.splitlines()[-2].startswith(reason)
 
@@ -225,6 +235,21 @@ def test_nodes_that_do_not_answer_are_named(agent, capfd):
     reason = out.splitlines()[-2]
     assert reason.startswith("No response from n11, ")
     assert ", n20 and 9 more. Agents accept commands only if " in reason
+
+
+@pytest.mark.parametrize("acls", ["0", "1"])
+def test_silent_and_failed_nodes_are_named_only_on_stderr(agent, capfd, acls):
+    statuses = {"n1": 1, "paused": 1, "left": 3, "failed": 4}
+    agent.put(
+        "/v1/agent/members",
+        [{"Name": n, "Status": s, "Tags": {"acls": acls}} for n, s in statuses.items()],
+    )
+    answer(agent, n1__ack=b"", n1__exit=b"0")
+    assert run(capfd, "-wait-repl=0", "-wait=1s", "true") == (
+        0,
+        "==> n1: finished with exit code 0\n1 / 1 node(s) completed / acknowledged\n",
+        "==> failed: no response\n==> paused: no response\n",
+    )
 
 
 def test_another_datacenter(agent, capfd):

@@ -10,75 +10,19 @@ from collections import Counter, defaultdict
 from random import Random
 
 import pytest
-from endpoints_fakes import Cluster
-from http_fakes import opened
+from exec_world import Servers
 from jumping_time import run
 from scale import scaled
 
 from pyconsul.agent.api import remote_exec
-from pyconsul.http.app import HttpApp
-from pyconsul.http.options import HttpOptions
-from pyconsul.http.routes.all import build_routes
-from pyconsul.types.errors import ConsulError, NoLeaderError, PermissionDeniedError
+from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.records import UserEvent
 from pyconsul_client import Client
 from pyconsul_client.errors import ClientError
-from pyconsul_client.http.responses import Response
-from pyconsul_watch.exec_collector import Collector
-from pyconsul_watch.exec_job import Session
+from pyconsul_watch.remote_exec.collector import Collector
+from pyconsul_watch.remote_exec.job import Session
 
-OPTIONS = HttpOptions(node_name="n1", datacenter="dc1")
-ROUTES = build_routes(OPTIONS)
 LINES = [b"1", b"2", b"3"]
-
-
-class Servers(Cluster):
-    """The caller's transport. Without a leader, it holds requests and fails them."""
-
-    surplus = False
-
-    def __init__(self, random):
-        super().__init__()
-        self.app = HttpApp(self.server, ROUTES, OPTIONS)
-        self.random, self.term = random, 1
-
-    def set_leader(self, has_leader):
-        self.term += has_leader
-        self.log.is_leader = has_leader
-        self.log.leader_address = f"127.0.0.{self.term}:8300" if has_leader else ""
-        for callback in self.log.on_leader_change:
-            callback(has_leader)
-
-    async def find_leader(self):
-        await asyncio.sleep(self.random.uniform(0.001, 0.02))
-        for _ in range(self.random.choice((1, 14))):
-            if self.log.is_leader:
-                return
-            await asyncio.sleep(0.5)
-        raise NoLeaderError
-
-    async def request(self, method, target, *, body=b"", **_):
-        try:
-            await self.find_leader()
-            response = self.app.handle(opened(self.app, f"{method} {target}", body))
-            if isinstance(response, asyncio.Future):
-                response = await response
-        except ConsulError as error:
-            return Response(500, {}, str(error).encode())
-        lines = response.headers.decode().lower().splitlines()
-        headers = dict(line.split(": ", 1) for line in lines)
-        return Response(response.status, headers, bytes(response.body))
-
-    async def get(self, target, within):
-        return await self.request("GET", target)
-
-    fetch = get
-
-    def lane(self):
-        return self
-
-    async def aclose(self):
-        pass
 
 
 class Node:

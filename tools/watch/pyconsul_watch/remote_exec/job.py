@@ -67,18 +67,25 @@ class Session:
 
     async def create(self, name: str, node: str = "") -> None:
         """Create the session, on the server ``node`` if it is in another datacenter."""
+        self.id = await self._create(name, node, TTL)
+
+    async def _create(self, name: str, node: str, ttl: str) -> str:
         # The remote node's health says nothing about this client.
         checks = () if node else None
-        self.id = await _with_leader(
+        return await with_leader(
             lambda: self.client.session.create(
-                name, ttl=TTL, behavior="delete", node=node, node_checks=checks
+                name, ttl=ttl, behavior="delete", node=node, node_checks=checks
             )
         )
+
+    async def renew(self) -> bool:
+        """Renew the session, and return whether it still exists."""
+        return await self.client.session.renew(self.id) is not None
 
     async def upload(self, job: dict[str, object], wait_s: float) -> None:
         """Store the job and its ``-wait`` in a key that the session locks."""
         key, body, kv = f"{self.key_prefix}job", encode_job(job, wait_s), self.client.kv
-        if not await _with_leader(lambda: kv.put(key, body, acquire=self.id)):
+        if not await with_leader(lambda: kv.put(key, body, acquire=self.id)):
             raise ClientError(f"failed to acquire key {key}")
 
     async def fire(self, filters: Mapping[str, str]) -> str:
@@ -89,7 +96,17 @@ class Session:
         payload = json.dumps({"Prefix": self._prefix, "Session": self.id})
         return (await self.client.event.fire(EVENT, payload, **filters)).id
 
-    async def clean(self) -> None:
+    async def close(self, warn: Callable[[str], None]) -> None:
+        """Remove the job, and report a failure to ``warn`` instead of raising it."""
+        try:
+            await self._clean()
+        except ClientError as error:
+            warn(
+                "Failed to remove the job. Unfinished commands can continue "
+                f"until its session expires: {error}"
+            )
+
+    async def _clean(self) -> None:
         """Destroy the session, if it was created, and then delete the job's KV keys.
 
         The session is destroyed first so that a slow agent cannot write new keys after
@@ -97,18 +114,23 @@ class Session:
         """
         if self.id:
             client = self.client
-            await _with_leader(lambda: client.session.destroy(self.id))
-            await _with_leader(lambda: client.kv.delete(self.key_prefix, recurse=True))
+            await with_leader(lambda: client.session.destroy(self.id))
+            await with_leader(lambda: client.kv.delete(self.key_prefix, recurse=True))
 
 
-async def _with_leader(write: Callable[[], Awaitable[T]]) -> T:
+def is_election(error: ApiError) -> bool:
+    """Return whether a request failed because the servers had no stable leader."""
+    return error.retryable and _ELECTION.search(error.text) is not None
+
+
+async def with_leader(request: Callable[[], Awaitable[T]]) -> T:
+    """Send a request that is safe to repeat, and retry it during an election."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ELECTION_S
     while True:
         try:
-            return await write()
+            return await request()
         except ApiError as error:
-            is_election = error.retryable and _ELECTION.search(error.text)
-            if not is_election or loop.time() > deadline:
+            if not is_election(error) or loop.time() > deadline:
                 raise
         await asyncio.sleep(RETRY_S)

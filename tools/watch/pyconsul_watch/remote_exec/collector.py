@@ -17,9 +17,9 @@ from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import error_of
 from pyconsul_client.view import Rules, Views
 
-from .exec_job import RETRY_S, Session
-from .exec_results import NodeResponse, Results, by_node
-from .messages import print_stderr
+from ..messages import print_stderr
+from .job import RETRY_S, Session
+from .results import NodeResponse, Results, by_node
 
 RENEW_S = 5.0
 NODE_SILENCE_S = 30.0
@@ -31,7 +31,7 @@ RECOVERY_S = 10.0
 """Minimum seconds to wait for acknowledgements after an election or an error."""
 OUTAGE_S = 120.0
 """Seconds of continuous errors after which the command gives up."""
-_HELD_S = 2.0
+HELD_S = 2.0
 """A read that takes longer was probably held by a server during an election."""
 _READS = 32
 _RULES = Rules(
@@ -70,6 +70,7 @@ class Collector:
         running = [
             asyncio.create_task(self._renew()),
             asyncio.create_task(self._prepare(expected)),
+            asyncio.create_task(self._check_leader()),
         ]
         try:
             await self._follow()
@@ -82,7 +83,6 @@ class Collector:
         if expected is not None:
             self.expected = await expected
             self._wake.set()
-        await self._check_leader()
 
     async def _follow(self) -> None:
         async with Views(
@@ -138,7 +138,7 @@ class Collector:
         keys = (await self._client.kv.keys(prefix, how=Read(consistent=True))).value
         if f"{prefix}job" not in keys:
             raise ClientError(f'the job is gone, or ACLs hide the keys of "{prefix}"')
-        if self._failing_since is not None or self._now() - asked_at > _HELD_S:
+        if self._failing_since is not None or self._now() - asked_at > HELD_S:
             self._disturbed_at = self._now()
         await self._check_leader()
         await self._read(keys)
@@ -184,11 +184,11 @@ class Collector:
             await asyncio.sleep(delay_s)
             try:
                 async with asyncio.timeout(RENEW_S):
-                    renewed = await self._client.session.renew(self._session.id)
+                    exists = await self._session.renew()
             except (ClientError, TimeoutError):
                 delay_s = RETRY_S
                 self._disturbed()
             else:
                 delay_s = RENEW_S
-                self._is_session_lost = renewed is None
+                self._is_session_lost = not exists
         self._wake.set()

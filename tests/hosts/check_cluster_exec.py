@@ -1,0 +1,60 @@
+"""The guide to remote execution restarts the application under traffic."""
+
+import re
+
+import polling
+
+from .manual import adapted, code
+
+PAGE = "use/exec.md"
+
+
+def invocations(dc):
+    show = "systemctl show -P InvocationID envconsul@web"
+    return [host.run(show) for host in dc.clients]
+
+
+def restarted(dc, before):
+    return [old != new for old, new in zip(before, invocations(dc), strict=True)]
+
+
+def test_exec_restarts_a_service_without_failed_requests(dc):
+    dc.is_reusable = False
+    with dc.procedure(PAGE, "Enable remote execution") as (enable,):
+        dc.run(enable)
+    agents, policy, token = code(PAGE, "ACL policy")
+    dc.admin.write("exec-policy.hcl", policy)
+    dc.run(agents + token)
+    (uname,) = code(PAGE, "Run a command")
+    assert dc.run(uname) == "==> c1, c2: ok\n    Linux\n2 node(s): 2 ok\n"
+    assert "exit code 126" in dc.run("fails " + adapted(uname, {"uname": "id"}))
+
+    before = invocations(dc)
+    with dc.procedure(PAGE, "Rolling restart") as (rolling,):
+        assert "2 node(s): 2 ok" in dc.run(rolling)
+    assert restarted(dc, before) == [True, True]
+
+    before = invocations(dc)
+    with dc.procedure(PAGE, "Recover from a broken release") as (repair,):
+        for host in dc.clients:
+            host.run("sed -i.good 's/return /return status 500 /' /etc/web.cfg")
+        restart = rolling.partition("\n")[2].strip()
+        restart = adapted(restart, {" sudo": " -health-timeout=45s sudo"})
+        output = dc.run(f"{restart} 2>&1 || echo status $?")
+        assert "2 node(s): 1 unhealthy, 1 skipped" in output
+        assert output.endswith("status 2\n")
+        assert restarted(dc, before) == [True, False]
+        for host in dc.clients:
+            host.run("mv /etc/web.cfg.good /etc/web.cfg")
+        dc.run(repair + re.search("To resume it: (.*)", output)[1])
+        dc.traffic.settle()
+
+    before = invocations(dc)
+    with dc.procedure(PAGE, "Deploy by event") as (deploy,):
+        dc.run(deploy)
+        journal = "journalctl -u pyconsul-watch@deploy"
+        polling.until(
+            lambda: "node(s):" in dc.hosts["c2"].run(journal), seconds=240, pause=2
+        )
+        assert "2 node(s): 2 ok" in dc.hosts["c2"].run(journal)
+    assert restarted(dc, before) == [True, True]

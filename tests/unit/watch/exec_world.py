@@ -1,0 +1,208 @@
+"""A cluster for ``exec`` in virtual time.
+
+The caller, each agent's ``RemoteExec``, the HTTP API and the state store are the real
+code. The network, gossip and the command itself are emulated.
+"""
+
+import asyncio
+import json
+from urllib.parse import parse_qs, urlsplit
+
+from endpoints_fakes import Cluster
+from http_fakes import opened
+from jumping_time import now
+
+from pyconsul.agent.api.events import matches_filters
+from pyconsul.agent.api.remote_exec import RemoteExec
+from pyconsul.http.app import HttpApp
+from pyconsul.http.options import HttpOptions
+from pyconsul.http.routes.all import build_routes
+from pyconsul.state import commands
+from pyconsul.types.errors import ConsulError, NoLeaderError
+from pyconsul.types.messages import RegisterRequest
+from pyconsul.types.records import HealthCheck, NodeService, UserEvent
+from pyconsul_client import Client
+from pyconsul_client.http.responses import Response
+
+OPTIONS = HttpOptions(node_name="n1", datacenter="dc1")
+ROUTES = build_routes(OPTIONS)
+
+
+class Servers(Cluster):
+    """The caller's transport. Without a leader, it holds requests and fails them."""
+
+    surplus = False
+
+    def __init__(self, random):
+        super().__init__()
+        self.app = HttpApp(self.server, ROUTES, OPTIONS)
+        self.random, self.term = random, 1
+
+    def set_leader(self, has_leader):
+        self.term += has_leader
+        self.log.is_leader = has_leader
+        self.log.leader_address = f"127.0.0.{self.term}:8300" if has_leader else ""
+        for callback in self.log.on_leader_change:
+            callback(has_leader)
+
+    async def find_leader(self):
+        await asyncio.sleep(self.random.uniform(0.001, 0.02))
+        for _ in range(self.random.choice((1, 14))):
+            if self.log.is_leader:
+                return
+            await asyncio.sleep(0.5)
+        raise NoLeaderError
+
+    async def request(self, method, target, *, body=b"", **_):
+        try:
+            await self.find_leader()
+            response = self.app.handle(opened(self.app, f"{method} {target}", body))
+            if isinstance(response, asyncio.Future):
+                response = await response
+        except ConsulError as error:
+            return Response(500, {}, str(error).encode())
+        lines = response.headers.decode().lower().splitlines()
+        headers = dict(line.split(": ", 1) for line in lines)
+        return Response(response.status, headers, bytes(response.body))
+
+    async def get(self, target, within):
+        return await self.request("GET", target)
+
+    fetch = get
+
+    def lane(self):
+        return self
+
+    async def aclose(self):
+        pass
+
+
+def later(seconds, function, *arguments):
+    asyncio.get_running_loop().call_later(seconds, function, *arguments)
+
+
+class Host:
+    """An agent and its instance of ``web``, which the command restarts."""
+
+    def __init__(self, world, name):
+        self.world, self.name = world, name
+        self.agent = RemoteExec(name, self, str)
+        self.paused_until = 0
+        self.code, self.seconds = 0, 1
+        self.checks = [(0.5, "critical"), (2, "passing")]
+        """The check results, by the seconds since the command's end."""
+        self.starts = []
+        self.ended_at = None
+        self.statuses = []
+        self.set_status("passing")
+
+    def set_status(self, status):
+        self.statuses.append((now(), status))
+        check = HealthCheck(
+            node=self.name, check_id="up", service_id="web", status=status
+        )
+        service = NodeService(id="web", service="web")
+        request = RegisterRequest(
+            node=self.name, address="127.0.0.1", service=service, check=check
+        )
+        log = self.world.log
+        log.index = log.applied_index = log.index + 1
+        self.world.state.apply(log.index, commands.encode_register(request))
+
+    def has_passed_for(self, seconds):
+        """Return whether the check has passed that long after the command's end."""
+        ends = [at for at, _ in self.statuses[1:]] + [now()]
+        return self.ended_at is not None and any(
+            status == "passing" and end - max(at, self.ended_at) >= seconds
+            for (at, status), end in zip(self.statuses, ends, strict=True)
+        )
+
+    def pause(self, seconds):
+        self.paused_until = now() + seconds
+
+    def restart(self, seconds):
+        self.agent.stop()
+        self.agent = RemoteExec(self.name, self, str)
+        self.pause(seconds)
+
+    def receive(self, event):
+        self.agent.receive(event)
+
+    def call(self, method, args):
+        return asyncio.ensure_future(self._call(method, args))
+
+    async def _call(self, method, args):
+        await asyncio.sleep(self.paused_until - now())
+        await self.world.find_leader()
+        reply = await self.world.ask(method, args)
+        await asyncio.sleep(self.paused_until - now())
+        if self.world.random.random() < self.world.reply_loss:
+            raise NoLeaderError
+        return reply
+
+    async def execute(self, results):
+        self.starts.append(now())
+        self.world.on_start(self)
+        for _ in range(self.seconds):
+            await asyncio.sleep(1)
+            await results.output(b"")
+        await results.output(self.name.encode())
+        self.ended_at = now()
+        for delay, status in self.checks:
+            later(delay, self.set_status, status)
+        return self.code
+
+
+class World(Servers):
+    """The servers and hosts, as seen through the agent of the node ``n1``."""
+
+    def __init__(self, random, count):
+        super().__init__(random)
+        self.client = Client(transport=self, environ={})
+        self.hosts = {f"h{at}": Host(self, f"h{at}") for at in range(count)}
+        self.reply_loss = 0
+        self.delays = lambda host: [random.random()]
+        """Returns when each copy of an event reaches a host."""
+        self.on_start = lambda host: None
+        self.on_request = lambda method, target: None
+        self.is_caller_dead = False
+
+    async def execute(self, job, results, is_leaving):
+        return await self.hosts[results._prefix.split("/")[2]].execute(results)
+
+    async def request(self, method, target, *, body=b"", **_):
+        if self.is_caller_dead:
+            await asyncio.Future()
+        self.on_request(method, target)
+        if target == "/v1/agent/self":
+            config = {"Datacenter": "dc1", "NodeName": "n1"}
+            return Response(200, {}, json.dumps({"Config": config}).encode())
+        if target.startswith("/v1/event/fire/"):
+            response = self._fire(parse_qs(urlsplit(target).query)["node"][0], body)
+        else:
+            response = await super().request(method, target, body=body)
+        if method != "GET" and self.random.random() < self.reply_loss:
+            return Response(500, {}, b"leadership lost while committing log")
+        return response
+
+    def _fire(self, pattern, payload):
+        event = UserEvent(name="_rexec", payload=payload, node_filter=pattern)
+        for host in self.hosts.values():
+            if matches_filters(event, host.name, ()):
+                for delay in self.delays(host):
+                    later(delay, host.receive, event)
+        return Response(200, {}, b"{}")
+
+    def read(self, path):
+        """Read the present state, even during an election."""
+        response = self.app.handle(opened(self.app, f"GET /v1/{path}?stale", b""))
+        return json.loads(bytes(response.body))
+
+    def drained(self):
+        """Return the hosts that a load balancer sees in maintenance mode."""
+        return {
+            check["Node"]
+            for entry in self.read("health/service/web")
+            for check in entry["Checks"]
+            if check["CheckID"].startswith("_service_maintenance")
+        }

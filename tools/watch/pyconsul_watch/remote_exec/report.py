@@ -1,0 +1,222 @@
+"""The result of each node, and the output formats of ``pyconsul exec``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shlex
+import shutil
+import sys
+from base64 import b64encode
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+from typing import cast
+
+from pyconsul_support.limits import Limit
+from pyconsul_support.system.terminal import write
+
+from ..messages import print_stderr
+from .plan import Plan
+from .results import NodeResponse
+
+NODE_FAILED = 2
+MAX_OUTPUT = Limit(1024 * 1024, "exec_output_bytes")
+"""Bytes of one node's output in the JSON and grouped formats of `pyconsul exec`; the
+start is dropped, and the result is marked as truncated.
+"""
+
+
+class State(StrEnum):
+    """How a node's part of a run ended."""
+
+    OK = auto()
+    FAILED = auto()
+    UNHEALTHY = auto()
+    SILENT = auto()
+    UNKNOWN = auto()
+    TIMEOUT = auto()
+    SKIPPED = auto()
+
+
+_REASONS = {
+    State.UNHEALTHY: "its checks have not passed for -healthy-for",
+    State.SILENT: "it did not respond, and cannot start the command later",
+    State.UNKNOWN: "the command might have run, or might still run",
+    State.TIMEOUT: "the command exceeded -timeout, and might still run",
+}
+
+
+@dataclass
+class NodeResult:
+    """What is known about one node."""
+
+    node: str
+    batch: int
+    state: State = State.SKIPPED
+    code: int | None = None
+    output: bytearray = field(default_factory=bytearray)
+    is_truncated: bool = False
+    reason: str = ""
+    override: str = ""
+    """The name of this run's override while it drains the node."""
+
+    def add_output(self, data: bytes) -> None:
+        """Append a chunk, and keep only the end of a long output."""
+        self.output += data
+        if len(self.output) > MAX_OUTPUT:
+            del self.output[:-MAX_OUTPUT]
+            self.is_truncated = True
+
+    @property
+    def explanation(self) -> str:
+        """Why the node has its state, or ``""`` if that needs no explanation."""
+        if self.state is State.FAILED:
+            return f"exit code {self.code}"
+        return self.reason or _REASONS.get(self.state, "")
+
+
+class Report:
+    """Prints results on standard output, and progress on standard error."""
+
+    def __init__(self, plan: Plan, datacenter: str) -> None:
+        self.results: dict[str, NodeResult] = {}
+        self._plan = plan
+        self._datacenter = datacenter
+        self._is_terminal = sys.stderr.isatty()
+        self._step = ""
+        self._finished = 0
+
+    def step(self, text: str) -> None:
+        """Name the current step in the progress line."""
+        self._step = text
+        if self._plan.is_verbose and text:
+            self.note(text)
+        self._draw(text)
+
+    def note(self, text: str) -> None:
+        """Print a message on standard error."""
+        self._draw("")
+        print_stderr(text)
+        self._draw(self._step)
+
+    async def show(self, response: NodeResponse) -> None:
+        """Print a response, or keep its output for the end."""
+        self._finished += response.kind == "exit"
+        is_text = self._plan.format == "text"
+        if not is_text:
+            self.results[response.node].add_output(response.data)
+        if is_text or self._is_terminal:
+            # A reader that pauses the output must not stop the session's renewals.
+            await asyncio.to_thread(self._print, response)
+
+    def _print(self, response: NodeResponse) -> None:
+        if self._plan.format == "text":
+            self._draw("")
+            print_response(response, verbose=self._plan.is_verbose)
+        self._draw(self._step)
+
+    def _draw(self, step: str) -> None:
+        if self._is_terminal:
+            line = step and f"{step} ({self._finished}/{len(self.results)} finished)"
+            width = shutil.get_terminal_size().columns - 1
+            sys.stderr.buffer.write(f"\r\x1b[K{line[:width]}".encode())
+            sys.stderr.buffer.flush()
+
+    def resume_command(self, result: NodeResult) -> str:
+        """Return the command that lifts a node's drain, or ``""`` if it has none."""
+        flags = [f"-datacenter={self._datacenter}"] if self._datacenter else []
+        words = ["pyconsul", "override", "delete", *flags, result.override]
+        return shlex.join(words) if result.override else ""
+
+    def preview(self, job: Mapping[str, object], problems: Mapping[str, str]) -> None:
+        """Print what a run would do. ``problems`` has each node's failing checks."""
+        plan, results = self._plan, self.results.values()
+        words = cast("list[str]", job.get("Args", []))
+        command = "-" if "Script" in job else job.get("Command") or shlex.join(words)
+        health = {node: problem or "passing" for node, problem in problems.items()}
+        if plan.format == "json":
+            nodes = [
+                {"Node": one.node, "Batch": one.batch, "Health": health[one.node]}
+                for one in results
+            ]
+            _print_json({"Nodes": nodes, "Command": command, "Error": ""})
+            return
+        width = max(map(len, ["Node", *health]))
+        print(f"Batch  {'Node':{width}}  Health")
+        for one in results:
+            print(f"{one.batch:<5}  {one.node:{width}}  {health[one.node]}")
+        if plan.drain is not None:
+            print(f"Would drain {plan.service} in each batch for {plan.drain:g}s")
+        if command:
+            print(f"Would run: {'the script' if 'Script' in job else command}")
+        if plan.healthy_for is not None:
+            print(f"Would wait until the checks have passed for {plan.healthy_for:g}s")
+
+    def summarize(self, error: str) -> None:
+        """Print every node's state, and how to resume the nodes that stay drained."""
+        self.step("")
+        results = self.results.values()
+        if self._plan.format == "json":
+            _print_json({"Nodes": list(map(self._record, results)), "Error": error})
+        elif results:
+            self._print_groups()
+            counts = Counter(result.state for result in results)
+            states = ", ".join(f"{counts[s]} {s}" for s in State if counts[s])
+            print(f"{len(results)} node(s): {states}")
+        if any(result.state is State.SILENT for result in results):
+            print_stderr(
+                "To respond, an agent needs disable_remote_exec = false, and its agent "
+                f'token needs key:write on "{self._plan.prefix}/".'
+            )
+        for result in results:
+            if command := self.resume_command(result):
+                print_stderr(f"{result.node} stays drained. To resume it: {command}")
+
+    def _print_groups(self) -> None:
+        groups = defaultdict[tuple[State, str, bytes], list[str]](list)
+        for one in self.results.values():
+            output = b"[truncated]\n" * one.is_truncated + one.output
+            groups[one.state, one.explanation, output].append(one.node)
+        for (state, reason, output), nodes in groups.items():
+            print(f"==> {', '.join(nodes)}: {state}{reason and f' ({reason})'}")
+            sys.stdout.flush()
+            if output:
+                lines = output.removesuffix(b"\n").replace(b"\n", b"\n    ")
+                write(b"    " + lines + b"\n")
+
+    def _record(self, result: NodeResult) -> dict[str, object]:
+        try:
+            output, encoding = result.output.decode(), "utf-8"
+        except UnicodeDecodeError:
+            output, encoding = b64encode(result.output).decode(), "base64"
+        return {
+            "Node": result.node,
+            "Batch": result.batch,
+            "State": result.state,
+            "Reason": result.explanation,
+            "ExitCode": result.code,
+            "Output": output,
+            "Encoding": encoding,
+            "Truncated": result.is_truncated,
+            "Resume": self.resume_command(result),
+        }
+
+
+def print_response(response: NodeResponse, *, verbose: bool) -> None:
+    """Print a response as Consul does, with the node's name on each line."""
+    node = response.node
+    if response.kind == "exit":
+        print(f"==> {node}: finished with exit code {response.code}")
+    elif response.data:
+        head = f"    {node}: ".encode()
+        write((head + response.data.replace(b"\n", b"\n" + head)).rstrip() + b"\n")
+    elif verbose:
+        is_ack = response.kind == "ack"
+        print(f"==> {node}: {'acknowledged' if is_ack else 'heartbeat received'}")
+    sys.stdout.flush()
+
+
+def _print_json(document: Mapping[str, object]) -> None:
+    print(json.dumps(document, indent=4), flush=True)
