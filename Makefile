@@ -55,8 +55,9 @@ SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 # A follower answers these itself, or forwards them differently from a client agent.
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
-BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys fleet freshness \
-	gossip latency memory overrides peering production replicas stalls takeover tls tools ui wan)
+BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys events exec \
+	fleet freshness gossip latency memory overrides peering production replicas \
+	stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \

@@ -162,12 +162,14 @@ class GossipSim:
 
             self.clock.at(self.now + self.rng.random() * FIRST_TICK_SPREAD_S, begin)
 
-    def start_joined(self) -> None:
+    def start_joined(self, peers: int = 0) -> None:
         """Start every node with the full list of the others, long since told.
 
         Joining 1,000 nodes one by one is another measurement. Each core gets
         its list by an ordinary push/pull; then its queue of broadcasts, which
         would tell everybody what all know, is emptied.
+
+        With ``peers``, each node learns only a random sample of that size.
         """
         for node in self.nodes:
             self.start(node)
@@ -186,8 +188,10 @@ class GossipSim:
                     own.versions,
                 )
             )
-        told = encode_push_pull(False, list(map(encode_node, everyone)), b"")
+        records = list(map(encode_node, everyone))
         for node in self.nodes:
+            known = self.rng.sample(records, peers) if peers else records
+            told = encode_push_pull(False, known, b"")
             run_to_end(node.serf.receive_stream(told, self.now))
             empty_queues(node.serf)
             self._settle(node)
