@@ -621,3 +621,22 @@ def test_the_ring_keeps_the_last_events_and_wakes_waiters() -> None:
     assert listed[-1].l_time == 300
     assert events.list_events("e299") == [listed[-1]]
     assert len(woken) == 300
+
+
+def test_a_reload_repairs_a_shared_check_id() -> None:
+    def config(**check_ids):
+        services = (
+            ServiceDefinition(name=name, check=CheckDefinition(id=key, ttl=10**12))
+            for name, key in check_ids.items()
+        )
+        return with_changes(CONFIG, services=tuple(services))
+
+    async def main():
+        agent, _ = agent_of()
+        agent.load(config(a="c", b="c"))
+        for key, owners in (("c", {"c": "b"}), ("d", {"c": "a", "d": "b"})):
+            agent.reconfigure(config(a="c", b=key))
+            assert {k: c.service_id for k, c in agent.checks().items()} == owners
+        agent.stop_checks()
+
+    asyncio.run(main())

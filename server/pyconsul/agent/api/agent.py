@@ -132,11 +132,12 @@ class Agent(Registrations):
         """Return whether a service is still registered as its file defines it.
 
         This is false if an API request has replaced or removed the service or one of
-        its checks.
+        its checks, or if another service has taken one of its check IDs.
         """
+        owned = {check.check_id for check in self.local.checks_of(plan.service.id)}
         return (
             plan.service.id in self._configured_services
-            and _check_ids([plan]) <= self._configured_checks
+            and _check_ids([plan]) <= owned & self._configured_checks
         )
 
     def _drop_overridden(self, service_id: str, check_ids: Iterable[str]) -> None:
@@ -169,7 +170,9 @@ class Agent(Registrations):
         for check_id, check in fresh.items():
             with explain_check_errors(check):
                 plan = self._plan_check(check, check.token)
-            is_in_effect = check_id in self._configured_checks
+            current = self.local.check(check_id)
+            is_own = current is not None and current.service_id == check.service_id
+            is_in_effect = is_own and check_id in self._configured_checks
             if is_in_effect and self._file_checks.get(check_id) == plan:
                 continue
             self._drop_overridden("", [check_id])
