@@ -106,6 +106,7 @@ def requests():
         "Host": get(needs(b"Host: shop")) | {"Header": {"Host": ["shop"]}},
         "empty Host": get(needs(b"Host: 127")) | {"Header": {"Host": [""]}},
         "empty Accept": get(needs(b"*/*")) | {"Header": {"Accept": [""]}},
+        "empty first Accept": get(needs(b"a/b")) | {"Header": {"Accept": ["", "a/b"]}},
         "dot segments": get(needs(b" //a/../b%2F "), path="//a/../b%2F"),
         "query without path": get(needs(b" /?a=1 "), path="?a=1#b"),
         "international name": get(needs(b"Host: xn--"), host="bücher.corpus.test"),
@@ -120,6 +121,11 @@ def redirects():
     def to(host, context=None):
         return get(redirect(url(needs(b"secret"), context, host)), host=WEB) | secret
 
+    other = "other.corpus.test"
+    zone = f"http://[::1%25.{WEB}]:{listen(needs(b'secret'), host='::1')}/"
+    detour = url(redirect(url(needs(b"secret"), host=WEB)), host=other)
+    plain = redirect(url(needs(b"secret"), host=WEB))
+    for_proxy = {"Header": {"Proxy-Authorization": ["secret"]}}
     post = {"Method": "POST"}
     return {
         "relative": get(redirect("a/../b", required=b" /b ")),
@@ -137,14 +143,23 @@ def redirects():
         "credentials to HTTPS": to(WEB, tls()),
         "credentials to another port": to(WEB),
         "credentials to a subdomain": to(f"api.{WEB}"),
-        "credentials to another host": to("other.corpus.test"),
+        "credentials to another host": to(other),
+        "credentials after another host": get(redirect(detour), host=WEB) | secret,
+        "credentials to an IPv6 zone": get(redirect(zone), host=WEB) | secret,
+        "credentials to HTTP": get(plain, tls(), WEB) | secret,
+        "credentials without host": get(
+            redirect(url(needs(b"secret"), host="")), host=""
+        )
+        | secret,
+        "proxy credentials to another host": to(other) | for_proxy,
     }
 
 
 def addresses():
     hosts = ("", "localhost", WEB.upper(), "0.0.0.0", "[::]", "[::ffff:127.0.0.1]")
     hosts += ("127.1", f"{WEB}.", "my_app.corpus.test", "[127.0.0.1]")
-    port, port6 = listen(http()), listen(http(), host="::1")
+    # Another target could get the same ephemeral port in the other address family.
+    port, port6 = listen(http(), port=8004), listen(http(), host="::1", port=8006)
     listen(http(), port=80)
     places = {f"{host}:PORT": f"{host}:{port}" for host in hosts}
     for host in ("", "localhost", "[::1]", "[::]", "0.0.0.0"):
@@ -203,9 +218,12 @@ def encryption():
         "TLS 1.0": https(version="TLSv1") | SKIP,
         "TLS 1.3": https(version="TLSv1_3"),
         "IP address": https("127.0.0.1"),
+        "IPv4-mapped address": https("[::ffff:127.0.0.1]"),
+        "server name in brackets": https() | {"TLSServerName": "[::1]"},
         "wrong IP address": https("127.0.0.1", names=["127.0.0.2", "*.0.0.1"]),
         "no host": https("") | SKIP,
         "trailing dot": https(f"{WEB}.", sni=WEB),
+        "trailing dot in certificate": https(f"{WEB}.", names=[f"{WEB}."]),
         "server name": https("127.0.0.1", sni=WEB) | {"TLSServerName": WEB},
         "uppercase name": https(names=[WEB.upper()]),
         "wrong name": https(names=["other.corpus.test"]),

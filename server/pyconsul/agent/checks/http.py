@@ -35,6 +35,7 @@ _DEFAULT_HEADERS = {
 _BRACKETED_IPV4 = re.compile(r"^(\w+://)\[([\d.]+)\]")
 _PLAIN = "/?%:@!$&'()*+,;=~[]-._"
 _PRIVATE = ("authorization", "cookie", "cookie2", "www-authenticate")
+_FOR_PROXY = ("proxy-authorization", "proxy-authenticate")
 _TIMEOUT_MESSAGE = (
     "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
 )
@@ -96,18 +97,18 @@ class HttpProbe(Probe):
         response = await self._through_proxy(hop)
         if response is None:
             response = await self._send(hop, method, url)
-        followed = 0
+        visited: list[str] = []
         while response.location:
-            if followed == MAX_REDIRECTS:
+            if len(visited) == MAX_REDIRECTS:
                 raise ValueError(
                     f"{_error_prefix(method, url)}: stopped after 10 redirects"
                 )
-            followed += 1
+            visited.append(url)
             location = quote(response.location, _PLAIN + "#", errors="surrogateescape")
-            previous, url = url, urljoin(url, location)
+            url = urljoin(url, location)
             if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
                 method, body = "GET", b""
-            hop = self._hop(url, method, body, previous)
+            hop = self._hop(url, method, body, visited)
             response = await self._send(hop, method, url)
         self._response = None
         return self._result(response)
@@ -214,11 +215,11 @@ class HttpProbe(Probe):
         url: str,
         method: str,
         body: bytes,
-        previous: str = "",
+        visited: Sequence[str] = (),
         *,
         direct: bool = False,
     ) -> _Hop:
-        """Build the request for a check's URL, or for a redirect from ``previous``."""
+        """Build the request for a check's URL, or for a redirect after ``visited``."""
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         if parts.scheme not in ("http", "https"):
@@ -235,10 +236,11 @@ class HttpProbe(Probe):
         target = quote(parts.path, safe=_PLAIN) or "/"
         if parts.query:
             target += "?" + quote(parts.query, safe=_PLAIN)
-        headers = self._headers(url, method, previous)
         tls = partial(self._tls.context, self._skip_verify)
         proxy = None if direct else Proxy.for_url(url, tls)
-        if proxy is not None and proxy.is_http and not secure:
+        to_proxy = proxy is not None and proxy.is_http and not secure
+        headers = self._headers(url, method, visited, to_proxy)
+        if proxy is not None and to_proxy:
             target = f"http://{authority}{target}"
             headers += proxy.headers
         if body or method in ("POST", "PUT", "PATCH"):
@@ -248,12 +250,16 @@ class HttpProbe(Probe):
         host = _ascii_host(parts.hostname or "")
         return _Hop(host, port, secure, request, fields, body, proxy)
 
-    def _headers(self, url: str, method: str, previous: str) -> list[tuple[str, str]]:
+    def _headers(
+        self, url: str, method: str, visited: Sequence[str], to_proxy: bool
+    ) -> list[tuple[str, str]]:
         """Return the headers; only the host and its subdomains get credentials."""
         parts, own = urlsplit(url), urlsplit(self._url)
         same = parts.netloc == own.netloc
-        is_related = own.hostname and f".{parts.hostname}".endswith(f".{own.hostname}")
-        given = {name.lower(): v[0] for name, v in self._header.items() if v}
+        # An unrelated host must not choose another recipient of the credentials.
+        is_related = all(_is_within(one, self._url) for one in (*visited, url))
+        previous = visited[-1] if visited else ""
+        given = {k.lower(): next(filter(None, v), "") for k, v in self._header.items()}
         headers = [("Host", (same and given.get("host")) or _authority(url))]
         defaults = dict(_DEFAULT_HEADERS)
         if parts.username is not None:
@@ -267,7 +273,8 @@ class HttpProbe(Probe):
         headers += (item for item in defaults.items() if not given.get(item[0].lower()))
         skipped = {name.lower() for name, _ in headers}
         skipped |= {"content-length", "connection", "transfer-encoding"}
-        skipped.update(() if same or is_related else _PRIVATE)
+        if not (same or is_related):
+            skipped.update(_PRIVATE, () if to_proxy else _FOR_PROXY)
         for name, values in self._header.items():
             if name.lower() not in skipped:
                 headers.extend((name, value) for value in values)
@@ -278,6 +285,13 @@ def _ascii_host(host: str) -> str:
     """Return a URL's host as the resolver needs it."""
     host = host.replace("%25", "%") if ":" in host else unquote(host)
     return host if host.isascii() else host.encode("idna").decode()
+
+
+def _is_within(url: str, own_url: str) -> bool:
+    """Return whether a URL has the host of ``own_url``, or a subdomain of it."""
+    host, own = (_ascii_host(urlsplit(one).hostname or "") for one in (url, own_url))
+    is_subdomain = own and re.fullmatch(rf"[\w.-]+\.{re.escape(own)}", host)
+    return host == own or bool(is_subdomain)
 
 
 def _authority(url: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from typing import Any
 
 from pyconsul.mesh.server_names import covers
@@ -49,11 +49,13 @@ def _mismatch(certificate: dict[str, Any], host: str) -> str:
     """Return the kind of name that the certificate lacks, or ``""``."""
     listed = certificate.get("subjectAltName", ())
     try:
-        address = ip_address(host)
+        address = ip_address(host.strip("[]"))
     except ValueError:
         subject = (pair for part in certificate.get("subject", ()) for pair in part)
         names = [name.lower() for kind, name in listed if kind == "DNS"]
         names = names or [n.lower() for kind, n in subject if kind == "commonName"]
-        return "" if covers({*names} - {"", "*."}, host) else "Hostname"
+        relative = {name.removesuffix(".") for name in names} - {"", "*."}
+        return "" if covers(relative, host) else "Hostname"
     texts = (text.strip() for kind, text in listed if kind == "IP Address")
-    return "" if address in map(ip_address, texts) else "IP address"
+    forms = address, address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return "" if any(ip_address(text) in forms for text in texts) else "IP address"
