@@ -7,6 +7,7 @@ from newer_snapshots import archive_of, entry, instance, record, state_of, virtu
 from raft_directories import consul_directory, log_of, put, write_snapshot
 
 from pyconsul.lib import protobuf
+from pyconsul.lib.checksummed_json import add_checksum
 from pyconsul.types.gomsgpack import pack
 
 NODE = {"Node": "n", "Address": "127.0.0.2"}
@@ -148,8 +149,10 @@ def test_the_log_and_the_saved_services_of_a_directory_are_checked(run, tmp_path
     log = log_of([*written.values(), record(44, new), put("a", b"b")])
     consul_directory(tmp_path / "data", "wal", log, snapshot=0)
     (services := tmp_path / "data" / "services").mkdir()
-    (services / "a").write_text(json.dumps({"Service": {"ID": "a", **new}}))
+    saved = json.dumps({"Service": {"ID": "a", **new}}).encode()
+    (services / "a").write_bytes(add_checksum(saved))
     text = findings(run, server_flags(tmp_path))[1]
     assert [name for name in written if name not in text] == [], text
     assert "Service.Novel in saved services" in text
+    assert "Checksum in" not in text
     assert "type 44" not in text

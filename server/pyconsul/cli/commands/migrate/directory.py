@@ -92,7 +92,8 @@ def check_saved_fields(data_dir: str) -> Iterator[Finding]:
         for name in glob.glob("*", root_dir=Path(data_dir, kind)):
             with contextlib.suppress(OSError, ValueError, RecursionError):
                 saved = json.loads(Path(data_dir, kind, name).read_bytes())
-                paths = set(unknown_paths(struct, saved))
+                # Only the files that pyconsul has written have a checksum.
+                paths = set(unknown_paths(struct, saved)) - {"Checksum"}
                 counts.update(f"{path} in saved {kind}" for path in paths)
     return unknown_findings(counts)
 
