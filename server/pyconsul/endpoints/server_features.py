@@ -13,13 +13,15 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul.serf.consul import (
     FEATURE_LEVEL,
     ServerInfo,
+    build_version,
+    runs_consul,
     server_info,
     storage_version,
     supports_peering,
 )
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state import consul_commands
-from pyconsul.state.features import Feature
+from pyconsul.state.features import ZERO_WEIGHTS_SINCE, Feature
 from pyconsul.types.consul_versions import LATEST, Version, field_since
 from pyconsul.types.errors import BadRequestError
 
@@ -43,12 +45,18 @@ class OlderServers:
         """This datacenter's servers that drop fields of the latest Consul, by name."""
         self.behind: dict[str, ServerInfo] = {}
         """This datacenter's servers that run Consul or an earlier pyconsul, by name."""
+        self.zero_weight_agents: set[str] = set()
+        """The LAN members whose Consul version keeps a route's weight of 0."""
         self.expects_consul = False
         """Whether a stopped server might return as Consul and replay today's writes."""
 
     def on_members(self, event: MemberEvent) -> None:
-        """Update ``local`` and ``behind`` from a LAN membership event."""
+        """Update the tracked members from a LAN membership event."""
         for member in event.members:
+            if event.kind != "reap" and _keeps_zero_weights(member):
+                self.zero_weight_agents.add(member.name)
+            else:
+                self.zero_weight_agents.discard(member.name)
             server = None if event.kind == "reap" else _as_server_behind(member)
             if server is None:
                 self.behind.pop(member.name, None)
@@ -139,6 +147,12 @@ class OlderServers:
                 f"(version {version}) would drop it; upgrade or remove that server "
                 "first"
             )
+
+
+def _keeps_zero_weights(member: Member) -> bool:
+    if member.status is Status.LEFT or not runs_consul(member.tags):
+        return False
+    return (build_version(member.tags.get("build", "")) or ()) >= ZERO_WEIGHTS_SINCE
 
 
 def _as_server_behind(member: Member) -> ServerInfo | None:

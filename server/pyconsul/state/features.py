@@ -212,6 +212,7 @@ CLOCK_RECORDS = Feature(
     is_stored_in=lambda state: state.kv_history.dating is not None,
     loss="the KV history",
 )
+ZERO_WEIGHTS_SINCE = (1, 22, 6)
 ZERO_WEIGHTS = Feature(
     name="A Weight of 0 in an http-route",
     level=5,
@@ -222,7 +223,7 @@ ZERO_WEIGHTS = Feature(
     ),
     loss="the weights of 0 in http-route entries",
     replicated=True,
-    consul_since=(1, 22, 6),
+    consul_since=ZERO_WEIGHTS_SINCE,
     predates_support=True,
     keeps_consul_peers=True,
 )

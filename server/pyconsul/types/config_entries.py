@@ -64,6 +64,8 @@ class ConfigEntryRequest(WriteOptions, frozen=True, kw_only=True):
 
     op: str = "upsert"
     entry: ConfigEntry = ConfigEntry()
+    has_ambiguous_zeros: bool = False
+    """Whether a route has a weight of 0 from an agent that sends omitted ones as 0."""
 
 
 class ConfigEntryQuery(QueryOptions, frozen=True, kw_only=True):

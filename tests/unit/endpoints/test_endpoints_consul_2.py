@@ -12,16 +12,19 @@ from msgspec.structs import replace
 from newer_snapshots import instance, record, state_of
 from server_versions import server
 
+from pyconsul.calls.methods import METHODS
 from pyconsul.http.routes.config_entries import decode_entry
+from pyconsul.net.rpc.codec.requests import argument_codec
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.features import stored_features
 from pyconsul.state.snapshot import without_skipped_records
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables.config_entries import entry_from_wire, wire_entry
+from pyconsul.state.tables.config_entries import record_body
 from pyconsul.state.tables.declared import AUTH_METHODS
 from pyconsul.types import acl
 from pyconsul.types.config_entries import ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.gomsgpack import pack
 from pyconsul.types.mesh import ServiceConfigRequest
 from pyconsul.types.operator import FeatureGateQuery
 
@@ -32,12 +35,17 @@ def add_earlier_release(cluster):
     cluster.server.older_servers.on_members(MemberEvent(kind="join", members=[member]))
 
 
-async def write(cluster, kind, *, is_forwarded=False, **fields):
+async def write(cluster, kind, *, is_forwarded=False, is_from_consul=False, **fields):
     name = {} if kind == "mesh" else {"Name": "a"}
     entry = decode_entry(json.dumps({"Kind": kind, **name, **fields}).encode())
-    if is_forwarded:
-        entry = entry_from_wire(kind, wire_entry(entry))
-    await cluster.ask("ConfigEntry.Apply", ConfigEntryRequest(op="upsert", entry=entry))
+    args = ConfigEntryRequest(op="upsert", entry=entry)
+    codec = argument_codec(METHODS["ConfigEntry.Apply"])
+    if is_from_consul:
+        entry.fields["Status"] = {"Conditions": None}
+        args = codec.decode(record_body(args))
+    for _ in range(2 if is_forwarded else 0):  # To a follower, and then to the leader
+        args = codec.decode(pack(codec.write(args)))
+    await cluster.ask("ConfigEntry.Apply", args)
     return cluster.state.config_entries(kind).value[0].record.fields
 
 
@@ -62,6 +70,33 @@ def test_only_an_explicit_0_beside_a_positive_weight_is_kept(path, given, stored
         return [service["Weight"] for service in fields["Rules"][0]["Services"]]
 
     assert run(main) == ([n or 1 for n in stored] if path == "mixed" else stored)
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+@pytest.mark.parametrize(
+    ("build", "had_zero", "stored"),
+    [("1.22.5", False, 1), ("1.22.5", True, 0), ("1.22.6", False, 0)],
+)
+def test_a_consul_agents_0_is_an_omitted_weight(is_forwarded, build, had_zero, stored):
+    async def main():
+        cluster = Cluster()
+        agent = replace(server("client", build), tags={"role": "node", "build": build})
+        cluster.server.older_servers.on_members(
+            MemberEvent(kind="join", members=[agent])
+        )
+        rules = [{"Services": [{"Name": "web", "Weight": n} for n in (3, 0)]}]
+        if had_zero:
+            await write(cluster, "http-route", Rules=rules)
+        fields = await write(
+            cluster,
+            "http-route",
+            is_forwarded=is_forwarded,
+            is_from_consul=True,
+            Rules=rules,
+        )
+        return fields["Rules"][0]["Services"][1]["Weight"]
+
+    assert run(main) == stored
 
 
 INVERTED = {"Headers": [{"Match": "present", "Name": "a", "Invert": True}]}

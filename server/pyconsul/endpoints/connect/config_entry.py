@@ -176,7 +176,7 @@ def apply(
     entry = request.entry
     claims = authorize_write(server, authz, entry.kind, entry.name, entry.fields)
     check_against_stored(server, entry)
-    request = replace(request, entry=with_usable_weights(server, entry))
+    request = replace(request, entry=with_usable_weights(server, request))
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):

@@ -23,7 +23,7 @@ from pyconsul.mesh.envoy.extensions.registry import check_write
 from pyconsul.state.consul_limits import check_nested_headers
 from pyconsul.state.features import ZERO_WEIGHTS
 from pyconsul.state.rules.consul.chains import default_protocol
-from pyconsul.types.config_entries import ConfigEntry
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError, CommandError, ConsulError
 from pyconsul.types.wire_fields import NewerField, Plain, is_zero, newer_fields
 
@@ -101,24 +101,36 @@ def find_entry(server: Context, kind: type[E], name: str) -> E | None:
     return None if row is None else kind.of(row.record)
 
 
-def with_usable_weights(server: Context, entry: ConfigEntry) -> ConfigEntry:
-    """Change a route's weights of 0 to 1 while a server would read them as 1.
-
-    Such a server also forwards an omitted weight as 0.
-    """
+def with_usable_weights(server: Context, request: ConfigEntryRequest) -> ConfigEntry:
+    """Change a route's weights of 0 to 1 if a server or the sender reads them as 1."""
+    entry = request.entry
     if entry.kind != HTTPRoute.KIND or not HTTPRoute.of(entry).has_zero_weight():
         return entry
-    if (older := server.older_servers.without(ZERO_WEIGHTS)) is None:
+    if (older := server.older_servers.without(ZERO_WEIGHTS)) is not None:
+        _log.warning(
+            "stored a Weight of 0 as 1; upgrade the older server and write the route "
+            "again: route=%r server=%s",
+            entry.name,
+            older.name,
+        )
+    elif request.has_ambiguous_zeros and not _expects_zeros(server, entry.name):
+        _log.warning(
+            "stored a Weight of 0 as 1, because a Consul agent also sends an omitted "
+            "weight as 0; to keep 0, write the route through a server: route=%r",
+            entry.name,
+        )
+    else:
         return entry
-    _log.warning(
-        "stored a Weight of 0 as 1; upgrade the older server and write the route "
-        "again: route=%r server=%s",
-        entry.name,
-        older.name,
-    )
     route = HTTPRoute.of(entry)
     route.raise_zero_weights()
     return replace(entry, fields=route.stored)
+
+
+def _expects_zeros(server: Context, route: str) -> bool:
+    """Return whether 0 already means no requests to a Consul agent or in this route."""
+    stored = find_entry(server, HTTPRoute, route)
+    agents = server.older_servers.zero_weight_agents
+    return bool(agents or (stored and stored.has_zero_weight()))
 
 
 def _without_effect(entry: Entry) -> list[NewerField]:

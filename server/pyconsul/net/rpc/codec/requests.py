@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.calls.method_spec import Method
+from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.net.rpc.codec.bodies import Body, decode_value
 from pyconsul.net.rpc.codec.values import (
     as_list,
@@ -23,8 +24,12 @@ from pyconsul.net.rpc.codec.values import (
     pack_parts,
     single_floats,
 )
-from pyconsul.state.tables.config_entries import decode_record, wire_entry
-from pyconsul.types.config_entries import ConfigEntryRequest
+from pyconsul.state.tables.config_entries import (
+    decode_record,
+    unpack_record,
+    wire_entry,
+)
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
 from pyconsul.types.mesh import ServiceConfigRequest
@@ -192,15 +197,34 @@ def _txn_read_from_plain(plain: Any) -> TxnReadRequest:
 
 # -- config entries
 
+_EXPLICIT_ZEROS = "ExplicitZeros"
+"""Marks a route whose weights of 0 are not omitted ones. Other programs ignore it."""
+
+
+def _has_zero_weight(entry: ConfigEntry) -> bool:
+    return entry.kind == HTTPRoute.KIND and HTTPRoute.of(entry).has_zero_weight()
+
+
+def _config_entry_from_plain(plain: Any) -> ConfigEntryRequest:
+    args = decode_record(plain)
+    if _has_zero_weight(args.entry):
+        _, body = unpack_record(plain)
+        # Only a sender that fills in omitted fields, as Consul does, sends a Status.
+        if "Status" in body["Entry"] and _EXPLICIT_ZEROS not in body:
+            return replace(args, has_ambiguous_zeros=True)
+    return args
+
 
 def _config_entry_to_plain(args: ConfigEntryRequest) -> bytes:
     entry = args.entry
-    body = {
+    body: Plain = {
         "Datacenter": args.datacenter,
         "Entry": wire_entry(entry),
         "Op": args.op,
         "Token": args.token,
     }
+    if _has_zero_weight(entry) and not args.has_ambiguous_zeros:
+        body[_EXPLICIT_ZEROS] = True
     return pack_parts(entry.kind, body, single_floats=single_floats(entry))
 
 
@@ -239,9 +263,7 @@ def _passed_from_plain(plain: Any) -> PassthroughRequest:
 _BY_TYPE = {
     codec.kind: codec
     for codec in (
-        Arguments(
-            ConfigEntryRequest, _config_entry_to_plain, cast(Write, decode_record)
-        ),
+        Arguments(ConfigEntryRequest, _config_entry_to_plain, _config_entry_from_plain),
         Arguments(PassthroughRequest, _passed_to_plain, _passed_from_plain),
         Arguments(
             ServiceConfigRequest,
