@@ -33,6 +33,9 @@ class Started:
     async def run(self) -> None:
         await asyncio.wait_for(self.end.event.wait(), 60)
 
+    async def stop(self, status: int) -> None:
+        self.end.now(status)
+
     async def leave(self) -> None:
         self.left = True
         self.end.now(0)
