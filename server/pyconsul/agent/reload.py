@@ -80,6 +80,9 @@ def with_reloadable_settings(old: AgentConfig, fresh: AgentConfig) -> AgentConfi
     """Return ``old`` with its reloadable settings replaced by those in ``fresh``."""
     limits = {name: getattr(fresh.limits, name) for name in RELOADABLE_LIMITS}
     changes = {name: getattr(fresh, name) for name in RELOADABLE - {"limits"}}
+    if fresh.disable_remote_exec and fresh.remote_exec_commands is None:
+        # Remote execution stays enabled until a restart, so it must stay restricted.
+        del changes["remote_exec_commands"]
     raw = {key: value for key, value in old.raw.items() if key not in _RELOADABLE_RAW}
     raw |= {key: value for key, value in fresh.raw.items() if key in _RELOADABLE_RAW}
     return replace(old, **changes, limits=replace(old.limits, **limits), raw=raw)

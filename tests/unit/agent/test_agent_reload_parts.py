@@ -228,3 +228,19 @@ def test_members_with_other_addresses_are_refused() -> None:
     foreign = Member(name="y", host="192.168.0.1", port=1)
     with pytest.raises(MergeRefusedError, match="its address is not allowed"):
         options.merge([foreign])
+
+
+@pytest.mark.parametrize(
+    ("before", "disabled", "listed", "after"),
+    [
+        ((["uname"],), True, None, (["uname"],)),
+        ((), True, None, ()),
+        ((["uname"],), True, (), ()),
+        ((["uname"],), False, None, None),
+        (None, True, None, None),
+    ],
+)
+def test_disabling_remote_exec_does_not_lift_its_list(before, disabled, listed, after):
+    old = replace(config(), disable_remote_exec=False, remote_exec_commands=before)
+    fresh = replace(old, disable_remote_exec=disabled, remote_exec_commands=listed)
+    assert with_reloadable_settings(old, fresh).remote_exec_commands == after
