@@ -3,8 +3,10 @@
 import pytest
 from catalog_api import with_api
 
+from pyconsul.endpoints.leader.intention_format import SET_FORMAT
 from pyconsul.endpoints.leader.session_check_rules import follow_consul_if_needed
 from pyconsul.serf.member import Member, MemberEvent, Status
+from pyconsul.state.store import StateStore
 
 
 def check(name):
@@ -113,3 +115,21 @@ def test_consuls_rules_apply_only_if_they_make_all_servers_agree(
             if follows_consul
             else ("passing", "Session 'a' is active")
         )
+
+
+@pytest.mark.parametrize("level", ["4", "5"])
+def test_an_earlier_release_that_joins_learns_consuls_rules_from_the_log(level):
+    tags = {"role": "consul", "port": "1", "vsn": "2", "raft_vsn": "3"}
+    tags |= {"build": "1.22.0:", "ft_nf": level}
+    member = Member(name="s", host="127.0.0.1", port=1, tags=tags, status=Status.ALIVE)
+
+    @with_api
+    async def _(api):
+        api.server.state.session_check_rules.is_consul_log = True
+        await api.server.log.propose(SET_FORMAT)
+        api.server.older_servers.on_members(MemberEvent(kind="join", members=[member]))
+        follow_consul_if_needed(api.server)
+        await api.register(Check=check("a"))
+        upgraded = StateStore()
+        upgraded.restore(api.server.state.snapshot().chunks())
+        assert upgraded.session_check_rules.follows_consul == (level == "4")

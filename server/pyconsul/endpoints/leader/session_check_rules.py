@@ -16,12 +16,20 @@ _log = logging.getLogger("server")
 
 
 def follow_consul_if_needed(server: Context) -> None:
-    """Propose the switch, unless an earlier pyconsul server would then disagree."""
+    """Propose the switch if the servers need it to agree."""
     others = server.older_servers.behind.values()
-    if (
-        not server.state.session_check_rules.follows_consul
-        and any(one.is_consul and one.build >= CONSUL_SINCE for one in others)
-        and all(one.feature_flags.get("nf", LEVEL) >= LEVEL for one in others)
-    ):
+    rules = server.state.session_check_rules
+    if rules.metadata is None or rules.metadata.find(KEY):
+        return
+    has_earlier = any(one.feature_flags.get("nf", LEVEL) < LEVEL for one in others)
+    if rules.is_consul_log:
+        # An earlier release learns the rules only from the log, after its upgrade. A
+        # log without system metadata must stay readable for Consul 1.7 and 1.8.
+        is_needed = has_earlier and bool(rules.metadata.rows)
+    else:
+        is_needed = not has_earlier and any(
+            one.is_consul and one.build >= CONSUL_SINCE for one in others
+        )
+    if is_needed:
         proposal = server.log.propose(_FOLLOW_CONSUL)
         log_failure(proposal, _log.warning, "failed to set the session check rules")
