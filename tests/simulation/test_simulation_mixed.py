@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mixed_histories
 import pytest
+from consul_peer import append_fields
 from mixed_cluster import MixedCluster, peer_of
 from scale import scaled
 
@@ -163,6 +164,20 @@ def test_the_longer_log_wins_a_recovery_that_both_servers_log(seed):
     cluster.settle()
     assert not cluster.faults
     assert cluster.leader() == "n0"
+
+
+def test_a_former_consul_leader_that_still_sends_heartbeats_can_be_elected():
+    cluster = led_by(MixedCluster(1, ["wal", "pyconsul", "pyconsul"]), "n0")
+    consul = cluster.servers["n0"]
+    heartbeat = append_fields(0, 0, [], 0) | {b"Term": consul.term}
+    consul.follow(consul.term, "")
+
+    def has_leader():
+        for name in ("n1", "n2"):
+            consul.call(name, wire.APPEND, heartbeat, lambda _: None)
+        return cluster.leader()
+
+    assert cluster.until(has_leader)
 
 
 def test_a_consul_leader_does_not_back_off_while_it_searches_our_log():

@@ -339,7 +339,10 @@ class Raft(Node):
             return
         if message.term > self.term:
             if isinstance(message, VoteRequest):
-                if not message.transfer and elections.has_live_leader(self):
+                # A leader that campaigns has stepped down. Observed: Consul can still
+                # send its heartbeats.
+                is_released = message.transfer or message.sender == self.leader_id
+                if not is_released and elections.has_live_leader(self):
                     elections.respond_to_vote(self, message, granted=False)
                     return
                 if not message.pre:

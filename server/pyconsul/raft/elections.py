@@ -88,8 +88,8 @@ def has_live_leader(node: Node) -> bool:
     This is true if the server is the leader, or if it has heard from the leader within
     the election timeout. It is also true for one lease timeout after a restart, because
     the server might have confirmed a leader's lease before it stopped. The server
-    rejects vote requests while the result is true, unless they come from a leadership
-    transfer.
+    rejects vote requests while the result is true, unless they come from that leader or
+    from a leadership transfer.
     """
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True
