@@ -1,6 +1,7 @@
 """The HTTP API of overrides, on an in-memory server."""
 
 import asyncio
+from itertools import permutations
 
 import pytest
 from catalog_api import old_server, proxy, with_api
@@ -70,6 +71,37 @@ def test_a_drain_covers_the_sidecar_and_survives_catalog_writes():
         await api.ok("DELETE override/R")
         assert await healthy(api) == ["n1", "n2"]
         assert (await api.request("GET override/r"))[0] == 404
+
+
+@pytest.mark.parametrize("destination", ["WEB1", ""])
+@pytest.mark.parametrize("order", [*permutations(range(3))])
+def test_a_drain_by_tag_covers_a_sidecar_with_other_tags(order, destination):
+    blue, green = (WEB | {"ID": "web1", "Tags": [tag]} for tag in ("blue", "green"))
+    rule = DRAIN | {"Tag": "blue", "AddTags": ["old"]}
+    mesh = "connect/web?passing"
+
+    @with_api
+    async def _(api):
+        steps = (
+            api.register(Service=blue),
+            api.register(Service=proxy(DestinationServiceID=destination)),
+            api.ok("PUT override/r", rule),
+        )
+        for at in order:
+            await steps[at]
+        assert await healthy(api, mesh) == []
+        assert await healthy(api, "connect/web?tag=old") == []
+        api.server.state.restore([*api.server.state.snapshot().chunks()])
+        assert await healthy(api, mesh) == []
+        retag = {"Service": {"Verb": "set", "Node": "n1", "Service": green}}
+        failure = {"KV": {"Verb": "get", "Key": "missing"}}
+        assert (await api.request("PUT txn", [retag, failure]))[0] == 409
+        assert await healthy(api, mesh) == []
+        for service, nodes in (green, ["n1"]), (blue, []):
+            await api.register(Service=service)
+            assert await healthy(api, mesh) == nodes
+        await api.ok("PUT catalog/deregister", {"Node": "n1", "ServiceID": "web1"})
+        assert await healthy(api, mesh) == ["n1"]
 
 
 def test_a_rule_for_the_name_of_a_sidecar_cannot_change_its_destination():

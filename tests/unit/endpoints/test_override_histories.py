@@ -60,7 +60,20 @@ def matches(rule, entry):
     return all(getattr(rule, f).lower() in {"", *lower(v)} for f, v in values.items())
 
 
-def check_instance(shown, registered, rules, seen):
+def leads_to(sidecar, entry):
+    proxy, service = sidecar.service.proxy, entry.service
+    return (
+        proxy
+        and not service.proxy
+        and sidecar.node == entry.node
+        and proxy["DestinationServiceName"].lower() == service.service.lower()
+        and proxy.get("DestinationServiceID", "").lower() in ("", service.id.lower())
+    )
+
+
+def check_instance(shown, registered, catalog, rules, seen):
+    targets = [registered, *(one for one in catalog if leads_to(registered, one))]
+    names = [r.name for r in rules if r.drain and any(matches(r, t) for t in targets)]
     rules = [rule for rule in rules if matches(rule, registered)]
     service = registered.service
     tags = lower(service.tags).difference(*(lower(r.remove_tags) for r in rules))
@@ -72,7 +85,6 @@ def check_instance(shown, registered, rules, seen):
     )
     assert shown.service.weights.passing == (ranked[0][1] if ranked else 1)
     assert replace(shown.service, tags=service.tags, weights=service.weights) == service
-    names = [rule.name for rule in rules if rule.drain]
     added = [check for check in shown.checks if check not in registered.checks]
     assert len(shown.checks) == len(registered.checks) + len(added)
     wanted = f"_service_maintenance:{service.id}".lower(), "critical"
@@ -142,7 +154,7 @@ def test_readers_see_the_rules_and_the_registered_records_never_change(seed):
         shown, registered = (records(one.service_dump()) for one in (store, plain))
         critical = records(plain.checks_in_state("critical"))
         for pair in zip(shown, registered, strict=True):
-            critical += check_instance(*pair, current, seen)
+            critical += check_instance(*pair, registered, current, seen)
         listed = records(store.checks_in_state("critical"))
         assert sorted(map(repr, listed)) == sorted(map(repr, critical))
         for node in NODES:  # Anti-entropy makes these reads.

@@ -102,7 +102,7 @@ def _unavailable(
 
 
 def _view(deriver: Deriver, instance: Instance) -> InstanceView:
-    service, drain = deriver.shown(instance.key[0], instance.registered)
+    service, drain = deriver.shown(instance.node_entry, instance.registered)
     return InstanceView(
         drained=drain is not None,
         tags=service.tags or [],

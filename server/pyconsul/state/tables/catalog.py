@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import msgspec
@@ -46,7 +47,7 @@ from pyconsul.state.tables.overrides import Deriver, OverrideTable, RuleChange
 from pyconsul.types.catalog_keys import LOCAL, NodeKey, Scope, ServiceKey
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest, Row
-from pyconsul.types.overrides.records import Override, OverrideCommand
+from pyconsul.types.overrides.records import Override, OverrideCommand, selected_as
 from pyconsul.types.records import HealthCheck, Node, NodeService, Session, Weights
 
 if TYPE_CHECKING:
@@ -225,6 +226,7 @@ class Catalog:
                     self.load_service(entry, old.registered)
                     self._remove_from_groups(old)
             entry.rekey_checks()
+        self.load_sidecar_drains()
 
     # -- commands --------------------------------------------------------
 
@@ -486,6 +488,10 @@ class Catalog:
         self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
         self._bump_kind(index, stored)
         self._bump_instances(index, (instance,))
+        if old is not None and old.drain:
+            self._derive_sidecars(index, old)
+        if instance.drain:
+            self._derive_sidecars(index, instance)
         return stored
 
     def delete_service(self, index: int, node: str, service_id: str) -> None:
@@ -501,6 +507,8 @@ class Catalog:
         self._record_changes((entry.node.node, instance.registered, None))
         self.journal.remove(entry.instances, entry.fold(service_id))
         self._unlink_instance(index, instance, None)
+        if instance.drain:
+            self._derive_sidecars(index, instance)
         self._bump_kind(index, instance.svc)
         self._free_virtual_ips(index, [instance.svc])
 
@@ -616,7 +624,7 @@ class Catalog:
         instance = Instance(entry, service)
         if self.overrides.rows:
             deriver = Deriver(self.overrides)
-            instance.svc, instance.drain = deriver.shown(entry.key, service)
+            instance.svc, instance.drain = deriver.shown(entry, service)
         return instance
 
     def _derive(self, index: int, instances: Iterable[Instance]) -> None:
@@ -625,7 +633,7 @@ class Catalog:
         changed: list[Instance] = []
         edited: dict[InstanceKey, NodeService] = {}
         for instance in instances:
-            service, drain = shown(instance.key[0], instance.registered)
+            service, drain = shown(instance.node_entry, instance.registered)
             if service != instance.svc:
                 instance.svc = edited[instance.key] = service
             elif drain == instance.drain:
@@ -635,8 +643,9 @@ class Catalog:
                 len(changes) <= _RECORDED_INSTANCES_MAX
             )
             old = _drain_of(instance) if is_recorded else None
-            instance.drain = drain
-            instance.invalidate_rows()
+            if self.journal.undo is not None:
+                self.journal.undo.append(partial(instance.set_drain, instance.drain))
+            instance.set_drain(drain)
             if is_recorded:
                 self._drain_changed(index, old, _drain_of(instance))
         self._bump_instances(index, changed)
@@ -647,6 +656,22 @@ class Catalog:
         for upstream, proxies in self.downstreams.items() if edited else ():
             if not edited.keys().isdisjoint(proxies.members.keys()):
                 self._touch_callers(upstream)
+
+    def _derive_sidecars(self, index: int, drained: Instance) -> None:
+        """Update the sidecars of a drained instance that was added or removed."""
+        entry, service = drained.node_entry, drained.registered
+        group = self.connect.get(self._service_key(service.service))
+        if group and self.overrides.drains_by_tag(service.service, entry.key):
+            ids = "", service.id.lower()
+            sidecars = [
+                one
+                for one in min(
+                    group.members.values(), entry.instances.values(), key=len
+                )
+                if one.node_entry is entry
+                and selected_as(one.registered)[1].lower() in ids
+            ]
+            self._derive(index, sidecars)
 
     def _drain_changed(
         self, index: int, old: HealthCheck | None, new: HealthCheck | None
@@ -876,6 +901,14 @@ class Catalog:
             self._remove_from_groups(old)
         entry.instances[instance.key[1]] = instance
         self._add_to_groups(instance)
+
+    def load_sidecar_drains(self) -> None:
+        """Drain the sidecars that were loaded before their drained destinations."""
+        if any(rule.drain and rule.tag for rule in self.overrides.rows.values()):
+            shown = Deriver(self.overrides).shown
+            for group in self.connect.values():
+                for one in group.members.values():
+                    one.set_drain(shown(one.node_entry, one.registered)[1])
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
         """Insert a check from a snapshot; if its ID is taken, keep the newer check."""

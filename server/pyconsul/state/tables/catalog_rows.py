@@ -202,6 +202,11 @@ class Instance:
         """Discard the cached query results."""
         self.catalog_row = self.health_row = self._drain_row = None
 
+    def set_drain(self, drain: Drain | None) -> None:
+        """Replace the drain, and discard the cached query results."""
+        self.drain = drain
+        self.invalidate_rows()
+
     def shown_drain(self) -> Row | None:
         """Return the row of the check that overrides add, if there is one.
 

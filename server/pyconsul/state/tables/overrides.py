@@ -1,13 +1,14 @@
 """The stored overrides, and the derivation of what readers see of an instance.
 
 Rules never change a registered record, so deleting one needs no repair. What an
-instance shows is a function of its registration and of the current rules.
+instance shows is a function of its registration and of the current rules. A sidecar's
+drain also depends on the registration of its destination.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,11 +18,15 @@ from pyconsul.types.overrides.records import Override, OverrideCommand, selected
 from pyconsul.types.records import NodeService, Weights
 from pyconsul_client.override_names import drain_output
 
+if TYPE_CHECKING:
+    from pyconsul.state.tables.catalog_rows import NodeEntry
+
 TABLE = "overrides"
 HEADER_FIELD = "Overrides"
 """The field of a snapshot's header that has the rules. Consul ignores it."""
 _NOTES_CHARS_MAX = 2048
 _DEFAULT_WEIGHTS = Weights()
+_NO_RULES = frozenset[str]()
 
 _GroupKey = tuple[str, str]
 """A rule's lowercase service and node; one of them can be empty."""
@@ -48,6 +53,8 @@ class _Effect(NamedTuple):
     added: dict[str, str]
     """The tags to add, by their lowercase spelling."""
     weight: int
+    draining: frozenset[str]
+    """The names of the rules that drain."""
 
 
 class OverrideTable:
@@ -70,6 +77,12 @@ class OverrideTable:
     def group_of(self, rule: Override) -> tuple[Override, ...]:
         """Return the stored rules with the same service and node as ``rule``."""
         return self.groups.get(_group_key(rule), ())
+
+    def drains_by_tag(self, service: str, node: NodeKey) -> bool:
+        """Return whether a rule with a tag can drain a service on a node."""
+        name = service.lower()
+        keys = (name, ""), ("", node), (name, node)
+        return any(r.drain and r.tag for key in keys for r in self.groups.get(key, ()))
 
     def plan(self, index: int, command: OverrideCommand) -> RuleChange | None:
         """Return what a command changes, or ``None`` if its check-and-set fails.
@@ -138,45 +151,59 @@ def selects(rule: Override, node: NodeKey, service: NodeService) -> bool:
 class _RuleSet:
     """The rules of one service on one node, which differ by their tag and ID."""
 
-    __slots__ = ("_effects", "_ids", "_rules", "_tags")
+    __slots__ = ("_effects", "_ids", "_rules", "_tags", "drains_by_tag")
 
     def __init__(self, rules: Sequence[Override]) -> None:
         self._rules = sorted(rules, key=lambda rule: rule.name.lower())
         self._tags = frozenset(rule.tag.lower() for rule in rules if rule.tag)
         self._ids = {"", *(rule.service_id.lower() for rule in rules)}
         self._effects: dict[object, _Effect] = {}
+        self.drains_by_tag = any(rule.drain and rule.tag for rule in rules)
 
-    def effect(self, node: NodeKey, service: NodeService, lower_id: str) -> _Effect:
-        """Return the combined actions of the rules that match an instance."""
+    def effect(
+        self,
+        node: NodeKey,
+        service: NodeService,
+        lower_id: str,
+        inherited: frozenset[str] = _NO_RULES,
+    ) -> _Effect:
+        """Return the combined actions of the rules that match an instance.
+
+        The rules that ``inherited`` names drain it even if they do not match.
+        """
         tags = self._tags
         key = (
             lower_id if lower_id in self._ids else None,
             tags and tags.intersection(map(str.lower, service.tags or ())),
+            inherited,
         )
         if (effect := self._effects.get(key)) is None:
             matching = [rule for rule in self._rules if selects(rule, node, service)]
-            effect = self._effects[key] = _effect(matching)
+            names = inherited.union(rule.name for rule in matching if rule.drain)
+            draining = [rule for rule in self._rules if rule.name in names]
+            effect = self._effects[key] = _effect(matching, draining)
         return effect
 
 
 class Deriver:
-    """Applies a table's rules to instances. It is valid until the table changes.
+    """Applies a table's rules to instances. It is valid until either changes.
 
     The instances that no selector tells apart share one evaluation of the rules.
     """
 
-    __slots__ = ("_groups", "_sets")
+    __slots__ = ("_groups", "_of_any_id", "_sets")
 
     def __init__(self, table: OverrideTable) -> None:
         self._groups = table.groups
         self._sets: dict[tuple[int, int, int], _RuleSet] = {}
+        self._of_any_id: dict[tuple[NodeKey, str], frozenset[str]] = {}
 
     def shown(
-        self, node: NodeKey, service: NodeService
+        self, entry: NodeEntry, service: NodeService
     ) -> tuple[NodeService, Drain | None]:
         """Return the record that readers see of a registration, and its drain."""
         name, service_id = selected_as(service)
-        group, name = self._groups.get, name.lower()
+        group, name, node = self._groups.get, name.lower(), entry.key
         of_service, of_node = group((name, ""), ()), group(("", node), ())
         of_both = group((name, node), ()) if name else ()
         if not (of_service or of_node or of_both):
@@ -184,7 +211,11 @@ class Deriver:
         key = id(of_service), id(of_node), id(of_both)
         if (rules := self._sets.get(key)) is None:
             rules = self._sets[key] = _RuleSet(of_service + of_node + of_both)
-        drain, removed, added, weight = rules.effect(node, service, service_id.lower())
+        inherited = _NO_RULES
+        if rules.drains_by_tag and service.kind == "connect-proxy":
+            inherited = self._inherited(rules, entry, name, service_id)
+        effect = rules.effect(node, service, service_id.lower(), inherited)
+        drain, removed, added, weight, _ = effect
         if removed or added:
             registered = service.tags or []
             tags: list[str] = []
@@ -201,14 +232,32 @@ class Deriver:
             service = replace(service, weights=Weights(passing=weight, warning=warning))
         return service, drain
 
+    def _inherited(
+        self, rules: _RuleSet, entry: NodeEntry, name: str, service_id: str
+    ) -> frozenset[str]:
+        """Return the names of the rules that drain the destination of a sidecar."""
+        if not service_id:
+            if (key := (entry.key, name)) not in self._of_any_id:
+                ids = filter(None, entry.instances)
+                found = (self._inherited(rules, entry, name, one) for one in ids)
+                self._of_any_id[key] = _NO_RULES.union(*found)
+            return self._of_any_id[key]
+        if (instance := entry.instance(service_id)) is None:
+            return _NO_RULES
+        service = instance.registered
+        if service.kind == "connect-proxy" or service.service.lower() != name:
+            return _NO_RULES
+        return rules.effect(entry.key, service, service_id.lower()).draining
 
-def _effect(rules: Sequence[Override]) -> _Effect:
+
+def _effect(rules: Sequence[Override], draining: Sequence[Override]) -> _Effect:
     weighted = [rule for rule in rules if rule.weight]
     return _Effect(
-        _drain([rule for rule in rules if rule.drain]),
+        _drain(draining),
         {tag.lower() for rule in rules for tag in rule.remove_tags or ()},
         {tag.lower(): tag for rule in rules for tag in rule.add_tags or ()},
         min(weighted, key=_precedence).weight if weighted else 0,
+        frozenset(rule.name for rule in draining),
     )
 
 
