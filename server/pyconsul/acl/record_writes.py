@@ -307,9 +307,13 @@ class RecordWrites:
             map(self._authz.query_write, self._owners(RecordKind.QUERY, query.id))
         )
 
-    def override(self, name: str) -> bool:
-        """Return whether the token may replace or delete an override, if it exists."""
-        owners = (one.partition(":") for one in self._owners(RecordKind.OVERRIDE, name))
+    def override(self, name: str, waived: str = "") -> bool:
+        """Return whether the token may replace or delete an override, if it exists.
+
+        It needs no permission for the owner ``waived``.
+        """
+        stored = self._owners(RecordKind.OVERRIDE, name)
+        owners = (one.partition(":") for one in stored if one != waived)
         return all(
             self.node(owner) if resource == "node" else self._authz.service_write(owner)
             for resource, _, owner in owners

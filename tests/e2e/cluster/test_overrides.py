@@ -113,6 +113,27 @@ def test_a_token_needs_write_access_for_the_old_and_the_new_rule(cluster):
         write(web, "new", Service="web", ServiceID="web1")
 
 
+def test_an_owner_can_list_and_delete_a_rule_in_another_spelling(cluster):
+    agent = cluster.leader
+    upper, owner, reader = (
+        agent.create_token(f'service "{name}" {{ policy = "{policy}" }}')
+        for name, policy in (("API", "write"), ("api", "write"), ("api", "read"))
+    )
+    rule = {"Service": "API", "Drain": True}
+    agent.request("PUT", "/v1/override/a", rule, token=upper)
+    agent.request("PUT", "/v1/override/b", rule | {"Tag": "other"}, token=upper)
+    node = {"Node": "external", "Address": "127.0.0.9"}
+    agent.request("PUT", "/v1/catalog/register", node | {"Service": {"Service": "api"}})
+    [listed] = agent.request("GET", "/v1/overrides", token=reader)
+    assert listed["Name"] == "a"
+    for token, name in (reader, "a"), (owner, "b"):
+        with pytest.raises(ApiError, match="Permission denied"):
+            agent.request("DELETE", f"/v1/override/{name}", token=token)
+    agent.request("DELETE", "/v1/override/a", token=owner)
+    assert [rule["Name"] for rule in agent.request("GET", "/v1/overrides")] == ["b"]
+    agent.request("PUT", "/v1/catalog/deregister", node)
+
+
 def test_every_command_names_the_rule(cluster):
     drained, other = cluster.clients
     token = cluster.leader.create_token(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from asyncio import Future
+from collections.abc import Callable
 from typing import cast
 
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.record_writes import RecordWrites
+from pyconsul.acl.record_writes import RecordWrites, override_owner
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.overrides.report import describe_change, matching
 from pyconsul.endpoints.overrides.validation import (
@@ -22,7 +23,7 @@ from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.catalog_rows import Instance
-from pyconsul.state.tables.overrides import TABLE, RuleChange
+from pyconsul.state.tables.overrides import TABLE, RuleChange, selects
 from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.errors import (
     INVALID_OVERRIDE,
@@ -55,7 +56,7 @@ def list_rules(server: Context, args: OverrideQuery, authz: Authorizer) -> Read:
         if _overlaps(rule.service, args.service)
         and _overlaps(rule.node, args.node)
         and _overlaps(rule.service_id, args.service_id)
-        and (authz.allows_all or _can_read(authz, rule))
+        and (not rule.node or authz.node_read(rule.node))
     ]
     listed = value_or_lazy(_listed(catalog, rules, args, authz))
     return catalog.table_read(listed, TABLE, "services", "nodes")
@@ -65,9 +66,15 @@ def _overlaps(first: str, second: str) -> bool:
     return not (first and second) or first.lower() == second.lower()
 
 
-def _can_read(authz: Authorizer, rule: Override) -> bool:
-    return (not rule.service or authz.service_read(rule.service)) and (
-        not rule.node or authz.node_read(rule.node)
+def _has_access(
+    catalog: Catalog, rule: Override, allows: Callable[[str], bool]
+) -> bool:
+    """Return whether ``allows`` accepts a rule's service, or a spelling it affects."""
+    return allows(rule.service) or any(
+        (name := selected_as(one.registered)[0]) != rule.service
+        and selects(rule, one.key[0], one.registered)
+        and allows(name)
+        for one in catalog.override_candidates(rule).values()
     )
 
 
@@ -89,6 +96,9 @@ def _listed(
     listed: list[ListedOverride] = []
     wanted = args.service, args.node, args.service_id
     for rule in rules:
+        if rule.service and not _has_access(catalog, rule, authz.service_read):
+            yield
+            continue
         instances = yield from matching(catalog, rule)
         pairs = zip((rule.service, rule.node, rule.service_id), wanted, strict=True)
         if all(has or not asks for has, asks in pairs) or any(
@@ -107,7 +117,7 @@ def apply(
     catalog, writes = server.state.catalog(LOCAL), RecordWrites(authz, server.pending)
     command = _command(args, server.clock.now_ns())
     if not (
-        writes.override(args.override.name)
+        _can_delete(catalog, args.override.name, writes, authz)
         if args.delete
         else writes.set_override(args.override, _spellings(catalog, args.override))
     ):
@@ -138,6 +148,16 @@ def apply(
     proposal = server.log.propose(commands.encode_override(command))
     server.pending.track(proposal, writes.claims)
     return then(then_shielded(proposal, lambda change: change), report, at_limit)
+
+
+def _can_delete(
+    catalog: Catalog, name: str, writes: RecordWrites, authz: Authorizer
+) -> bool:
+    rule = catalog.overrides.find(name)
+    if rule and rule.service and _has_access(catalog, rule, authz.service_write):
+        # An uncommitted write can still give the rule another owner.
+        return writes.override(name, waived=override_owner(rule))
+    return writes.override(name)
 
 
 def _command(args: OverrideRequest, now: int) -> OverrideCommand:
