@@ -14,6 +14,7 @@ PROBE = {"Method": "POST", "Header": {"X-Probe": ["1"]}, "Body": "ping"}
 TTL_OUTPUT = "said"
 RECOVERY_TOKENS = ("recovery-one", "recovery-two")
 FILE_SERVICE = {"name": "filed", "port": 81, "check": {"ttl": "1h"}}
+FILE_CHECK = "service:filed"
 _SERVICES = ("web", "db", "Mixed-1")
 
 
@@ -25,7 +26,7 @@ def generate(seed, port):
 class _Steps:
     def __init__(self, seed, port):
         self.random, self.port = Random(seed), port
-        self.ttl_checks = ["service:filed"]
+        self.ttl_checks = [FILE_CHECK]
         self.drained = set()
 
     def pick(self, *choices):

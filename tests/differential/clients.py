@@ -31,6 +31,7 @@ from real_consul import NewConsul
 from running_agent import RunningAgent
 
 from differential.client_steps import (
+    FILE_CHECK,
     FILE_SERVICE,
     PROBE,
     RECOVERY_TOKENS,
@@ -179,6 +180,17 @@ def _unrequested_checks(steps):
     return [f"service:{name}-sidecar-proxy:{at}" for name in names for at in (1, 2)]
 
 
+def _repeat_file_check_update(control, steps):
+    """Send Consul the last TTL update, which pyconsul must restore from its files.
+
+    Consul saves the result of a check within a configured service, but restarts the
+    check as critical (observed).
+    """
+    path = f"check/update/{FILE_CHECK}"
+    if body := dict(steps).get(path):
+        eventually(lambda: control.request("PUT", f"/v1/agent/{path}", body)[0] == 200)
+
+
 def _settled_differences(control, subject, ignored_checks):
     time.sleep(1.5)  # Until the checks have run, both agents report them as critical.
     for _ in polling.attempts(SETTLE_S, 0.5):
@@ -194,6 +206,24 @@ def _settled_differences(control, subject, ignored_checks):
     return found
 
 
+def _updates_check_without_ttl(control, path):
+    check = control.get("/v1/agent/checks").get(path.removeprefix("check/update/"))
+    return check is not None and check["Type"] != "ttl"
+
+
+def _request_differences(control, subject, path, body):
+    url = f"/v1/agent/{quote(path, safe='/?=&:')}"
+    if _updates_check_without_ttl(control, path):
+        # Consul accepts the update if the check has replaced a TTL check (observed).
+        if subject.program == "consul":
+            return []
+        expected = 500, "does not have associated TTL"
+    else:
+        expected = control.request("PUT", url, body)
+    actual = subject.request("PUT", url, body)
+    return [f"{expected} != {actual}"] if expected[0] != actual[0] else []
+
+
 def problems(control, subject, steps):
     """Run the steps, and return the differences at the first one that has any."""
     clients = control, subject
@@ -204,13 +234,13 @@ def problems(control, subject, steps):
                 client.process.send_signal(number)
             subject.restart(next(name for name in PROGRAMS if name != subject.program))
             control.restart("consul")
-            is_consul = subject.program == "consul"
-            ignored = [] if is_consul else _unrequested_checks(steps[:at])
+            ignored = []
+            if subject.program != "consul":
+                _repeat_file_check_update(control, steps[:at])
+                ignored = _unrequested_checks(steps[:at])
             found = _settled_differences(*clients, ignored)
         else:
-            url = f"/v1/agent/{quote(path, safe='/?=&:')}"
-            theirs, ours = (client.request("PUT", url, body) for client in clients)
-            found = [f"{theirs} != {ours}"] if theirs[0] != ours[0] else []
+            found = _request_differences(*clients, path, body)
         if found:
             return [f"step {at} ({path}, {subject.program}): {one}" for one in found]
     return []
@@ -246,7 +276,7 @@ def main():
     parser.add_argument("--only", type=int, nargs="+", help="run only these seeds")
     options = parser.parse_args()
     if not NewConsul.PROGRAM[0]:
-        parser.error("set CONSUL_NEW to the path of Consul 1.20")
+        parser.error("set CONSUL_NEW to the path of Consul 1.20 or later")
     programs.install()
     seeds = options.only or range(options.first, options.first + options.count)
     failed = 0
