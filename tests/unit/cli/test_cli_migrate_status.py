@@ -8,12 +8,14 @@ from captured_consul import SNAPSHOT, snapshot_state
 from memory_archives import write_archive
 from newer_snapshots import archive_of, entry, instance, record, state_of, virtual_ip
 
+from pyconsul.agent.local.persist import StoredCheck, _text
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
 from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.state.snapshot_archive import SnapshotMeta
 from pyconsul.state.store import StateStore
 from pyconsul.types.gomsgpack import pack
 from pyconsul.types.peering.records import Peering, PeeringSecrets, Secret
+from pyconsul.types.records import HealthCheck
 
 SECRET = "5ec2e700-1111-4222-8333-444444444444"
 SERVER = "GET /v1/snapshot/server?address="
@@ -439,3 +441,18 @@ def test_a_migration_from_consul_2_proceeds_with_a_note(agent, run):
     code, report = status(run)
     assert (code, report["NextStep"]["Action"]) == (0, "add-server")
     assert "not run with any Consul 2.x" in report["Notes"][0]
+
+
+def test_a_rollback_names_the_checks_that_consul_judges_otherwise(agent, run, tmp_path):
+    (tmp_path / "node-id").write_text(SECRET)
+    (tmp_path / "checks").mkdir()
+    checks = {"a": {"expected_status": [401]}, "b": {"expected_body": "up"}, "c": {}}
+    for name, fields in checks.items():
+        stored = StoredCheck(check=HealthCheck(check_id=name), **fields)
+        (tmp_path / "checks" / (name * 64)).write_bytes(_text(stored))
+    cluster(agent, "go1 py-client")
+    about = {"Config": {"NodeID": SECRET}, "DebugConfig": {"DataDir": str(tmp_path)}}
+    agent.answer("GET /v1/agent/self", about)
+    code, report = status(run, "-rollback")
+    assert (code, report["Restart"][0].endswith("needs neither: a, b")) == (0, True)
+    assert status(run)[1]["Restart"] == []

@@ -447,6 +447,15 @@ def registered_ids(data_dir: str, kind: str) -> list[str]:
     return ids
 
 
+def checks_with_expectations(data_dir: str) -> Iterator[str]:
+    """Yield the IDs of the readable checks with an expected status or body."""
+    for path in Path(data_dir, "checks").glob("[0-9a-f]" * 64):
+        with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
+            stored = _read_record(str(path), StoredCheck)
+            if stored.expected_status or stored.expected_body:
+                yield stored.check.check_id
+
+
 def unreadable_files(data_dir: str) -> Iterator[str]:
     """Yield ``path (reason)`` for each file that an agent could not load."""
     kinds = {

@@ -9,9 +9,9 @@ from pathlib import Path
 from pyconsul.agent.data_dir import read_node_id
 from pyconsul.agent.join_providers import is_provider
 from pyconsul.agent.local import tokens
-from pyconsul.agent.local.persist import unreadable_files
+from pyconsul.agent.local.persist import checks_with_expectations, unreadable_files
 from pyconsul.cli.agent_client import Record
-from pyconsul.cli.commands.migrate.datacenter import CLIENT, Agent
+from pyconsul.cli.commands.migrate.datacenter import CLIENT, CONSUL, Agent
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.config.model import AgentConfig
 from pyconsul.entry_kinds.malformed import as_map
@@ -129,6 +129,13 @@ def check_running_agent(
             has_tokens=bool(as_map(running.get("ACLTokens")).get("EnablePersistence")),
             has_keyring=not running.get("DisableKeyringFile"),
         )
+        if target == CONSUL and (checks := [*checks_with_expectations(data_dir)]):
+            yield Finding(
+                Severity.NOTE,
+                "Consul ignores expected_status and expected_body, and passes only on "
+                "a 2xx status, with any body. First register these checks with a URL "
+                f"that needs neither: {listed(checks, 20)}",
+            )
     else:
         yield Finding(
             Severity.NOTE,
