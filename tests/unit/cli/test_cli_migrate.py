@@ -38,7 +38,7 @@ def iam_method(**config):
             2,
             "without effect: rate-limit config entries (1)",
         ),
-        (iam_method(MaxRetries="2"), 0, ""),
+        (iam_method(MaxRetries="2"), 0, "The data needs Consul 1.12 or later"),
         (iam_method(MaxRetries="many"), 2, "auth methods can fail"),
         (virtual_ip("web", 1), 0, "The data needs Consul 1.11 or later"),
         (bound_gateway(), 0, "The data needs Consul 1.15 or later"),

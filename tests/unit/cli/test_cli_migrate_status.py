@@ -10,6 +10,7 @@ from newer_snapshots import archive_of, entry, instance, record, state_of, virtu
 
 from pyconsul.agent.local.persist import StoredCheck, _text
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
+from pyconsul.cli.commands.migrate.losses import state_losses
 from pyconsul.lib.protobuf_structs import encode_struct
 from pyconsul.state.snapshot_archive import SnapshotMeta
 from pyconsul.state.store import StateStore
@@ -456,3 +457,37 @@ def test_a_rollback_names_the_checks_that_consul_judges_otherwise(agent, run, tm
     code, report = status(run, "-rollback")
     assert (code, report["Restart"][0].endswith("needs neither: a, b")) == (0, True)
     assert status(run)[1]["Restart"] == []
+
+
+def test_a_hand_back_names_the_routes_with_a_weight_of_0():
+    routes = [
+        entry(
+            "http-route",
+            name,
+            Rules=[{"Services": [{"Name": "web", "Weight": n} for n in (3, weight)]}],
+        )
+        for name, weight in (("parked", 0), ("shared", 1))
+    ]
+    store = StateStore()
+    store.restore([state_of(*routes)])
+    loss = next(state_losses(store, "dc1", (1, 22)))
+    assert "-consul-version=1.22.6. For an older version, first remove" in loss
+    assert loss.endswith(": parked")
+
+
+def test_a_check_in_place_counts_newer_fields_and_repeats_no_note(agent, run, tmp_path):
+    cluster(agent, "go1 go2")
+    ports = [{"Name": "http", "Port": 80, "Default": True}]
+    agent.answer("GET /v1/snapshot", archive_of(instance("n1", "web", Ports=ports)))
+    agent.answer("GET /v1/agent/members", [member("go1"), member("go2")])
+    agent.answer("GET /v1/catalog/datacenters", ["dc1"])
+    running = {"RetryJoinLAN": ["127.0.0.1"]}
+    agent.answer(
+        "GET /v1/agent/self", {"Config": {"NodeName": "go2"}, "DebugConfig": running}
+    )
+    path = tmp_path / "a.hcl"
+    path.write_text('server = true node_name = "go2" retry_join = ["127.0.0.1"]')
+    for flags in (), ("-in-place", f"-config-file={path}"):
+        out = run("migrate", "check", *flags)[1]
+        assert "The data needs Consul 1.22 or later" in out
+        assert out.count("servers that will leave") == 1

@@ -54,6 +54,12 @@ def _check(flags: Flags) -> int:
         source: sorted(findings, key=lambda item: -item.severity.value)
         for source, findings in _sources(flags)
     }
+    if "cluster" in results:
+        # The running agent usually has the same join addresses as its files.
+        said = tuple(f"{f.message} (as " for f in results.get("configuration", ()))
+        results["cluster"] = [
+            item for item in results["cluster"] if not item.message.startswith(said)
+        ]
     severities = [item.severity for findings in results.values() for item in findings]
     worst = max(severities, key=lambda severity: severity.value, default=Severity.NOTE)
     if as_json:

@@ -9,8 +9,10 @@ from functools import partial
 from typing import Any, BinaryIO, cast
 
 from pyconsul.acl import rules
+from pyconsul.cli.commands.migrate.datacenter import dotted
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.newer_data import OTHER_RANGE, NewerData
+from pyconsul.cli.commands.migrate.rollback import rollback_limits
 from pyconsul.cli.commands.migrate.usage import read_usage
 from pyconsul.endpoints.authmethod import validators
 from pyconsul.endpoints.connect.config_entry import normalise
@@ -30,6 +32,7 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack
 
 _CHUNK_BYTES = 1 << 20
+_NOTED_SINCE = (1, 11)
 _RESERVED = HIDDEN_PREFIX.encode()
 _INSPECTED = (
     CONFIG_ENTRY,
@@ -84,26 +87,31 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
     for reason in report.rejections:
         yield Finding(Severity.BLOCKER, f"The restore would be rejected: {reason}")
     yield from _without_effect(report)
-    if report.needs_newer_servers:
-        major, minor = report.readable_since
-        yield Finding(
-            Severity.NOTE,
-            f"The data needs Consul {major}.{minor} or later. Restore it into a "
-            "cluster whose servers all run such a version or this release of pyconsul",
-        )
     archive.seek(0)
     with tempfile.TemporaryFile() as temporary:
         state = cast(BinaryIO, temporary)
         read_archive_file(archive, state)
-        state.seek(0)
-        yield from _check_records(iter(partial(state.read, _CHUNK_BYTES), b""))
-        state.seek(0)
-        header, _, records = split_state(iter(partial(state.read, _CHUNK_BYTES), b""))
+
+        def read() -> Iterator[bytes]:
+            state.seek(0)
+            return iter(partial(state.read, _CHUNK_BYTES), b"")
+
+        version = report.readable_since
+        if not report.rejections:
+            version = rollback_limits(read).version
+        if report.needs_newer_servers or version >= _NOTED_SINCE:
+            yield Finding(
+                Severity.NOTE,
+                f"The data needs Consul {dotted(version)} or later. Restore it into a "
+                "cluster whose servers all run such a version or this release of "
+                "pyconsul",
+            )
+        yield from _check_records(read())
+        header, _, records = split_state(read())
         newer = NewerData()
         newer.add_snapshot(header, records)
         yield from newer.findings()
-        state.seek(0)
-        usage = read_usage(iter(partial(state.read, _CHUNK_BYTES), b""))
+        usage = read_usage(read())
     for finding, names in (
         (_ACCEPTED_PEERINGS, usage.dialing_peers),
         (_AGENTLESS, usage.agentless_nodes),

@@ -98,7 +98,7 @@ def state_losses(state: StateStore, datacenter: str, version: Version) -> Iterat
         yield (
             f"Only Consul {needed} or later keeps {listed(rollback.needed_by)}. If you "
             f"will run that version, pass -consul-version={needed}"
-        )
+        ) + (f". {rollback.remedy}" if rollback.remedy else "")
     for record in rollback.unacceptable:
         yield f"Consul cannot use the {record}"
     for (kind, name), reason in unbound_by_consul(state, datacenter).items():

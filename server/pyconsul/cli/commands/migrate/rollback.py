@@ -10,11 +10,12 @@ from pyconsul.acl.bindings import POLICY, TEMPLATED_POLICY
 from pyconsul.cli.commands.migrate.finding import listed
 from pyconsul.cli.commands.migrate.members import OLDEST_MIXED
 from pyconsul.endpoints.newer_fields import newer_names
+from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER
 from pyconsul.state.consul_limits import unacceptable_records
-from pyconsul.state.features import OVERRIDES, restored, stored_features
+from pyconsul.state.features import OVERRIDES, ZERO_WEIGHTS, restored, stored_features
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.tables import virtual_ips
@@ -45,6 +46,8 @@ class Rollback:
     loses_virtual_ips: bool = False
     unacceptable: Sequence[str] = ()
     """Each record that Consul would restore but cannot use, with the reason."""
+    remedy: str = ""
+    """How to change the data for an older version, if that is known."""
 
 
 def rollback_limits(
@@ -61,6 +64,8 @@ def rollback_limits(
     with restored(state()) as store:
         features = stored_features(store)
         rules = [rule.name for rule in store.catalog(LOCAL).overrides.all()]
+        routes = [row.record for row in store.config_entries(HTTPRoute.KIND).value]
+        parked = [one.name for one in routes if HTTPRoute.of(one).has_zero_weight()]
         unacceptable = [*unacceptable_records(store, datacenter)]
     needs.update({f.loss: f.consul_since for f in features if f.consul_since})
     losses = [*dict.fromkeys(f.loss for f in features if f.consul_since is None)]
@@ -68,12 +73,19 @@ def rollback_limits(
         losses[losses.index(OVERRIDES.loss)] += f" ({listed(rules, 20)})"
     version = max(OLDEST_MIXED, *needs.values())
     needed_by = [what for what, since in needs.items() if since == version]
+    remedy = ""
+    if ZERO_WEIGHTS.loss in needed_by:
+        remedy = (
+            "For an older version, first remove the services with a Weight of 0 from "
+            f"these routes while pyconsul runs: {listed(parked, 20)}"
+        )
     return Rollback(
         version,
         sorted(needed_by),
         losses,
         virtual_ips.HEADER_FIELD in header,
         unacceptable,
+        remedy,
     )
 
 

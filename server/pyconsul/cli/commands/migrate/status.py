@@ -202,6 +202,8 @@ def _limits_text(rollback: Rollback) -> str:
     text = f"Possible to Consul {dotted(rollback.version)} or later."
     if rollback.needed_by:
         text += f" Older versions cannot keep {listed(rollback.needed_by)}."
+    if rollback.remedy:
+        text += f" {rollback.remedy}."
     if rollback.losses:
         text += (
             f" Consul would lose {' and '.join(rollback.losses)}. A Consul server can "
