@@ -13,11 +13,10 @@ JSON is encoded only once.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyconsul.lib.shared_strings import shared
 from pyconsul.state.memdb.watch import InstanceKey
-from pyconsul.state.tables.overrides import Drain
 from pyconsul.types.catalog_keys import NodeKey, Scope, ServiceKey
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
@@ -32,6 +31,14 @@ from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
 
 TRANSPARENT = "*"
 """The placeholder upstream name under which transparent proxies are grouped."""
+
+
+class Drain(NamedTuple):
+    """The content of the maintenance check that rules add to an instance."""
+
+    notes: str
+    output: str
+    modify_index: int
 
 
 class NodeEntry:

@@ -8,18 +8,16 @@ drain also depends on the registration of its destination.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pyconsul.state.tables.catalog_rows import Drain, NodeEntry
 from pyconsul.types.catalog_keys import NodeKey
 from pyconsul.types.errors import INVALID_OVERRIDE, CommandError
 from pyconsul.types.overrides.records import Override, OverrideCommand, selected_as
 from pyconsul.types.records import NodeService, Weights
 from pyconsul_client.override_names import drain_output
-
-if TYPE_CHECKING:
-    from pyconsul.state.tables.catalog_rows import NodeEntry
 
 TABLE = "overrides"
 HEADER_FIELD = "Overrides"
@@ -30,14 +28,6 @@ _NO_RULES = frozenset[str]()
 
 _GroupKey = tuple[str, str]
 """A rule's lowercase service and node; one of them can be empty."""
-
-
-class Drain(NamedTuple):
-    """The content of the maintenance check that rules add to an instance."""
-
-    notes: str
-    output: str
-    modify_index: int
 
 
 class RuleChange(NamedTuple):
