@@ -173,6 +173,9 @@ def test_a_reload_applies_the_list_of_commands(cluster):
     out = run(cluster, *WEB, "-format=grouped", "echo $((1+1))")[1]
     assert out.startswith("==> c2: ok\n    $((1+1))\n==> s1, c1: ok\n    2\n")
     assert "==> c2: failed (exit code 126)" in run(cluster, *WEB, "true")[1]
+    # The agent rejects the probe's command, which still proves that it is alive.
+    flags = ("-node=c2", "-healthy-for=100ms", "-health-timeout=20s")
+    assert run(cluster, *WEB, *flags, "echo $((1+1))")[0] == 0
     path.write_text(before)
     node.put("/v1/agent/reload")
 

@@ -92,6 +92,7 @@ class Host:
         self.checks = [(0.5, "critical"), (2, "passing")]
         """The check results, by the seconds since the command's end."""
         self.starts = []
+        self.tags = []
         self.ended_at = None
         self.statuses = []
         self.set_status("passing")
@@ -99,9 +100,13 @@ class Host:
     def set_status(self, status):
         self.statuses.append((now(), status))
         check = HealthCheck(
-            node=self.name, check_id="up", service_id="web", status=status
+            node=self.name,
+            check_id="up",
+            service_id="web",
+            status=status,
+            interval="2s",
         )
-        service = NodeService(id="web", service="web")
+        service = NodeService(id="web", service="web", tags=self.tags)
         request = RegisterRequest(
             node=self.name, address="127.0.0.1", service=service, check=check
         )
@@ -168,6 +173,8 @@ class World(Servers):
         self.is_caller_dead = False
 
     async def execute(self, job, results, is_leaving):
+        if job.command == "exit 0":
+            return 0
         return await self.hosts[results._prefix.split("/")[2]].execute(results)
 
     async def request(self, method, target, *, body=b"", **_):

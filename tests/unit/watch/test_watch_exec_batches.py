@@ -38,8 +38,9 @@ class Scene:
         self.work = asyncio.create_task(caller.run({"Command": "restart"}))
         status = await self.work
         await caller.finish()
-        self.report = json.loads(self._capsys.readouterr().out)
-        return status, [node["State"] for node in self.report["Nodes"]]
+        out, self.errors = self._capsys.readouterr()
+        self.report = json.loads(out)
+        return status, [node.get("State") for node in self.report["Nodes"]]
 
 
 @pytest.fixture
@@ -183,7 +184,7 @@ def test_two_lost_events_and_lost_replies_fail_no_node(scene, seed):
     async def main():
         world = await scene.world(4, seed)
         copies = {name: [[0.1], [], []] for name in world.hosts}
-        world.delays = lambda host: copies[host.name].pop()
+        world.delays = lambda host: (copies[host.name] or [[0.1]]).pop()
         world.reply_loss = 0.2
         assert await scene.call(batch="50%", wait=9, **ROLLING) == (0, ["ok"] * 4)
         assert (starts(world), world.drained()) == ([1] * 4, set())
@@ -240,6 +241,75 @@ def test_a_node_with_an_earlier_drain_does_not_count_as_serving(scene):
         await world.client.override.set("repair", node="h0", drain=True)
         assert await scene.call(batch="1", **ROLLING) == (2, ["unhealthy", "skipped"])
         assert scene.report["Nodes"][0]["Reason"] == "the override repair drains it"
+
+    run(main)
+
+
+@pytest.mark.parametrize("seconds", [8, 9, 10, 11, 12, 13, 16, 25, 1000])
+@pytest.mark.parametrize("status", ["critical", "passing"])
+def test_the_old_result_of_a_paused_agent_does_not_count(scene, seconds, status):
+    async def main():
+        world = await scene.world(2)
+        host = world.hosts["h0"]
+        # The agent is paused just after the command, and later runs its check again.
+        host.checks = [(0.5 + seconds + 2, status)]
+        world.on_start = lambda one: one is host and later(1.5, host.pause, seconds)
+        is_ok = status == "passing" and seconds < 30
+        assert (await scene.call(**ROLLING))[1] == [
+            "ok" if is_ok else "unhealthy",
+            "ok",
+        ]
+        assert world.drained() == (set() if is_ok else {"h0"})
+        assert (starts(world), world.read("session/list")) == ([1, 1], [])
+        reason = scene.report["Nodes"][0]["Reason"]
+        assert (reason == "its agent does not respond") == (seconds > 30)
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_dry_run", [True, False])
+@pytest.mark.parametrize(
+    ("batch", "tags", "status", "lost"),
+    [
+        ("1", [], "passing", ""),
+        ("2", [], "passing", '"web"'),
+        ("1", [], "critical", '"web"'),
+        ("1", ["Live"], "passing", '"web" with the tag "live"'),
+    ],
+)
+def test_draining_the_last_instance_warns(scene, is_dry_run, batch, tags, status, lost):
+    async def main():
+        world = await scene.world(2)
+        world.hosts["h0"].tags = tags
+        world.hosts["h0"].set_status("passing")
+        world.hosts["h1"].set_status(status)
+        assert (await scene.call(batch=batch, is_dry_run=is_dry_run, **ROLLING))[0] == 0
+        ends = [" while batch 1 is drained."] + ["."] * (not is_dry_run)
+        assert [line for line in scene.errors.splitlines() if "No healthy" in line] == [
+            f"Warning: No healthy instance of {lost} remains{end}"
+            for end in ends
+            if lost
+        ]
+
+    run(main)
+
+
+def test_the_resume_command_lifts_the_drains_of_all_runs(scene):
+    async def main():
+        world = await scene.world(2)
+        await world.client.override.set("repair", node="h0", drain=True)
+        world.delays = lambda host: []
+        for _ in range(3):
+            await scene.call(**ROLLING)
+        assert "agent might be down or paused" in scene.errors
+        for node in scene.report["Nodes"]:
+            assert f"To resume it: {node['Resume']}\n" in scene.errors
+            commands = node["Resume"].split(" && ")
+            assert len(commands) == 3
+            for command in commands:
+                name = command.removeprefix("pyconsul override delete ")
+                await world.client.override.delete(name)
+        assert [rule["Name"] for rule in world.read("overrides")] == ["repair"]
 
     run(main)
 

@@ -8,15 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from pyconsul_client.advice import read_permission
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 
 from ..messages import fail_with_advice
-from .drains import Drains
+from .drains import Drains, exec_rules, outage
 from .fence import FencedSession, FencingCollector
-from .health import await_health, problem_of, review
+from .health import HealthWait, problem_of, review
 from .job import EVENT, with_leader
 from .nodes import any_server, local_agent
 from .plan import Plan
@@ -26,6 +27,8 @@ from .selection import Selection
 
 ATTEMPTS = 3
 """The number of jobs that a node can miss before it is reported as silent."""
+PROBE = "exit 0"
+"""A command without effect. An agent acknowledges it even if its list rejects it."""
 
 
 class BatchRun:
@@ -100,7 +103,21 @@ class BatchRun:
             for number, nodes in enumerate(plan.batches(targets, self._own_node), 1)
         ]
         self._report.results = {one.node: one for batch in batches for one in batch}
+        if plan.drain is not None:
+            self._review_drains(batches)
         return batches
+
+    def _review_drains(self, batches: list[list[NodeResult]]) -> None:
+        serving = self._selection.serving
+        for number, batch in enumerate(batches, 1):
+            for one in batch:
+                one.earlier_overrides = exec_rules(self._selection.targets[one.node])
+            nodes = {one.node for one in batch}
+            for tag in sorted(tag for tag in serving if serving[tag] <= nodes):
+                lost = outage(self._plan.service, tag)
+                self._report.note(f"Warning: {lost} while batch {number} is drained.")
+                if not tag:
+                    break  # The whole service includes its tags.
 
     async def _run_batch(
         self, job: dict[str, object], batch: list[NodeResult], title: str
@@ -110,10 +127,12 @@ class BatchRun:
             report.step(f"{title}: draining")
             for result in batch:
                 with self._doing(f"drain {result.node}"):
-                    await self._drains.drain(result)
+                    outages = await self._drains.drain(result)
                 # A caller that is killed cannot print this at its end.
-                command = report.resume_command(result)
+                command = report.delete_command(result.override)
                 report.note(f"==> {result.node}: drained (to undo: {command})")
+                for lost in outages:
+                    report.note(f"Warning: {lost}.")
             await asyncio.sleep(plan.drain)
         report.step(f"{title}: running")
         pending = batch
@@ -124,7 +143,19 @@ class BatchRun:
         if unproven := [one for one in batch if one.state is State.UNHEALTHY]:
             report.step(f"{title}: waiting for the checks")
             with self._doing("complete the batch"):
-                await await_health(self._selection, plan, unproven, self._accept)
+                health = HealthWait(self._selection, plan, self._probe)
+                await health.run(unproven, self._accept)
+            await self._close_session()
+
+    async def _probe(self, nodes: list[str]) -> set[str]:
+        """Return the nodes whose agents acknowledge a new job."""
+        session = await self._upload({"Command": PROBE})
+        plan = replace(self._plan, timeout=self._plan.wait)
+        collector = FencingCollector(session, nodes, plan, lambda _: asyncio.sleep(0))
+        self._permission = ""
+        await collector.announce_and_collect()
+        await self._close_session()
+        return collector.results.acked
 
     async def _accept(self, result: NodeResult) -> None:
         result.state = State.OK

@@ -11,6 +11,19 @@ from pyconsul_client.override_names import rule_name
 
 from .job import with_leader
 from .report import NodeResult
+from .selection import Target
+
+
+def exec_rules(target: Target) -> list[str]:
+    """Return the overrides of any run that drain a node's selected instances."""
+    rules = {rule for check in target.checks for rule in check.overrides}
+    return sorted(rule for rule in rules if rule.startswith("exec:"))
+
+
+def outage(service: str, tag: str) -> str:
+    """Say that a service, or its ``tag``, loses its last healthy instance."""
+    tagged = f' with the tag "{tag}"' if tag else ""
+    return f'No healthy instance of "{service}"{tagged} remains'
 
 
 class Drains:
@@ -40,11 +53,12 @@ class Drains:
                 ) from None
             raise
 
-    async def drain(self, result: NodeResult) -> None:
-        """Take a node's instances out of service."""
+    async def drain(self, result: NodeResult) -> list[str]:
+        """Take a node's instances out of service, and describe resulting outages."""
         # The name is recorded first, because a failed write might have been applied.
         result.override = self._name(result.node)
-        await with_leader(lambda: self._set(result.override, node=result.node))
+        done = await with_leader(lambda: self._set(result.override, node=result.node))
+        return [outage(lost.service, lost.tag) for lost in done.unavailable or ()]
 
     async def resume(self, result: NodeResult) -> None:
         """Lift this run's drain of a node, if it has one."""

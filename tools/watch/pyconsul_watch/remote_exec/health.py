@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ClientError
@@ -17,6 +18,8 @@ from .selection import Check, Selection, Target
 
 _BLOCK_S = 1.0
 _PAUSE_S = 0.02
+_SYNC_S = 1.0
+"""Seconds that an agent gets to send a changed result to the catalog."""
 
 
 def problem_of(target: Target, own_override: str = "") -> str:
@@ -65,44 +68,117 @@ def _period(check: Check) -> float:
         return 0.0  # The catalog accepts any text from an external registration.
 
 
-async def await_health(
-    selection: Selection,
-    plan: Plan,
-    results: Sequence[NodeResult],
-    on_healthy: Callable[[NodeResult], Awaitable[None]],
-) -> None:
-    """Report each node that passes in time, and store the reason for the others."""
-    assert plan.healthy_for is not None
-    now = asyncio.get_running_loop().time
-    waiting = {result.node: result for result in results}
-    passing_since: dict[str, float] = {}
-    index, seen_at, deadline = 0, now(), now() + plan.health_timeout
-    while waiting and now() < deadline:
-        due = min(passing_since.values(), default=deadline) + plan.healthy_for
-        wait = min(_BLOCK_S, min(due, deadline) - now())
+@dataclass
+class _Passing:
+    """A node's current period of passing checks."""
+
+    due_at: float
+    """When its agent is probed or, once that has responded, the node is healthy."""
+    check_s: float
+    """The time that its checks need to replace an outdated result."""
+    has_responded: bool = False
+    has_missed_probe: bool = False
+
+
+class HealthWait:
+    """Waits for the checks of one batch.
+
+    A paused agent's results stay in the catalog until gossip detects the failure. After
+    ``-healthy-for``, the agent must therefore respond to ``probe``. It might only just
+    have continued, so its checks then get the time to run again.
+    """
+
+    def __init__(
+        self,
+        selection: Selection,
+        plan: Plan,
+        probe: Callable[[list[str]], Awaitable[set[str]]],
+    ) -> None:
+        self._selection = selection
+        self._probe = probe
+        self._now = asyncio.get_running_loop().time
+        self._healthy_for = plan.healthy_for or 0.0
+        self._deadline = self._now() + plan.health_timeout
+        self._passing: dict[str, _Passing] = {}
+        self._probing: asyncio.Task[None] | None = None
+        self._index, self._seen_at = 0, self._now()
+
+    async def run(
+        self,
+        results: Sequence[NodeResult],
+        on_healthy: Callable[[NodeResult], Awaitable[None]],
+    ) -> None:
+        """Report each node that passes in time, and store the reason for the others."""
+        waiting = {result.node: result for result in results}
         try:
-            how = Read(consistent=True, index=index, wait=max(wait, 0.0))
+            while waiting and (self._now() < self._deadline or self._is_confirming()):
+                await self._observe(waiting)
+                for node in self._due(has_responded=True):
+                    del self._passing[node]
+                    await on_healthy(waiting.pop(node))
+                self._start_probe()
+                await asyncio.sleep(_PAUSE_S)
+        finally:
+            if self._probing:
+                self._probing.cancel()
+                await asyncio.gather(self._probing, return_exceptions=True)
+
+    def _is_confirming(self) -> bool:
+        periods = self._passing.values()
+        return bool(self._probing) or any(one.has_responded for one in periods)
+
+    def _due(self, *, has_responded: bool) -> dict[str, _Passing]:
+        return {
+            node: one
+            for node, one in self._passing.items()
+            if one.due_at <= self._seen_at and one.has_responded == has_responded
+        }
+
+    async def _observe(self, waiting: Mapping[str, NodeResult]) -> None:
+        now, selection, passing = self._now, self._selection, self._passing
+        times = [self._deadline, *(one.due_at for one in passing.values())]
+        wait = min([_BLOCK_S, *(at - now() for at in times if at > self._seen_at)])
+        try:
+            how = Read(consistent=True, index=self._index, wait=max(wait, _PAUSE_S))
             found = await selection.current(waiting, how)
         except ClientError as error:
-            if not error.retryable or now() + RETRY_S >= deadline:
+            if not error.retryable or now() + RETRY_S >= self._deadline:
                 raise
-            passing_since.clear()
+            passing.clear()
             await asyncio.sleep(RETRY_S)
-            continue
-        if now() - seen_at > _BLOCK_S + HELD_S:
+            return
+        if now() - self._seen_at > _BLOCK_S + HELD_S:
             # An election or a pause of this process might have hidden a failure.
-            passing_since.clear()
-        index, seen_at = found.index, now()
-        for node, result in list(waiting.items()):
+            passing.clear()
+        self._index, self._seen_at = found.index, now()
+        for node, result in waiting.items():
             target = found.value.get(node)
             if target is None or target.instances < selection.targets[node].instances:
-                problem = "a registration is missing from the catalog"
+                result.reason = "a registration is missing from the catalog"
             else:
-                problem = problem_of(target, result.override)
-            result.reason = problem
-            if problem:
-                passing_since.pop(node, None)
-            elif seen_at - passing_since.setdefault(node, seen_at) >= plan.healthy_for:
-                del waiting[node], passing_since[node]
-                await on_healthy(result)
-        await asyncio.sleep(_PAUSE_S)
+                result.reason = problem_of(target, result.override)
+            if target is None or result.reason:
+                passing.pop(node, None)
+            elif node not in passing:
+                check_s = max(map(_period, target.checks), default=0.0) + _SYNC_S
+                passing[node] = _Passing(now() + self._healthy_for, check_s)
+            elif passing[node].has_missed_probe and not passing[node].has_responded:
+                result.reason = "its agent does not respond"
+
+    def _start_probe(self) -> None:
+        """Probe in the background, so that no change of a check goes unobserved."""
+        if self._probing and self._probing.done():
+            self._probing.result()
+            self._probing = None
+        due = self._due(has_responded=False)
+        if due and not self._probing and self._now() < self._deadline:
+            self._probing = asyncio.create_task(self._confirm(due))
+
+    async def _confirm(self, due: Mapping[str, _Passing]) -> None:
+        responded = await self._probe(list(due))
+        for node, one in due.items():
+            if node in responded:
+                one.has_responded, one.due_at = True, self._now() + one.check_s
+            else:
+                one.has_missed_probe = True
+                one.check_s = max(one.check_s, self._healthy_for)

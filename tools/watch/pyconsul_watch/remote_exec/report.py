@@ -61,6 +61,8 @@ class NodeResult:
     reason: str = ""
     override: str = ""
     """The name of this run's override while it drains the node."""
+    earlier_overrides: list[str] = field(default_factory=list[str])
+    """The overrides of other runs that drained the node when this run began."""
 
     def add_output(self, data: bytes) -> None:
         """Append a chunk, and keep only the end of a long output."""
@@ -125,10 +127,14 @@ class Report:
             sys.stderr.buffer.flush()
 
     def resume_command(self, result: NodeResult) -> str:
-        """Return the command that lifts a node's drain, or ``""`` if it has none."""
+        """Return the shell command that resumes a node that this run left drained."""
+        rules = [*result.earlier_overrides, result.override] if result.override else []
+        return " && ".join(map(self.delete_command, rules))
+
+    def delete_command(self, override: str) -> str:
+        """Return the command that deletes one override."""
         flags = [f"-datacenter={self._datacenter}"] if self._datacenter else []
-        words = ["pyconsul", "override", "delete", *flags, result.override]
-        return shlex.join(words) if result.override else ""
+        return shlex.join(["pyconsul", "override", "delete", *flags, override])
 
     def preview(self, job: Mapping[str, object], problems: Mapping[str, str]) -> None:
         """Print what a run would do. ``problems`` has each node's failing checks."""
@@ -167,6 +173,7 @@ class Report:
             print(f"{len(results)} node(s): {states}")
         if any(result.state is State.SILENT for result in results):
             print_stderr(
+                "A silent node's agent might be down or paused. "
                 "To respond, an agent needs disable_remote_exec = false, and its agent "
                 f'token needs key:write on "{self._plan.prefix}/".'
             )

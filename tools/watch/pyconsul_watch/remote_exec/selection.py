@@ -53,6 +53,8 @@ class Selection:
 
     def __init__(self, client: Client, plan: Plan) -> None:
         self.targets: dict[str, Target] = {}
+        self.serving = defaultdict[str, set[str]](set)
+        """All nodes with a healthy instance, by tag. Every instance has the tag ""."""
         self._client = client
         self._caller = Caller(client.transport, client.options)
         self._plan = plan
@@ -97,6 +99,10 @@ class Selection:
         plan = self._plan
         # With a filter, Consul does not always report that ACLs hid something.
         every = chosen = self._whole(await self._entries(_CONSISTENT))
+        for entry in every:
+            if all(check.status != "critical" for check in entry.checks or ()):
+                for tag in ("", *(entry.service.tags or ())):
+                    self.serving[tag.lower()].add(entry.node.node)
         if plan.filter:
             how = replace(_CONSISTENT, filter=plan.filter)
             chosen = self._whole(await self._entries(how))
