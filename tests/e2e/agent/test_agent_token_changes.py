@@ -15,6 +15,7 @@ WEB = {"ServiceIdentities": [{"ServiceName": "web"}]}
 def agent(tmp_path):
     tokens = {"initial_management": ROOT, "agent": ROOT}
     acl = {"enabled": True, "default_policy": "deny", "tokens": tokens}
+    acl["enable_token_persistence"] = True
     config = json.dumps({"acl": acl, "performance": {"raft_multiplier": 1}})
     data = f"-data-dir={tmp_path}/data"
     agent = RunningAgent(tmp_path, "-server", "-bootstrap", data, f"-hcl={config}")
@@ -105,3 +106,29 @@ def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, res
         agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
         eventually(lambda: stored("unknown") == [new])
     assert stored("in-header") + stored("in-body") == [old] * 6
+
+
+def test_a_pending_move_survives_a_restart(agent, tmp_path):
+    def restart():
+        agent.stop()
+        agent.start()
+        agent.eventually("/v1/acl/token/self", bool)
+
+    def stored(name):
+        return json.loads(paths[name].read_text())
+
+    tokens = {name: agent.put("/v1/acl/token", WEB) for name in ("own", "default")}
+    agent.put("/v1/agent/token/default", {"Token": tokens["default"]["SecretID"]})
+    (directory := tmp_path / "data/services").mkdir(exist_ok=True)
+    paths = {n: directory / hashlib.sha256(n.encode()).hexdigest() for n in tokens}
+    for name, token in tokens.items():  # These files lack the token's origin.
+        record = {"Token": token["SecretID"], "Service": {"ID": name, "Service": "web"}}
+        paths[name].write_text(json.dumps(record))
+    restart()
+    new = install(agent, "default", WEB)
+    eventually(lambda: "HasEarlierDefault" in stored("default"))
+    restart()
+    for token in tokens.values():
+        agent.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    eventually(lambda: stored("default")["Token"] == new)
+    assert stored("own")["Token"] == tokens["own"]["SecretID"]

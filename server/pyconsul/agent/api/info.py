@@ -122,6 +122,11 @@ class FullAgent(Agent):
         if self.telemetry.settings.host_metrics:
             self.telemetry.collectors.append(HostGauges(config.data_dir or "/"))
 
+    def load(self, config: AgentConfig) -> None:
+        """Load the registrations, and resume their move to the default token."""
+        super().load(config)
+        self._follow_default_token()
+
     def _share_tokens(self) -> None:
         self._process.delegate.set_local_tokens(self.tokens.local())
         self._process.delegate.set_replication_token(

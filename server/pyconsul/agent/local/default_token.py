@@ -6,7 +6,8 @@ weak one, and then rely on the old token.
 
 Two kinds move only after the old token was deleted: those whose file does not record
 the token's origin, and all of them if the successor can read less or more, because
-proxies and alias checks also read with that token.
+proxies and alias checks also read with that token. Their files record the pending move,
+so that it survives a restart.
 """
 
 from __future__ import annotations
@@ -45,10 +46,14 @@ class TokenOrigins:
     def __init__(self) -> None:
         self.services: dict[str, bool | None] = {}
         self.checks: dict[str, bool | None] = {}
+        self.earlier: set[str] = set()
+        """The earlier default tokens whose registrations wait for the move."""
 
     def note(self, *records: StoredService | StoredCheck) -> None:
         """Remember the origins of records that were registered or restored."""
         for record in records:
+            if record.has_earlier_default:
+                self.earlier.add(record.token)
             if isinstance(record, StoredService):
                 self.services[record.service.id] = record.has_own_token
             else:
@@ -70,8 +75,9 @@ class DefaultTokenFollower:
         self._local, self._store, self._from_files = local, store, from_files
         self._origins, self._resolve, self._on_change = origins, resolve, on_change
         self._token = ""
-        self._earlier: set[str] = set()
-        """The earlier default tokens whose registrations wait for the move."""
+        self._earlier = origins.earlier
+        self._saved: set[str] = set()
+        """The earlier tokens whose pending move is in the files."""
         self._is_running = False
         self._changed = asyncio.Event()
 
@@ -81,6 +87,7 @@ class DefaultTokenFollower:
             self._earlier.add(self._token)
         self._token = token
         self._earlier.discard(token)
+        self._saved.clear()
         self._changed.set()
         must_start = bool(self._earlier) and not self._is_running
         self._is_running |= must_start
@@ -118,6 +125,9 @@ class DefaultTokenFollower:
                 self._earlier.discard(old)
             if can_move:
                 await self._move(*due, old, new, authz)
+            if old in self._earlier - self._saved:
+                self._saved.add(old)
+                await self._save(*self._users(old), old, old)
 
     async def _resolved(self, token: str) -> Authorizer:
         result = self._resolve(token)
@@ -153,6 +163,11 @@ class DefaultTokenFollower:
             return
         self._local.replace_token(services, checks, old, new)
         self._on_change()
+        await self._save(services, checks, old, new)
+
+    async def _save(
+        self, services: set[str], checks: set[str], old: str, new: str
+    ) -> None:
         for kind, keys in ((StoredService, services), (StoredCheck, checks)):
             for key in keys:
                 await self._store.replace_token(kind, key, old, new)

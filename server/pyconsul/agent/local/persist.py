@@ -68,6 +68,8 @@ class StoredService(Record, frozen=True, kw_only=True):
     """Keeps pyconsul from deriving a sidecar's default checks. Consul ignores it."""
     has_own_token: bool | None = None
     """Whether the request had the token. Consul and earlier versions omit it."""
+    has_earlier_default: bool | None = None
+    """Whether the token was the default token, and the move is still pending."""
 
 
 @hide_secrets
@@ -80,6 +82,7 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     token: SecretStr = ""
     source: str = "remote"
     has_own_token: bool | None = None
+    has_earlier_default: bool | None = None
     expected_status: list[int] | None = None
     expected_body: str | None = None
     """Both are stored outside ``chk_type``, where Consul ignores them."""
@@ -225,7 +228,10 @@ class Persistence:
     async def replace_token(
         self, record: type[StoredService | StoredCheck], key: str, old: str, new: str
     ) -> None:
-        """Replace the default token ``old`` in a persisted service or check."""
+        """Replace the default token ``old`` in a persisted service or check.
+
+        If ``new`` is the same token, the file records that its move is pending.
+        """
         kind = "services" if record is StoredService else "checks"
         path = self._path(kind, key)
         await asyncio.sleep(0)
@@ -234,7 +240,10 @@ class Persistence:
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
             stored = _read_record(path, record) if self._root else None
             if stored and stored.token == old and not stored.has_own_token:
-                self._write(kind, key, structs.replace(stored, token=new))
+                mark = new == old or None
+                changed = structs.replace(stored, token=new, has_earlier_default=mark)
+                if changed != stored:
+                    self._write(kind, key, changed)
 
     def save_state(self, state: StoredState) -> None:
         """Persist the latest result of a TTL check."""
