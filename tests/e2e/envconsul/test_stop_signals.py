@@ -321,6 +321,22 @@ def test_a_failed_job_of_lock_uploads_nothing(scene, job):
     assert scene.events == []
 
 
+@pytest.mark.parametrize(("code", "status"), [(0, 0), (1, 2)])
+def test_the_manuals_pipeline_keeps_the_log_and_the_exit_status(scene, code, status):
+    page = Path(__file__).parents[3] / "docs/reference/child-processes.md"
+    section = page.read_text().partition("### Log filters")[2]
+    pipeline = section.split("```")[1].partition("\n")[2]
+    rules = policy("docs/how-to/use/locks.md", containing='"jobs/backup/"')
+    scene.environ["CONSUL_HTTP_TOKEN"] = scene.agent.new_token(rules)
+    job = scene.folder / "backup.sh"
+    job.write_text(f"#!/bin/sh\nseq 50000; echo last >&2; exit {code}")
+    job.chmod(0o755)
+    process = scene.run("bash", "-c", pipeline, stdout=subprocess.DEVNULL)
+    assert process.wait(60) == status
+    lines = (scene.folder / "log").read_text().splitlines()
+    assert lines[:50001] == [*map(str, range(1, 50001)), "last"]
+
+
 IDLE_LOGS = [
     'if [ "$LOG" ]; then exec > >(tee -a "$LOG") 2>&1; fi',
     ": 2> >(sh filter.sh); wait $!",
