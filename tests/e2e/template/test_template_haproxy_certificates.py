@@ -188,3 +188,18 @@ def test_without_a_command_a_shared_name_does_not_stop_renewals(site, caplog):
     site.start(FILES, b=["b.test", "a.test"])
     assert not site.renew("b", can_reload=False)
     assert "shares a host name with d/a" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "source", ["crt d/b", FILES, DIRECTORY, LIST, 'crt "d/$FILE"', "crt 'd/a'"]
+)
+def test_without_a_command_a_client_certificate_is_renewed(site, source, monkeypatch):
+    monkeypatch.setenv("PWD", str(site.directory))
+    monkeypatch.setenv("FILE", "a")
+    site.start(source, ["a", "b"], a=[])
+    with (site.directory / "cfg").open("a") as file:
+        file.write("backend b\n server s 127.0.0.1:9 ssl crt d/a ca-file ca.crt\n")
+    site.reload()
+    needs_reload = site.renew("a", can_reload=False)
+    assert not needs_reload or source != "crt d/b"
+    assert 200 not in site.visit(site.live, "anonymous", None)

@@ -7,9 +7,11 @@ quotes the file or a reply, because a reply can repeat a line of the private key
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import hashlib
+import itertools
 import logging
 import os
 import re
@@ -23,6 +25,7 @@ from pyconsul_template.actions.haproxy.host_names import (
     names_of,
     read_host_names,
 )
+from pyconsul_template.actions.haproxy.included import all_files
 
 log = logging.getLogger("pyconsul_template")
 
@@ -33,6 +36,7 @@ The file and its command must fit into HAProxy's default buffer of 16 kB.
 """
 _EXTRA_SUFFIXES = (".ocsp", ".issuer", ".sctl")
 """HAProxy loads these files with a certificate, but only at its start."""
+_SERVER_KEYWORDS = {b"server", b"default-server", b"server-template"}
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
 
 
@@ -116,11 +120,31 @@ async def _require_own_names(
     missing = loaded.missing_name(name, new)
     if not (problem := missing or loaded.shared_name(name, new)):
         return
+    if not can_reload and all(entry.file != name for entry in loaded.entries):
+        configuration = await all_files(worker) or b""
+        if await asyncio.to_thread(_is_only_for_servers, name, configuration):
+            return
     # Without a reload, the old certificate would expire. Only the loss of client
     # verification is worse than that.
     if can_reload or (missing and await _might_lose_verification(worker)):
         raise ReloadRequiredError("certificate", problem)
     log.warning("%s: %s; its template should reload HAProxy", name, problem)
+
+
+def _is_only_for_servers(name: str, configuration: bytes) -> bool:
+    """Return whether a file is a client certificate that no listener can have."""
+    base, keywords = os.fsencode(os.path.basename(name)), set[bytes]()
+    for line in configuration.split(b"\n"):
+        words = line.translate(None, b"\"'").split()
+        for option, file in itertools.pairwise(words):
+            if option != b"crt" or words[0].startswith(b"#"):
+                continue
+            # A variable can name any file, and a bundle omits the key type's suffix.
+            last = os.path.basename(file.partition(b"#")[0])
+            is_unknown = b"$" in last or b"\\" in file
+            if is_unknown or last in (base, base.rpartition(b".")[0] or base):
+                keywords.add(words[0])
+    return bool(keywords) and keywords <= _SERVER_KEYWORDS
 
 
 async def _might_lose_verification(worker: Worker) -> bool:

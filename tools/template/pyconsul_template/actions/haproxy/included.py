@@ -1,4 +1,4 @@
-"""Read the files that HAProxy loads before a rendered one, for their ``defaults``."""
+"""Read the configuration files that HAProxy has loaded."""
 
 from __future__ import annotations
 
@@ -12,9 +12,22 @@ BYTES_MAX = 64 * 1024 * 1024
 
 async def earlier_files(worker: Worker, path: Path) -> bytes | None:
     """Return the configuration before ``path``, or ``None`` if it cannot be read."""
-    response = await worker.send(["show env HAPROXY_CFGFILES"])
-    files = [*map(Path, response.strip().partition("=")[2].split(";"))]
-    return await asyncio.to_thread(_read_before, path, files)
+    return await asyncio.to_thread(_read_before, path, await _files(worker))
+
+
+async def all_files(worker: Worker) -> bytes | None:
+    """Return the whole configuration, or ``None`` if it cannot be read."""
+    directory = await _variable(worker, "PWD")
+    files = [directory / file for file in await _files(worker)]
+    return await asyncio.to_thread(_read, files)
+
+
+async def _files(worker: Worker) -> list[Path]:
+    return [*map(Path, (await _variable(worker, "HAPROXY_CFGFILES")).split(";"))]
+
+
+async def _variable(worker: Worker, name: str) -> str:
+    return (await worker.send([f"show env {name}"])).strip().partition("=")[2]
 
 
 def _read_before(path: Path, files: list[Path]) -> bytes | None:
@@ -29,7 +42,13 @@ def _read_before(path: Path, files: list[Path]) -> bytes | None:
     while theirs.name and theirs.name == ours.name:
         theirs, ours = theirs.parent, ours.parent
     try:
-        local = [ours / file.relative_to(theirs) for file in files[:position]]
+        return _read([ours / file.relative_to(theirs) for file in files[:position]])
+    except ValueError:
+        return None
+
+
+def _read(local: list[Path]) -> bytes | None:
+    try:
         size = sum(file.stat().st_size for file in local)
         if size > BYTES_MAX or not all(file.is_file() for file in local):
             return None
