@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import time
+from pathlib import Path
 from random import Random
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -363,7 +364,7 @@ def test_a_map_waits_for_a_backend_whose_reload_fails(site):
 @every_version
 def test_a_map_waits_for_a_backend_whose_check_fails(site):
     def is_withheld(count=1):
-        site.tool.said("keeping the previous map", count)
+        site.tool.said("withholding those entries", count)
         site.reload_by_hand()
         return site.served_by("shop.test") == {"127.0.0.1"}
 
@@ -376,7 +377,7 @@ def test_a_map_waits_for_a_backend_whose_check_fails(site):
             site.until("it is renewed", lambda: site.presented() == site.certificate)
             site.deregister(2)
             site.until("the data equals the files again", lambda: not site.health())
-            count = site.tool.text().count("keeping the previous map")
+            count = site.tool.text().count("withholding those entries")
             site.register(3, "second", "shop.test")
             assert is_withheld(count + 1)
             assert site.tool.end() == 0
@@ -393,10 +394,36 @@ def test_a_map_waits_for_a_backend_whose_key_is_missing(site):
     site.agent.put("/v1/kv/owner/shop", b"a")
     site.start()
     site.register(2, "first", "shop.test")
-    site.tool.said("keeping the previous map")
+    site.tool.said("withholding those entries")
     assert site.served_by("shop.test") == {"127.0.0.1"}
     site.agent.put("/v1/kv/owner/first", b"b")
     site.until("the new service has the host name", site.is_right)
+
+
+@pytest.mark.parametrize("fails_check", [False, True])
+def test_a_withheld_entry_delays_no_other_entry(site, fails_check):
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    assert site.tool.end() == 0
+    (site.directory / "team.j2").write_text('{{ key("team") }}')
+    with (site.directory / "c.hcl").open("a") as file:
+        address = re.search('haproxy-socket:[^"]+', Path(file.name).read_text())[0]
+        file.write(
+            '\ntemplate { source = "team.j2" destination = "team.cfg" '
+            f'check = "grep -q good {{{{path}}}}" notify = "{address}" }}'
+        )
+    if fails_check:
+        site.agent.put("/v1/kv/team", b"backend bad")
+    site.agent.put("/v1/kv/routes", b"x.test service_later\ny.test service_shop")
+    site.restart()
+    site.until("y.test works", lambda: site.served_by("y.test") == {"127.0.0.1"})
+    assert site.reloads() == 0
+    site.register(1, "renamed", "shop.test", "a.test")
+    site.until("the renamed backend has its host names", site.is_right)
+    path = site.directory / "hosts.map"
+    site.until("the file omits the entry", lambda: "later" not in path.read_text())
+    site.register(2, "later")
+    site.until("x.test works", lambda: site.served_by("x.test") == {"127.0.0.2"})
 
 
 def test_a_backend_that_no_template_adds_does_not_freeze_the_map(site):

@@ -5,7 +5,11 @@ from pathlib import Path
 import pytest
 
 from pyconsul_template.actions.haproxy.loaded_files import might_name_new_backend
-from pyconsul_template.actions.haproxy.routing import compare, map_values
+from pyconsul_template.actions.haproxy.routing import (
+    compare,
+    map_values,
+    without_missing,
+)
 
 ROUTING = "use_backend %[hdr(host),map(/etc/hosts.map)]"
 
@@ -44,4 +48,19 @@ def test_only_a_new_value_for_routing_waits(tmp_path, use, new, expected):
 def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected):
     files = {Path("cfg"): f"frontend f\n {use}\nbackend written\n".encode()}
     found = compare(Path("hosts.map"), map_values(old, new), {b"shop", b"be_x"}, files)
-    assert (found.now, found.after_reload) == expected
+    assert (bool(found.now), bool(found.after_reload)) == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (b"a x\nc x\n", b"# c\nb later\na y\n", b"# c\na y\n"),
+        (b"a x", b"a later\nb y", b"a x\nb y"),
+        (b"a x\n", b"a later\na x\n", b"a x\n"),
+        (b"a x\na y\n", b"a later\n", b"a x\n"),
+        (b"a removed\nb x\n", b"a later\nb x\n", b"b x\n"),
+    ],
+)
+def test_only_the_entries_of_a_missing_backend_are_withheld(old, new, expected):
+    missing = compare(Path("hosts.map"), map_values(old, new), {b"x", b"y"}, {})
+    assert without_missing(old, new, missing) == expected

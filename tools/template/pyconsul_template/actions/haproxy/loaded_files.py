@@ -122,14 +122,6 @@ async def update(
     return "map" if file.kind == "map" else "ACL file"
 
 
-async def is_in_use(worker: Worker, path: Path, content: bytes) -> bool:
-    """Return whether HAProxy is known to use that version of the file ``path``."""
-    with suppress(ReloadRequiredError):
-        files = await find(worker, path, content, content)
-        return bool(files) and await _has(worker, files[0], content)
-    return False
-
-
 async def _has(worker: Worker, file: LoadedFile, content: bytes) -> bool:
     if file.kind == "cert":
         return await certificates.has_certificate(worker, file.name, content)

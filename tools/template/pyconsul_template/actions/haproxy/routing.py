@@ -15,7 +15,7 @@ from pyconsul_template.actions.haproxy.diff import backend_texts, has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.verification import read_files
 
-_NAME_VALUE = re.compile(rb"^[ \t]*+[^#\s]\S*+[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
+_NAME_VALUE = re.compile(rb"^[ \t]*+([^#\s]\S*+)[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
 _DYNAMIC_RULE = re.compile(rb"use_backend[ \t]++[\"']?([\w.:-]*+)%\[(\S*)\]([\w.:-]*)")
 
 
@@ -27,18 +27,38 @@ class Values(NamedTuple):
 
 
 class Missing(NamedTuple):
-    """Whether a map names a backend that does not exist."""
+    """The added values of a map that name no backend."""
 
-    now: bool = False
-    after_reload: bool = False
+    now: Set[bytes] = frozenset()
+    after_reload: Set[bytes] = frozenset()
+    removed: Set[bytes] = frozenset()
+    """The previous values that name no backend either."""
     other_files: Set[Path] = frozenset()
     """The related files that are not configurations, and so cannot add the backend."""
 
 
 def map_values(old: bytes, new: bytes) -> Values:
     """Compare two versions of a map."""
-    before, after = ({m[1] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
+    before, after = ({m[2] for m in _NAME_VALUE.finditer(each)} for each in (old, new))
     return Values(before, after - before)
+
+
+def without_missing(old: bytes, new: bytes, missing: Missing) -> bytes:
+    """Return ``new`` with the previous entry, or none, for each missing backend."""
+    previous: dict[bytes, bytes] = {}
+    for entry in _NAME_VALUE.finditer(old):
+        if entry[2] not in missing.removed and entry[2] not in missing.after_reload:
+            previous.setdefault(entry[1], entry[0] + b"\n")
+    lines: list[bytes] = []
+    restored: set[bytes] = set()
+    for line in new.splitlines(keepends=True):
+        entry = _NAME_VALUE.match(line)
+        if entry and entry[2] in missing.after_reload:
+            lines.append(previous.pop(entry[1], b""))
+            restored.add(lines[-1])
+        elif line not in restored:
+            lines.append(line)
+    return b"".join(lines)
 
 
 async def find_missing(
@@ -70,7 +90,8 @@ def compare(
     if not (has_rule or any(is_in(written, value) for value in values.old)):
         return Missing()
     return Missing(
-        not all(is_in(running, value) for value in values.added),
-        not all(is_in(written, value) for value in values.added),
+        {value for value in values.added if not is_in(running, value)},
+        {value for value in values.added if not is_in(written, value)},
+        {value for value in values.old if running and not is_in(written, value)},
         {each for each in files if each not in configurations and files[each].strip()},
     )

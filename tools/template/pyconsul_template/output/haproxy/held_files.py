@@ -5,8 +5,8 @@ therefore waits for the pending renders of the other templates for its HAProxy. 
 of them needs a reload, the file joins that reload. Only a map that might name a new
 backend is worth another template's ``wait``, which must not delay a deny list.
 
-A map is *withheld* while it names a backend that a failed or unfinished configuration
-might add. Its file gets the previous content back, because anyone can reload HAProxy.
+A map entry is *withheld* while it names a backend that a failed or unfinished
+configuration might add. The file also omits it, because anyone can reload HAProxy.
 """
 
 from __future__ import annotations
@@ -64,16 +64,15 @@ class _Update(Struct):
     values: routing.Values
     pid: str = ""
     """The worker that has received the update."""
-    is_withheld: bool = False
-    is_reverted: bool = False
-    """Whether the file has the ``old`` content again."""
+    withheld: routing.Missing | None = None
+    """The backends whose entries the file omits."""
 
     def rewrite(self) -> None:
         """Stop withholding the new content; raises ``OutputError``."""
-        if self.is_reverted:
+        if self.withheld:
             pending_marker.create(self.change.plan)
             restore(self.change.target, self.new)
-        self.is_withheld = self.is_reverted = False
+        self.withheld = None
 
 
 class HeldFiles:
@@ -156,7 +155,7 @@ class HeldFiles:
 
     def remove_marker(self, plan: TemplatePlan) -> None:
         """Remove a template's marker, unless one of its files still needs it."""
-        held = (each.change for each in self._held.values() if not each.is_reverted)
+        held = (each.change for each in self._held.values() if not each.withheld)
         changes = (*held, *self._scheduler.unapplied())
         if all(change.plan.source != plan.source for change in changes):
             pending_marker.remove(plan)
@@ -167,7 +166,10 @@ class HeldFiles:
         """Apply the files that are due, and repeat recent updates for new workers."""
         for path, update in list(self._applied.items()):
             if new_workers.get(update.change.plan.haproxy, update.pid) != update.pid:
-                self._held[path], update.renders = self._applied.pop(path), {}
+                if path in self._held:  # The map's other entries are withheld.
+                    await self._deliver(update)
+                else:
+                    self._held[path], update.renders = self._applied.pop(path), {}
         # A map comes last, because it must not join another file's reload unchecked.
         for path in sorted(self._held, key=lambda p: bool(self._held[p].values.added)):
             update = self._held[path]
@@ -177,34 +179,44 @@ class HeldFiles:
             try:
                 missing = await self._missing_backends(update)
                 if missing.after_reload and self._might_arrive(update, missing, timers):
-                    await self._withhold(update)
+                    await self._withhold(update, missing)
                     continue
                 update.rewrite()
-                if joins_reload:
-                    raise ReloadRequiredError("pending", PENDING)
-                if missing.now and self._can_reload(update.change.plan):
-                    raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
-                await self._apply(update)
             except OutputError as error:
                 update.state.fail(str(error))
-            except ReloadRequiredError as error:
-                is_safe = loaded_files.is_pem(update.old, update.new)
-                await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
-                self._scheduler.changed(self._held.pop(path).change)
-            else:
-                self._applied[path] = self._held.pop(path)
+                continue
+            await self._deliver(update, lacks_backend=bool(missing.now))
+            del self._held[path]
+            if path in self._applied:
                 self.remove_marker(update.change.plan)
+
+    async def _deliver(self, update: _Update, *, lacks_backend: bool = False) -> None:
+        """Apply a file at run time, or else schedule its command."""
+        path = update.change.target.path
+        self._applied.pop(path, None)
+        try:
+            if self._joins_reload(update.change):
+                raise ReloadRequiredError("pending", PENDING)
+            if lacks_backend and self._can_reload(update.change.plan):
+                raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
+            await self._apply(update)
+        except ReloadRequiredError as error:
+            is_safe = loaded_files.is_pem(update.old, update.new)
+            await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
+            self._scheduler.changed(update.change)
+        else:
+            self._applied[path] = update
 
     async def release_all(self) -> None:
         """Schedule the commands, because a pending render might need a reload.
 
-        The next start renders a reverted map again.
+        The next start renders the withheld entries again.
         """
         for update in self._held.values():
-            if (await self._missing_backends(update)).after_reload:
+            if (missing := await self._missing_backends(update)).after_reload:
                 with suppress(OutputError):
-                    await self._withhold(update)
-            if not update.is_reverted:
+                    await self._withhold(update, missing)
+            if not update.withheld:
                 self._scheduler.changed(update.change)
         self._held = {}
 
@@ -235,18 +247,24 @@ class HeldFiles:
                 return True
         return False
 
-    async def _withhold(self, update: _Update) -> None:
-        if update.is_withheld:
+    async def _withhold(self, update: _Update, missing: routing.Missing) -> None:
+        """Deliver a map's other entries, and keep ``update`` for the missing ones."""
+        if update.withheld == missing:
             return
-        plan, target = update.change.plan, update.change.target
-        worker = await self._commands.haproxy(plan.haproxy).worker()
-        # A version that HAProxy has not loaded might be the cause of the failed check.
-        if await loaded_files.is_in_use(worker, target.path, update.old):
-            restore(target, update.old)
-            update.is_reverted = True
-            self.remove_marker(plan)
-        update.is_withheld = True
-        text = "%s %s; keeping the previous map until the configuration is updated"
+        plan, target, old = update.change.plan, update.change.target, update.old
+        new = await asyncio.to_thread(routing.without_missing, old, update.new, missing)
+        if update.withheld and new == old:
+            update.withheld = missing
+            return
+        pending_marker.create(plan)
+        restore(target, new)
+        if new != old:
+            lacks_backend = bool(missing.now - missing.after_reload)
+            await self._deliver(replace(update, new=new), lacks_backend=lacks_backend)
+            update.change = replace(update.change, undo=lambda: restore(target, new))
+        update.old, update.withheld = new, missing
+        self.remove_marker(plan)
+        text = "%s %s; withholding those entries until the configuration is updated"
         log.warning(text, target.path, _MISSING_BACKEND)
 
     def _joins_reload(self, change: Change) -> bool:
@@ -290,7 +308,7 @@ class HeldFiles:
     async def _apply(self, update: _Update) -> None:
         plan, path = update.change.plan, update.change.target.path
         kind = _purpose(plan)
-        self._require_equivalence(plan, kind)
+        self._require_equivalence(plan, path, kind)
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
@@ -320,10 +338,10 @@ class HeldFiles:
             )
             log.warning(text, path, command)
 
-    def _require_equivalence(self, plan: TemplatePlan, kind: str) -> None:
+    def _require_equivalence(self, plan: TemplatePlan, path: Path, kind: str) -> None:
         """Raise ``ReloadRequiredError`` if a reload would do more than an update."""
-        groups = [u.change.plan.group for u in self._held.values() if not u.is_withheld]
-        if plan.group and groups.count(plan.group) > 1:
+        others = (u for p, u in self._held.items() if p != path and not u.withheld)
+        if plan.group and any(u.change.plan.group == plan.group for u in others):
             text = f"several files of the notify group {plan.group} changed together"
             raise ReloadRequiredError("group", text)
         if kind == "more":
