@@ -271,7 +271,8 @@ def test_a_gateway_that_consul_replicates_again_gets_no_virtual_ip(since, addres
         log.apply(commands.encode_plain(SYSTEM_METADATA.number, body))
     assert log.apply(command_of(gateway, "dc2", Hash=0)) is True
     assigned = log.store.virtual_ips.find("legacy")
-    assert (assigned and assigned.address) == address
+    addresses = log.store.virtual_ips.range
+    assert (assigned and addresses.address(assigned.offset)) == address
 
 
 @pytest.mark.parametrize(("last", "count"), [("db", 2), ("api", 0)])

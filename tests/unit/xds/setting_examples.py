@@ -119,8 +119,11 @@ def _defaults():
     for logs in ALL_LOGS:
         yield [entry("proxy-defaults", "global", AccessLogs=logs)]
     yield [entry("proxy-defaults", "global", Config={"protocol": "grpc"})]
+    curves = {"TLSMinVersion": "TLSv1_3", "ECDHCurves": ["P-384"]}
+    yield [{"Kind": "mesh", "TLS": {"Incoming": curves, "Outgoing": curves}}]
     inbound = {"BalanceInboundConnections": "exact_balance", "MaxInboundConnections": 1}
     inbound |= {"LocalConnectTimeoutMs": 2, "LocalRequestTimeoutMs": 3}
+    inbound["MaxRequestHeadersKB"] = 96
     yield [entry("service-defaults", "web", Protocol="grpc", **inbound)]
     yield [entry("service-defaults", "a", ExternalSNI="a.example")]
     yield [
@@ -328,7 +331,8 @@ def _api_gateways():
     both = {"Filters": filters, "ResponseFilters": {"Headers": [HEADERS]}}
     test = [{"Match": "exact", "Name": "x-a", "Value": "v"}]
     path = {"Match": "prefix", "Value": "/a"}
-    match = {"Headers": test, "Query": test, "Method": "GET", "Path": path}
+    inverted = [test[0] | {"Invert": True}]
+    match = {"Headers": inverted, "Query": test, "Method": "GET", "Path": path}
     yield [own, gateway(), route({"Matches": [match], **both}, Hostnames=["a.example"])]
     yield [own, gateway(), route({"Matches": [match]}, both)]
     shares = [{"Name": "a", "Weight": 2}, {"Name": "b", "Weight": 3}]

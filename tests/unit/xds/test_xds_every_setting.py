@@ -47,6 +47,8 @@ NOT_SETTINGS = {
     *("UpstreamConfig.Defaults.Name", "UpstreamConfig.Defaults.Peer", "Parents.Kind"),
     # Only one name fits the arguments. ``test_mesh_extensions.py`` uses each name.
     *("EnvoyExtensions.Name", "EnvoyExtensions.Arguments"),
+    # Proxies send SNI also without it, as they did before the field existed.
+    "JSONWebKeySet.Remote.UseSNI",
     # It permits other writes.
     "mesh.AllowEnablingPermissiveMutualTLS",
 }

@@ -194,7 +194,7 @@ class CatalogReads:
             chosen = [i for i in chosen if wanted <= _lower_tags(i)]
         return chosen
 
-    def node_services(self, node: NodeKey, overridden: bool) -> Read:
+    def node_services(self, node: NodeKey, overridden: bool = False) -> Read:
         """Return a node together with its registered or overridden services.
 
         The name in ``node`` can also be a unique prefix of the node's ID.
@@ -247,7 +247,7 @@ class CatalogReads:
         ]
         return entries[0] if len(entries) == 1 else None
 
-    def node_checks(self, node: NodeKey, overridden: bool) -> Read:
+    def node_checks(self, node: NodeKey, overridden: bool = False) -> Read:
         """Return the checks of a node; ``overridden`` adds those of drains."""
         entry = self._catalog.nodes.get(node)
         checks_of = self._shown_checks() if overridden else NodeEntry.sorted_checks
