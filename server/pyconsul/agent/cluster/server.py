@@ -106,6 +106,7 @@ HAND_OVER_S = 1.5
 _LATE_WRITES_S = 0.2
 """Seconds in which a follower might still forward writes to the former leader."""
 _STOP_DELAY_MAX_S = 1.9
+_UNLOGGED_RECOVERY_SINCE: tuple[int, ...] = (0, 7, 0)
 
 
 def request_limits(limits: Limits) -> RequestLimits:
@@ -657,7 +658,7 @@ class ServerDelegate:
             if (
                 server is not None
                 and not runs_consul(member.tags)
-                and (pyconsul_version(member) or (0, 1)) < (0, 7)
+                and (pyconsul_version(member) or (0, 1, 0)) < _UNLOGGED_RECOVERY_SINCE
             ):
                 self.driver.recover_like(server.id)
 
