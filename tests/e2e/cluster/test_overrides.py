@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from random import Random
 
 import anyio
@@ -66,7 +67,10 @@ def wait_for_ports(cluster, ports):
 def cli(agent, line, token=ROOT):
     environ = os.environ | agent.environ | {"CONSUL_HTTP_TOKEN": token}
     done = subprocess.run(
-        ["pyconsul", *line.split()], env=environ, capture_output=True, text=True
+        [sys.executable, "-m", "pyconsul", *line.split()],
+        env=environ,
+        capture_output=True,
+        text=True,
     )
     return done.returncode, done.stdout + done.stderr
 

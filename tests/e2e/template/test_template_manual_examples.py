@@ -86,7 +86,7 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     monkeypatch.setenv("DEMO_SOCKET", "/run/admin.sock")
     monkeypatch.setenv("DEMO_PORT", "8080")
     monkeypatch.setenv("DEMO_MAP", "/etc/haproxy/hosts.map")
-    tags = ["public", "host=-a.example", "host=b }\n x", "host=c\n"]
+    tags = ["public", "live", "host=-a.example", "host=b }\n x", "host=c\n"]
     web = [{**instance, "tags": tags} for instance in instances]
     data = parse_data(json.dumps({"services": {"web": web, "a b?c=d": web}}), "data")
     template = open_template(TemplateSource(contents=text), Source(data))
