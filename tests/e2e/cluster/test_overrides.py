@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 from random import Random
 
 import anyio
@@ -67,7 +68,7 @@ def wait_for_ports(cluster, ports):
 def cli(agent, line, token=ROOT):
     environ = os.environ | agent.environ | {"CONSUL_HTTP_TOKEN": token}
     done = subprocess.run(
-        [sys.executable, "-m", "pyconsul", *line.split()],
+        [Path(sys.executable).with_name("pyconsul"), *line.split()],
         env=environ,
         capture_output=True,
         text=True,
