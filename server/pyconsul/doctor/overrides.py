@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from pyconsul.doctor.cluster import Cluster
+from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Finding, Thresholds, duration
 from pyconsul.types.overrides.texts import summary
 
@@ -27,3 +27,6 @@ def check(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
             yield Finding("ok", text)
     if (more := len(rules) - _LISTED_MAX) > 0:
         yield Finding("ok", f"'pyconsul override list' shows {more} more.")
+    # The list omits rules that the token cannot read, and no error says so.
+    if not cluster.nodes or cluster.hides_entries:
+        raise UnavailableError("the token needs node:read and service:read")

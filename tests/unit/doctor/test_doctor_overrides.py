@@ -2,7 +2,7 @@
 
 from doctor_findings import findings
 
-LEADER = {"status/leader": "127.0.0.1:8300"}
+LEADER = {"status/leader": "127.0.0.1:8300", "internal/ui/nodes": [{"Node": "a"}]}
 
 
 def test_only_a_drain_that_is_older_than_a_day_is_a_warning():
