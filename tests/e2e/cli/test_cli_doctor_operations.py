@@ -124,7 +124,7 @@ def test_the_log_file_and_each_watch_are_named(tmp_path):
         "watches": [watch | {"args": args} for args in HANDLERS],
     }
     with run_agent(settings=settings) as agent:
-        assert "Consul agent running" in (logs / "agent.log").read_text()
+        eventually(lambda: "Consul agent running" in (logs / "agent.log").read_text())
         logs.rename(tmp_path / "moved")
         logs.touch()
         values = map(str, range(10_000))

@@ -101,6 +101,7 @@ SAMPLES: dict[str, Any] = {
     "ports.expose_max_port": 22000,
     "ports.sidecar_max_port": 22000,
     "recursors": ["192.0.2.1"],
+    "remote_exec_commands": [["uptime"]],
     "serf_lan": "10.0.0.9",
     "serf_wan": "10.0.0.9",
     "serf_lan_allowed_cidrs": ["10.0.0.0/8"],
