@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import Future
+from asyncio import Future, ensure_future, sleep
 from collections.abc import Callable
 from typing import cast
 
@@ -147,7 +147,12 @@ def apply(
         return then_shielded(server.log.verify_leader(), lambda _: report(planned))
     proposal = server.log.propose(commands.encode_override(command))
     server.pending.track(proposal, writes.claims)
-    return then(then_shielded(proposal, lambda change: change), report, at_limit)
+    return then(then_shielded(proposal, _deferred), report, at_limit)
+
+
+def _deferred(change: object) -> Future[object]:
+    """Delay the report, which would add to the stall of applying a large rule."""
+    return ensure_future(sleep(0, change))
 
 
 def _can_delete(
