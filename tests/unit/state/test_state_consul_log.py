@@ -11,6 +11,7 @@ from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import acl_delete_command, acl_write_command
 from pyconsul.state.consul_commands import marked
 from pyconsul.state.consul_limits import unacceptable_records
+from pyconsul.state.rules.consul.catalog import with_ignored_ports
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot_records import split_state
 from pyconsul.state.store import StateStore
@@ -28,7 +29,7 @@ from pyconsul.types.acl import ACLAuthMethod, ACLToken
 from pyconsul.types.catalog_keys import LOCAL, Scope
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import pack, to_plain, unpack
-from pyconsul.types.records import Weights
+from pyconsul.types.records import NodeService, Weights
 
 
 def replay(last):
@@ -327,3 +328,9 @@ def test_the_deletion_of_an_acl_record_ignores_case(kind, record, key, is_old_lo
     store.apply(1, acl_write_command(kind, [record]))
     store.apply(2, acl_delete_command(kind, [key]))
     assert len(store.table(kind).rows) == is_old_log
+
+
+@pytest.mark.parametrize(("before", "after"), [([], None), (None, [])])
+def test_empty_ports_equal_missing_ports(before, after):
+    old, new = (NodeService(service="a", port=80, ports=one) for one in (before, after))
+    assert with_ignored_ports(new, old, is_marked=False) == old

@@ -34,6 +34,8 @@ def with_ignored_ports(
 
     A marked command also has the default in ``Port``, where Consul sees the change.
     """
+    if not (new.ports or old.ports):
+        return replace(new, ports=old.ports)  # An empty list equals a missing one.
     if not (new.ports and old.ports):
         return new
     before, after = ({p.name: p.port for p in one} for one in (old.ports, new.ports))
