@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import signal
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -46,7 +47,8 @@ def sides(
         there = ("-datacenter=theirs", "-retry-interval=1s", "-retry-interval-wan=1s")
         there += (f"-retry-join-wan=127.0.0.1:{ours.ports['serf_wan']}", *shared)
         first = RealConsul(folder, "-dev", *there, node="t1")
-        stack.callback(first.stop)
+        # Its graceful leave can take over 20 s without the second server's vote.
+        stack.callback(first.stop, signal.SIGKILL)
         # This one does not lead: it passes on what it is asked.
         second = RealConsul(
             folder,

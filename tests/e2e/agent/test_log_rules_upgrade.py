@@ -56,6 +56,9 @@ def test_rejected_entries_stay_rejected_on_old_and_new_servers(
     )
     join = f"-retry-join=127.0.0.1:{old.ports['serf_lan']}"
     new = agents("-server", f"-data-dir={tmp_path / 'new'}", join, FAST, node="b")
+    # Until the new server has applied the log, it forwards even stale reads.
+    rules = tmp_path / "new/raft/log-rules"
+    polling.until(lambda: rules.read_text() == "1\n", rules.read_text, 30)
 
     path = "/v1/config/service-defaults?stale"
     defaults = old.get(path)
@@ -64,7 +67,6 @@ def test_rejected_entries_stay_rejected_on_old_and_new_servers(
     for server in (old, new):
         assert server.get("/v1/config/service-splitter?stale") == []
         assert server.get("/v1/config/service-resolver?stale") == []
-    assert (tmp_path / "new/raft/log-rules").read_text() == "1\n"
 
 
 def test_ids_that_differ_by_case_are_kept_until_one_is_removed(open_archive):

@@ -68,6 +68,7 @@ MASKS = {
     "/ui/*": [
         r"<time .*?</time>",
         r'<svg class="track".*?</svg>',
+        r"(?<=[?;]at=)\d+",
         # The CSRF token is random, and the index is a hash of the unmasked page.
         r'name="form" value="[^"]*"',
         r'data-index="\w*"',
