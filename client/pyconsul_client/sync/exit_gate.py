@@ -58,6 +58,8 @@ def resume_threads() -> None:
     if _gates:
         with suppress(IndexError):  # Another thread was faster.
             _gates.pop().release()
+            # The real exit runs the functions that were registered since then.
+            atexit.register(_AfterAtexit())
 
 
 def _stop_threads() -> None:

@@ -87,6 +87,10 @@ PROGRAMS = {
     "gevent after the atexit functions": PATCH
     + START
     + "client.kv.get('a'); atexit._run_exitfuncs(); finish()",
+    "gevent and busy threads after the atexit functions": PATCH
+    + START
+    + "client.kv.get('a'); atexit._run_exitfuncs()"
+    + BUSY_AT_EXIT,
     "gevent, a fork and a close after the atexit functions": PATCH + START + AFTER_EXIT,
     "atexit": START + "atexit.register(finish)",
     "ended main thread": START
