@@ -1,4 +1,4 @@
-"""Compare the xDS resources of generated mesh set-ups with those of Consul 1.20.
+"""Compare the xDS resources of generated mesh set-ups with those of Consul.
 
     CONSUL_NEW=/path/to/consul python -m differential.xds [--first N] [--count N]
 
@@ -95,7 +95,7 @@ def main():
     parser.add_argument("--only", type=int, nargs="+", help="run only these seeds")
     options = parser.parse_args()
     if not NewConsul.PROGRAM[0]:
-        parser.error("set CONSUL_NEW to the path of Consul 1.20")
+        parser.error("set CONSUL_NEW to the path of Consul 1.20 or later")
     cases, failed = [], 0
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -463,9 +463,10 @@ class _Setup:
             )
             more = self.some(0.2, Datacenter="dc2", MeshGateway=self.pick(*_MODES))
             config = self.spelled(self.upstream_config())
-            if self.is_http and config.get("Protocol") == "tcp":
-                # With this spelling, Consul can fail to generate any listener.
-                config["protocol"] = config.pop("Protocol")
+            # Beside a central value, Consul takes either of the spellings at random.
+            for key in ("Protocol", "Passive_health_check"):
+                if key in config:
+                    config[key.lower()] = config.pop(key)
             upstreams.append({"DestinationName": name, "Config": config} | place | more)
         if self.chance(0.2):
             query = {"DestinationType": "prepared_query", "DestinationName": "nearest"}
