@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import subprocess
 
 import polling
 import pytest
@@ -43,6 +44,16 @@ def test_a_changed_intention_reaches_a_consul_secondary(agents):
     wait_for("deny")
     secondary.put("/v1/config", allowed)
     wait_for("allow")
+
+
+def test_consuls_cli_keeps_an_omitted_route_weight(agents, tmp_path):
+    agent, file = agents("-dev"), tmp_path / "route.json"
+    rule = {"Services": [{"Name": "web", "Weight": 9}, {"Name": "canary"}]}
+    file.write_text(json.dumps({"Kind": "http-route", "Name": "a", "Rules": [rule]}))
+    address = f"-http-addr=127.0.0.1:{agent.ports['http']}"
+    subprocess.run([*NewConsul.PROGRAM, "config", "write", address, file], check=True)
+    [rule] = agent.get("/v1/config/http-route/a")["Rules"]
+    assert [service["Weight"] for service in rule["Services"]] == [9, 1]
 
 
 def test_a_consul_secondary_gets_the_entries_of_an_api_gateway(agents, tmp_path):

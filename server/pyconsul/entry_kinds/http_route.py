@@ -170,7 +170,8 @@ class HTTPService(Backend, frozen=True, kw_only=True):
     """The name of a service with the protocol `http`, `http2` or `grpc`."""
     weight: First[Shown[int]] = 0
     """The service's relative share of the requests, by default 1. With 0, it gets none
-    if another service of the rule sets a positive weight.
+    if another service of the rule sets a positive weight, but
+    [Go clients differ](reference/differences.md).
     """
     filters: First[Shown[HTTPFilters]] = HTTPFilters()
     """Filters for this service. If the rule has several services, only `Headers` can be

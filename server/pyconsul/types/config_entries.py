@@ -65,7 +65,7 @@ class ConfigEntryRequest(WriteOptions, frozen=True, kw_only=True):
     op: str = "upsert"
     entry: ConfigEntry = ConfigEntry()
     has_ambiguous_zeros: bool = False
-    """Whether a route has a weight of 0 from an agent that sends omitted ones as 0."""
+    """Whether the sender writes omitted weights as 0, as Consul and Go clients do."""
 
 
 class ConfigEntryQuery(QueryOptions, frozen=True, kw_only=True):

@@ -115,8 +115,9 @@ def with_usable_weights(server: Context, request: ConfigEntryRequest) -> ConfigE
         )
     elif request.has_ambiguous_zeros and not _expects_zeros(server, entry.name):
         _log.warning(
-            "stored a Weight of 0 as 1, because a Consul agent also sends an omitted "
-            "weight as 0; to keep 0, write the route through a server: route=%r",
+            "stored a Weight of 0 as 1, because Consul agents and Go clients also send "
+            "an omitted weight as 0; remove the service from the rule, or run "
+            "pyconsul config write on a server: route=%r",
             entry.name,
         )
     else:

@@ -131,7 +131,8 @@ def apply(request: Request) -> HandlerResult:
     if text:
         op = "upsert-cas"
         entry = replace(entry, modify_index=parse_uint(text))
-    args = ConfigEntryRequest(op=op, entry=entry, **options)
+    is_go = request.header(b"user-agent").startswith("Go-http-client/")
+    args = ConfigEntryRequest(op=op, entry=entry, has_ambiguous_zeros=is_go, **options)
     return call(request, "ConfigEntry.Apply", args, bool)
 
 

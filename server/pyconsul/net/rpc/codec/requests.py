@@ -198,7 +198,7 @@ def _txn_read_from_plain(plain: Any) -> TxnReadRequest:
 # -- config entries
 
 _EXPLICIT_ZEROS = "ExplicitZeros"
-"""Marks a route whose weights of 0 are not omitted ones. Other programs ignore it."""
+"""Whether a route's weights of 0 are not omitted ones. Other programs ignore it."""
 
 
 def _has_zero_weight(entry: ConfigEntry) -> bool:
@@ -210,7 +210,7 @@ def _config_entry_from_plain(plain: Any) -> ConfigEntryRequest:
     if _has_zero_weight(args.entry):
         _, body = unpack_record(plain)
         # Only a sender that fills in omitted fields, as Consul does, sends a Status.
-        if "Status" in body["Entry"] and _EXPLICIT_ZEROS not in body:
+        if not body.get(_EXPLICIT_ZEROS, "Status" not in body["Entry"]):
             return replace(args, has_ambiguous_zeros=True)
     return args
 
@@ -223,8 +223,8 @@ def _config_entry_to_plain(args: ConfigEntryRequest) -> bytes:
         "Op": args.op,
         "Token": args.token,
     }
-    if _has_zero_weight(entry) and not args.has_ambiguous_zeros:
-        body[_EXPLICIT_ZEROS] = True
+    if _has_zero_weight(entry):
+        body[_EXPLICIT_ZEROS] = not args.has_ambiguous_zeros
     return pack_parts(entry.kind, body, single_floats=single_floats(entry))
 
 
