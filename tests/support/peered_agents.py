@@ -49,7 +49,11 @@ def export(agent, peer, name="web"):
 
 
 def wait_for_import(agent, peer, *statuses, path="service/web"):
+    # Consul imports an instance first, and its checks in a second write.
+    def status(row):
+        return row["Checks"][0]["Status"] if row["Checks"] else None
+
     return agent.eventually(
         f"/v1/health/{path}?peer={peer}",
-        lambda seen: tuple(row["Checks"][0]["Status"] for row in seen) == statuses,
+        lambda seen: tuple(map(status, seen)) == statuses,
     )

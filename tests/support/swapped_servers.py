@@ -293,6 +293,7 @@ class SwappedCluster(contextlib.ExitStack):
 
 _OMITTED = re.compile(
     r'"path": "(peering|operator|internal/service-virtual-ip)|(?i:sameness)|"Ports"'
+    r'|^(?=.*"Kind": "api-gateway").*"Listeners": .*"(?i:http2|grpc)"'
 )
 """Writes that need a second cluster, or whose data a hand-back rejects."""
 _LEADERS_KINDS = (
