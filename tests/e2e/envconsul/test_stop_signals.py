@@ -350,10 +350,12 @@ UPLOADS = [
 UNLOGGED = [
     *(f"{log}\n{upload}" for log in IDLE_LOGS for upload in UPLOADS),
     "log() { sort; }; false && exec > >(log) 2>&1\npython dump.py",
+    f'false && exec > >(gzip > "$LOG") 2>&1\n{UPLOADS[2]}',
+    "false && exec > >($FILTER) 2>&1\npython dump.py",
 ]
 
 
-@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9))
+@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9, 10))
 def test_an_unused_or_finished_log_spares_no_uploader(scene, job):
     (scene.folder / "filter.sh").write_text("cat")
     (scene.folder / "dump.py").write_text(f"{PIPING}; call('{READY}', shell=True)")
@@ -391,16 +393,33 @@ def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
     assert (scene.folder / "log").read_text() == "full\n"
 
 
-@pytest.mark.parametrize("reader", ["$FILTER", '"${0%/*}/wrapper"'])
-def test_a_log_filter_that_another_file_names_finishes(scene, reader):
+INDIRECT_LOGS = [
+    "exec > >(exec $FILTER > log) 2>&1",
+    'exec > >(exec "${0%/*}/wrapper" > log) 2>&1',
+    "exec > >(exec bin/script > log) 2>&1",
+    "exec > >(exec ${UNSET:-sort} > log) 2>&1",
+    '[ "$FILTER" ] && own=$FILTER; exec > >(exec $own > log) 2>&1',
+    "own=${INHERITED:-cat}; exec > >(exec $own > log) 2>&1",
+    ". bin/library; log_to sort",
+]
+
+
+@pytest.mark.parametrize("redirection", sampled(INDIRECT_LOGS, 1, 2, 4, 6))
+def test_a_log_filter_that_is_named_indirectly_finishes(scene, redirection):
+    scene.environ["INHERITED"] = "sort"
     (folder := scene.folder / "bin").mkdir()
-    (folder / "settings").write_text("FILTER=sort")
-    (folder / "wrapper").write_text("#!/bin/sh\nexec sort")
-    (folder / "wrapper").chmod(0o755)
+    (folder / "interpreter").symlink_to(shutil.which("awk"))
+    for name, text in {
+        "settings": "FILTER=sort",
+        "library": 'log_to() { exec > >(exec "$@" > log) 2>&1; }',
+        "wrapper": "#!/bin/sh\nexec sort",
+        "script": "#!bin/interpreter -f\nEND { for (i = 0; i < NR; i++) print i }",
+    }.items():
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
     # A full pipe makes the job wait for its reader, and sleep keeps the pipe open.
     (folder / "job").write_text(
-        f'. "${{0%/*}}/settings"; exec > >(exec {reader} > log) 2>&1\n'
-        "seq 50000; sleep 60 & exit 1"
+        f'. "${{0%/*}}/settings"; {redirection}\nseq 50000; sleep 60 & exit 1'
     )
     assert scene.lock("bash bin/job").wait(60) == 2
     assert (scene.folder / "log").read_text().count("\n") == 50000

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pyconsul_support.platform.process_tree import Member, pipe_readers
 from pyconsul_support.platform.signals import SIGCONT, SIGKILL
 
-from .log_filters import log_filters, possible_filters, reads_own_pipe
+from .log_filters import log_filters, possible_filters
+from .pipes import reads_own_pipe
 from .process_group import FLUSH_S, ProcessGroup
 
 EXTRA_S = 5.0

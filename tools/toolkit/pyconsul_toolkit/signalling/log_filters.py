@@ -12,72 +12,41 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import signal
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
-from pyconsul_support.platform.process_tree import Member, find
+from pyconsul_support.platform.process_tree import Member
 
-from .redirections import (
-    LOG_PROGRAMS,
-    custom_filters,
-    log_fifos,
-    log_pipes,
-    programs_of,
-    writes_data,
-)
-from .scripts import ignores
+from . import pipes, redirections
+from .redirections import LOG_PROGRAMS, log_fifos, log_pipes, programs_of, writes_data
 
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
-_INTERPRETERS = ("node", "perl", "php", "python", "ruby")
+_DEFINITION = re.compile(r"\b(\w++)(?::?=| *+\(\)|\s++\{)(?=([^;\n]{0,300}))")
 _WORD = re.compile(r"[\w./+-]+")
 
 
 def log_filters(members: list[Member], command: list[str]) -> set[Member]:
-    """Return the readers of the exited child's output, with the processes behind them.
-
-    A log filter is older than the processes that still write to it, whereas the reader
-    in a pipeline is newer.
-    """
-    found: set[Member] = set()
-    pids: set[int] = set()
-    logs: set[tuple[int, int] | None] = set()
-    filtered: set[tuple[int, int] | None] = set()
-    pipes: set[tuple[int, int] | None] = set()
-    written = {_inherited_input()}
-    for each in sorted(members, key=lambda each: each.start_order):
-        source, outputs = each.pipe(0), {each.pipe(1), each.pipe(2)}
-        # A reader whose own output goes to a filter has started after the redirection.
-        is_logged = each.pipe(2) in logs and each.pipe(1) in logs
-        if each.parent_pid in pids or (source and not (source in written or is_logged)):
-            if each.parent_pid not in pids and source not in filtered:
-                pipes.add(source)
-            filtered.add(each.pipe(1))
-            found.add(each)
-            pids.add(each.pid)
-            logs |= {source} - {None}
+    """Return the readers of the exited child's output, if all are log filters."""
+    found, count = pipes.output_readers(members)
+    if count > _log_pipes(texts := _job_texts(found, command)):
+        return set()
+    fifos = {os.path.basename(path) for text in texts for path in log_fifos(text)}
+    names = {name for text in texts for name in _filter_names(text, texts)}
+    for reader in pipes.first_readers(found):
+        if path := os.path.basename(reader.input_path):
+            is_log = path in fifos or any("$" in each for each in fifos)
         else:
-            written |= outputs
-    texts = _job_texts(found, command)
-    is_log = len(pipes) <= _log_pipes(texts) and _match_redirections(found, texts)
-    return found if is_log else set()
+            is_log = all(_is_named(m, names) for m in pipes.commands_of(reader, found))
+        if not is_log and reader.is_alive:
+            return set()
+    return found
 
 
 def possible_filters(members: list[Member], command: list[str]) -> set[Member]:
     """Return the shells that could be log filters, but have not opened their input."""
-    found = {each for each in members if each.is_shell and not reads_own_pipe(each)}
+    found = {m for m in members if m.is_shell and not pipes.reads_own_pipe(m)}
     return found if _log_pipes(_job_texts(found, command)) else set()
-
-
-def reads_own_pipe(member: Member) -> bool:
-    """Return whether a process's input is a pipe that the child has created."""
-    return member.pipe(0) not in (None, _inherited_input())
-
-
-def _inherited_input() -> tuple[int, int] | None:
-    """Return the pipe that the child has inherited, as from ssh or cron."""
-    return own.pipe(0) if (own := find(os.getpid())) else None
 
 
 def _log_pipes(texts: Collection[str]) -> int:
@@ -85,63 +54,36 @@ def _log_pipes(texts: Collection[str]) -> int:
     return 0 if any(map(writes_data, texts)) else sum(map(log_pipes, texts))
 
 
-def _match_redirections(found: set[Member], texts: dict[str, str]) -> bool:
-    """Return whether the job's log redirections could have started all readers."""
-    fifos = {os.path.basename(path) for text in texts for path in log_fifos(text)}
-    names = {name for text in texts for name in _filter_names(text, texts)}
-    behind_fifo: set[tuple[int, int] | None] = set()
-
-    def matches(reader: Member) -> bool:
-        if path := os.path.basename(reader.input_path):
-            behind_fifo.add(reader.pipe(1))
-            return path in fifos or any("$" in each for each in fifos)
-        if reader.pipe(0) in behind_fifo:
-            behind_fifo.add(reader.pipe(1))
-            return True
-        if not reader.is_fork:
-            return _is_named(reader, names)
-        # A subshell that ignores SIGINT can be the end of a background pipeline.
-        commands = (m for m in found if m.parent_pid == reader.pid and not m.is_fork)
-        is_job = ignores(reader, signal.SIGINT)
-        return not is_job or all(_is_named(each, names) for each in commands)
-
-    pids = {each.pid for each in found}
-    readers = (each for each in found if each.parent_pid not in pids)
-    ordered = sorted(readers, key=lambda each: each.start_order)
-    return all(matches(each) or not each.is_alive for each in ordered)
-
-
 def _filter_names(text: str, texts: dict[str, str]) -> Iterator[str]:
     """Yield the words by which a script can name its log filters."""
-    for reader in custom_filters(text):
-        for part, _ in _texts([[os.path.expandvars(reader)]], ("", texts[text])):
-            yield from _names(part)
-        if (
-            not reader
-            or "$" in reader
-            or not all(map(shutil.which, programs_of(reader)))
-        ):
-            yield from _names(text)  # It defines the variable or the function.
+    for reader in redirections.custom_filters(text):
+        values, files = {reader.partition(">")[0], *programs_of(reader)}, set[str]()
+        is_literal = reader and "$" not in "".join(values)
+        if not (is_literal and all(map(shutil.which, programs_of(reader)))):
+            defined = [(t, *each) for t in texts for each in _DEFINITION.findall(t)]
             words = _names(" ".join(programs_of(reader.replace('"', ""))))
-            unknown = {w for w in words if w.isidentifier() and not shutil.which(w)}
-            unknown -= {*LOG_PROGRAMS, *_names(text.replace(reader, ""))}
-            for names in map(_names, texts):  # So can a file that it includes.
-                if unknown.intersection(names):
-                    yield from names
+            files = {text, *(file for file, name, _ in defined if name in words)}
+            for _ in range(2):  # A variable can get its value from another.
+                used = {*_names(" ".join(values))}
+                values |= {value for _, name, value in defined if name in used}
+            if any(f"${each}" in value for each in "@*12" for value in values):
+                own = {name for file, name, _ in defined if file == text}
+                lines = "\n".join(texts).split("\n")  # A caller names the filter.
+                files |= {lines[0], *(s for s in lines if own & programs_of(s))}
+        line = [os.path.expandvars(v).replace(":-", " ") for v in (reader, *values)]
+        parts = " ".join(part for part, _ in _texts([line], ("", texts[text])))
+        inherited = (os.environ.get(name, "") for name in {*_names(parts)})
+        yield from _names(" ".join([parts, *inherited, *files]))
 
 
 def _is_named(reader: Member, names: set[str]) -> bool:
     """Return whether a process runs a log program, or a program or script in names."""
-    program, *arguments = reader.arguments or [""]
-    if reader.is_shell or os.path.basename(program).startswith(_INTERPRETERS):
-        program = next((each for each in arguments if each[:1] != "-"), program)
-    if os.path.isfile(program):  # Its directory can contain spaces.
-        program = os.path.basename(program)
-    return program in LOG_PROGRAMS or names.issuperset(_names(program)[:1])
+    paths = pipes.started_as(reader)
+    return paths[0] in LOG_PROGRAMS or any(names >= {*_names(p)[:1]} for p in paths)
 
 
 def _names(text: str) -> list[str]:
-    return [os.path.basename(word) for word in _WORD.findall(text)]
+    return [os.path.basename(word) for word in _WORD.findall(text.replace(":-", " "))]
 
 
 def _job_texts(readers: set[Member], command: list[str]) -> dict[str, str]:
