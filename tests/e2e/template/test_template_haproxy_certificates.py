@@ -203,3 +203,38 @@ def test_without_a_command_a_client_certificate_is_renewed(site, source, monkeyp
     needs_reload = site.renew("a", can_reload=False)
     assert not needs_reload or source != "crt d/b"
     assert 200 not in site.visit(site.live, "anonymous", None)
+
+
+OTHER = '\n  bind "$SOCKET.other" ssl crt d/c'
+"""A second listener, which takes over the options for client verification."""
+
+
+@pytest.mark.parametrize(
+    ("source", "entries", "names", "is_safe"),
+    [
+        (f"crt d/a {OTHER}", [], {"a": []}, True),
+        (f"crt d/ {OTHER}", [], {"a": []}, True),
+        (f"{LIST} {OTHER}", ["a !*", "b"], {}, True),
+        (LIST, ["a [verify none] !*", "b"], {}, True),
+        (LIST, ["a x.test", "b"], {"a": []}, True),
+        (LIST, ["a !x.test", "b"], {}, True),
+        (FILES, [], {"b": [f"{n}.{'x' * 55}.test" for n in range(300)]}, True),
+        (LIST, ["a *", "b"], {}, False),
+        (f"{LIST} {OTHER}", ["a [verify required ca-file ca.crt] !*"], {}, False),
+        ("crt d/a verify required ca-file @system-ca #", [], {"a": []}, False),
+    ],
+)
+def test_without_a_command_only_the_certificates_own_listener_counts(
+    site, source, entries, names, is_safe, monkeypatch
+):
+    monkeypatch.setenv("PWD", str(site.directory))
+    site.start(source, entries, **names)
+    was_open = 200 in site.visit(site.live, "anonymous", None)
+    old = (path := site.directory / "d/a").read_bytes()
+    site.issue("a")
+    worker, new = Worker(site.live.address), path.read_bytes()
+    with contextlib.suppress(ReloadRequiredError):
+        asyncio.run(loaded_files.update(worker, path, old, new, can_reload=False))
+    assert (200 in site.visit(site.live, "anonymous", None)) == was_open
+    if is_safe:
+        assert site.visit(site.live, "known", None)[0] == ("a", 3)

@@ -36,7 +36,6 @@ The file and its command must fit into HAProxy's default buffer of 16 kB.
 """
 _EXTRA_SUFFIXES = (".ocsp", ".issuer", ".sctl")
 """HAProxy loads these files with a certificate, but only at its start."""
-_SERVER_KEYWORDS = {b"server", b"default-server", b"server-template"}
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
 
 
@@ -85,7 +84,12 @@ async def replace_certificate(
     listing = await worker.send(["show ssl cert"])
     if listing.startswith("# transaction"):
         raise ReloadRequiredError("state", "another certificate transaction is open")
-    loaded = await read_host_names(worker, listed_files(listing))
+    try:
+        loaded = await read_host_names(worker, listed_files(listing))
+    except ReloadRequiredError:
+        if can_reload:
+            raise
+        loaded = await read_host_names(worker, [])  # Other names only cause a warning.
     # An empty line would end the payload.
     lines = [line for line in content.decode().split("\n") if line.strip()]
     transaction = name
@@ -117,42 +121,58 @@ async def _require_own_names(
 ) -> None:
     """Raise ``ReloadRequiredError`` if the commit might differ from a reload."""
     new = (await names_of(worker, [f"*{name}"]))[f"*{name}"]
-    missing = loaded.missing_name(name, new)
-    if not (problem := missing or loaded.shared_name(name, new)):
+    problem = loaded.missing_name(name, new) or loaded.shared_name(name, new)
+    if not problem:
         return
-    if not can_reload and all(entry.file != name for entry in loaded.entries):
-        configuration = await all_files(worker) or b""
-        if await asyncio.to_thread(_is_only_for_servers, name, configuration):
-            return
     # Without a reload, the old certificate would expire. Only the loss of client
     # verification is worse than that.
-    if can_reload or (missing and await _might_lose_verification(worker)):
+    if can_reload or await _might_lose_verification(worker, name, loaded, new):
         raise ReloadRequiredError("certificate", problem)
     log.warning("%s: %s; its template should reload HAProxy", name, problem)
 
 
-def _is_only_for_servers(name: str, configuration: bytes) -> bool:
-    """Return whether a file is a client certificate that no listener can have."""
-    base, keywords = os.fsencode(os.path.basename(name)), set[bytes]()
-    for line in configuration.split(b"\n"):
-        words = line.translate(None, b"\"'").split()
-        for option, file in itertools.pairwise(words):
-            if option != b"crt" or words[0].startswith(b"#"):
-                continue
-            # A variable can name any file, and a bundle omits the key type's suffix.
-            last = os.path.basename(file.partition(b"#")[0])
-            is_unknown = b"$" in last or b"\\" in file
-            if is_unknown or last in (base, base.rpartition(b".")[0] or base):
-                keywords.add(words[0])
-    return bool(keywords) and keywords <= _SERVER_KEYWORDS
-
-
-async def _might_lose_verification(worker: Worker) -> bool:
-    if worker.version >= (3, 2):  # It keeps a listener's options (observed).
+async def _might_lose_verification(
+    worker: Worker, name: str, loaded: HostNames, new: set[str]
+) -> bool:
+    uses = loaded.nameless_uses(name, new)
+    if worker.version >= (3, 2) or not uses:  # It keeps the options (observed).
         return False
+    sources = {name, *(entry.source for entry in loaded.entries if entry.file == name)}
+    configuration = await all_files(worker) or b""
+    verifies = await asyncio.to_thread(_verifies_clients, configuration, sources, uses)
+    if verifies is not None:
+        return verifies
     # Verification needs a CA file. HAProxy loads the system's for its own HTTP client.
-    lines = (await worker.send(["show ssl ca-file"])).strip().split("\n")
-    return not all(line.startswith(("# filename", "@system-ca ")) for line in lines)
+    listed = (await worker.send(["show ssl ca-file"])).strip().split("\n")
+    return not all(line.startswith(("# filename", "@system-ca ")) for line in listed)
+
+
+def _verifies_clients(
+    configuration: bytes, sources: set[str], uses: list[tuple[str, str]]
+) -> bool | None:
+    """Return whether a listener of ``uses`` verifies clients, if the files show it."""
+    is_found = has_hidden_options = False
+    for line in os.fsdecode(configuration.translate(None, b"\"'")).split("\n"):
+        words = re.split(r"(?:^|\s)#", line)[0].split()
+        is_found = is_found or any(_might_load(words, each) for each in sources)
+        if words and words[0] in ("bind", "default-bind"):
+            has_hidden_options |= "[*]" in line  # A variable expands to several words.
+            for source, options in uses:
+                pairs = dict(itertools.pairwise([*words, *options.split()]))
+                if pairs.get("verify", "none") != "none" and _might_load(words, source):
+                    return True
+    return False if is_found and not has_hidden_options else None
+
+
+def _might_load(words: list[str], source: str) -> bool:
+    """Return whether a line might load a certificate, a directory or a list."""
+    for option, file in itertools.pairwise(words):
+        if option in ("crt", "crt-list", "default-crt"):
+            # A variable can name any file, and a bundle omits the key type's suffix.
+            last, path = Path(file.partition("#")[0]).name, Path(source)
+            if last in ("", path.name, path.stem) or "$" in last or "\\" in file:
+                return True
+    return False
 
 
 def _rejected(text: str) -> ReloadRequiredError:

@@ -18,7 +18,7 @@ CERTIFICATES_PER_STEP = 50
 _ANY_NAME = "*"
 _FIELD = re.compile(r"^([^:\n]+): (.*)$", re.MULTILINE)
 _DEFAULT = re.compile(r"^([^\t\n]+)\t\*\t[^\t]*\t[^\t]*\t([^\t]+)", re.MULTILINE)
-_OPTIONS = re.compile(r"\[.*\]")
+_OPTIONS = re.compile(r"\[(.*)\]")
 
 
 class _Entry(NamedTuple):
@@ -27,6 +27,7 @@ class _Entry(NamedTuple):
     source: str
     file: str
     filters: list[str]
+    options: str = ""
 
     @property
     def names(self) -> set[str]:
@@ -49,6 +50,15 @@ class HostNames(NamedTuple):
             if entry.file == file and entry.filters and not entry.names - {_ANY_NAME}:
                 return f"the certificate has no positive filter in {entry.source}"
         return ""
+
+    def nameless_uses(self, file: str, new: set[str]) -> list[tuple[str, str]]:
+        """Return each list or file, with its options, that gives ``file`` no name."""
+        uses = (*self.entries, _Entry(file, file, []))
+        return [
+            (use.source, use.options)
+            for use in uses
+            if use.file == file and {*(use.filters or new)} <= {"*", "!*"}
+        ]
 
     def shared_name(self, file: str, new: set[str]) -> str:
         """Return what competes with ``file`` if it gets the ``new`` names, if any."""
@@ -82,7 +92,10 @@ async def read_host_names(worker: Worker, files: list[str]) -> HostNames:
         for line in filter(None, reply.split("\n")[1:]):
             # Only the name of a file in a directory can have spaces.
             file, _, rest = (line, "", "") if line in names else line.partition(" ")
-            entries.append(_Entry(source, file, _OPTIONS.sub("", rest).lower().split()))
+            filters = _OPTIONS.sub("", rest).lower().split()
+            entries.append(
+                _Entry(source, file, filters, "".join(_OPTIONS.findall(rest)))
+            )
     if has_defaults := worker.version >= (3, 2):
         for listener, file in _DEFAULT.findall(await worker.send(["show ssl sni"])):
             entries.append(_Entry(listener, file, [f"{_ANY_NAME} at {listener}"]))
