@@ -127,14 +127,13 @@ def test_an_interrupted_command_needs_no_lasting_home(start, configure, tmp_path
 
 @pytest.mark.parametrize(
     ("place", "kind"),
-    [("home", "notify"), ("attribute", "atomic_dir"), ("access time", "template")],
+    [("attribute", "atomic_dir"), ("access time", "template")],
 )
 def test_a_resumed_command_is_fatal_once_and_stays_pending(
     agent, start, configure, tmp_path, place, kind
 ):
     def codes(count):
-        home = str(tmp_path) if place == "home" else os.devnull
-        runs = (start("-once", "-config=c.json", HOME=home) for _ in range(count))
+        runs = (start("-once", "-config=c.json", HOME=os.devnull) for _ in range(count))
         return [tool.process.wait(60) for tool in runs]
 
     if place != "attribute":
@@ -149,11 +148,28 @@ def test_a_resumed_command_is_fatal_once_and_stays_pending(
     assert (tmp_path / "loaded").read_text() == "2"
 
 
+def restart_container(folder):
+    """Make the markers older than PID 1."""
+    for marker in folder.glob(MARKERS):
+        os.utime(marker, (1, 1))
+
+
+def test_a_retry_loop_sees_each_failure_until_a_restart(start, configure, tmp_path):
+    def code():
+        return start("-once", "-config=c.json").process.wait(60)
+
+    configure("false", "notify")
+    assert [code() for _ in range(4)] == [14] * 4
+    restart_container(tmp_path)
+    assert [code(), code()] == [0, 14]
+
+
 def test_a_resumed_command_lets_the_child_start(start, configure, tmp_path):
     configure("test -e running && cp d/out live")
     child = "-exec=touch running; exec sleep 99"
     flags = "-config=c.json", "-command-error-fatal", child
     assert [start(*flags).process.wait(60) for _ in range(2)] == [14, 14]
+    restart_container(tmp_path)
     start(*flags).wrote("live", "1")
 
 

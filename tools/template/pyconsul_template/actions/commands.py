@@ -82,7 +82,7 @@ class _ScheduledCommand(Struct):
     """A change of each file since the last success."""
     is_fatal: bool = False
     was_retried: bool = True
-    """Whether all changes are resumed, and an earlier retry has ended the tool."""
+    """Whether all changes are resumed, and an earlier retry has failed a start."""
     rolls_back: bool = False
     health: HealthPlan | None = None
     failures: int = 0
@@ -122,7 +122,7 @@ class Commands:
         if error:
             self.errors[plan.command] = error
         due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
-        due.was_retried &= change.is_resumed and pending_marker.was_retried(plan)
+        due.was_retried &= change.is_resumed and pending_marker.has_blocked_start(plan)
         pending_marker.create(plan)
         if not due.changes:  # A failed command returns to the configuration's order.
             self._due[plan.command] = self._due.pop(plan.command)

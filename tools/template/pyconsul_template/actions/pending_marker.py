@@ -10,7 +10,8 @@ therefore stored in two places, either of which can be missing or temporary:
   Some programs also try to load that, so it exists only between a failure and a retry.
 
 A second marker in the same places records that the command was resumed, failed again
-and ended the tool. Its later failures are not fatal, so that a service can start.
+and ended the tool. In the next container, its failure is not fatal, so that a service
+can start. A cron job or a retry loop must still see each failure.
 """
 
 from __future__ import annotations
@@ -105,9 +106,17 @@ def mark_retried(plan: TemplatePlan) -> None:
         _store(marker, logging.DEBUG, has_failed=True)
 
 
-def was_retried(plan: TemplatePlan) -> bool:
-    """Return whether ``mark_retried`` was called since the command last succeeded."""
-    return (marker := _marker(plan, is_second=True)) is not None and marker.exists()
+def has_blocked_start(plan: TemplatePlan) -> bool:
+    """Return whether ``mark_retried`` might have run in an earlier container."""
+    if (marker := _marker(plan, is_second=True)) is None or not marker.exists():
+        return False
+    from pyconsul_support.platform.process_tree import find
+
+    try:
+        marked_at = os.lstat(marker.state_file or "").st_mtime
+    except OSError:
+        return True
+    return (init := find(1)) is not None and marked_at < init.start_order[0]
 
 
 def _store(marker: _Marker, level: int, *, has_failed: bool) -> None:
@@ -145,7 +154,8 @@ def resume(plan: TemplatePlan) -> bool:
         with suppress(OSError):
             marker.legacy_file.unlink()
         return True
-    return marker.exists() or was_retried(plan)  # An access time holds only one.
+    # An access time holds only one marker.
+    return any(each.exists() for each in _markers(plan))
 
 
 def remove(plan: TemplatePlan) -> None:
