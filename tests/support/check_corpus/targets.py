@@ -126,6 +126,7 @@ def redirects():
     detour = url(redirect(url(needs(b"secret"), host=WEB)), host=other)
     plain = redirect(url(needs(b"secret"), host=WEB))
     for_proxy = {"Header": {"Proxy-Authorization": ["secret"]}}
+    public = url(http(lambda head: DENIED if b"secret" in head else OK))
     post = {"Method": "POST"}
     return {
         "relative": get(redirect("a/../b", required=b" /b ")),
@@ -140,6 +141,7 @@ def redirects():
         "Referer is required": get(redirect("/b", required=b"Referer: http://127")),
         "loop": get(redirect("/")),
         "disabled": get(redirect("/b")) | {"DisableRedirects": True},
+        "credentials are rejected": get(redirect(public)) | secret,
         "credentials to HTTPS": to(WEB, tls()),
         "credentials to another port": to(WEB),
         "credentials to a subdomain": to(f"api.{WEB}"),
@@ -207,6 +209,12 @@ def encryption():
     def tcp(host, **settings):
         return {"TCP": f"{host}:{listen(http(), tls(**settings))}", "TCPUseTLS": True}
 
+    def compare_sni(sock):
+        http(OK if sock.sni == f"{WEB}." else b"HTTP/1.1 421 No\r\n\r\n")(sock)
+
+    recording = tls()
+    recording.sni_callback = lambda sock, name, _: setattr(sock, "sni", name)
+    dotted = {"sni": f"{WEB}.", "names": [f"{WEB}."]}
     cbc = "ECDHE-ECDSA-AES128-SHA"
     return {
         "ECDSA with CBC": https(ciphers=cbc),
@@ -224,6 +232,9 @@ def encryption():
         "no host": https("") | SKIP,
         "trailing dot": https(f"{WEB}.", sni=WEB),
         "trailing dot in certificate": https(f"{WEB}.", names=[f"{WEB}."]),
+        "trailing dot in SNI": https(f"{WEB}.", **dotted),
+        "trailing dot in SNI and Host": get(compare_sni, recording, f"{WEB}.") | SKIP,
+        "trailing dot and wrong name": https(f"{WEB}.", names=["other.corpus.test"]),
         "server name": https("127.0.0.1", sni=WEB) | {"TLSServerName": WEB},
         "uppercase name": https(names=[WEB.upper()]),
         "wrong name": https(names=["other.corpus.test"]),
@@ -242,6 +253,7 @@ def encryption():
         "HTTP/2 is only advertised": https(alpn=["h2"]),
         "plain port": {"HTTP": f"https://{WEB}:{listen(lambda s: s.sendall(OK))}/"},
         "TCP with CBC": tcp(WEB, ciphers=cbc),
+        "TCP with trailing dot in SNI": tcp(f"{WEB}.", **dotted),
         "TCP without host": tcp("") | SKIP,
         "TCP with wrong name": tcp("other.corpus.test"),
     }
@@ -313,6 +325,7 @@ def proxied():
         "HTTP, status 403": get(http(DENIED), host=host),
         "HTTPS": get(None, tls(), host),
         "HTTPS with wrong name": get(None, tls(), "other.proxied.test"),
+        "trailing dot in SNI": get(None, tls(sni=f"{host}."), f"{host}.") | SKIP,
         "LF after CONNECT": get(None, tls(), "lf.proxied.test") | SKIP | SHORT,
         "client certificate": get(None, tls(mutual=True), host),
         "gRPC": grpc(host=host) | SHORT,

@@ -24,6 +24,7 @@ from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
 from pyconsul.agent.checks.http_response import (
     DECOMPRESSED_BYTES_MAX,
+    GZIP_MEMBERS_MAX,
     SEARCHED_BYTES,
     CheckResponse,
 )
@@ -439,3 +440,33 @@ def test_decompression_is_limited():
     response = CheckResponse(9)
     assert response.feed(b"HTTP/1.1 " + zipped(bytes(2 * DECOMPRESSED_BYTES_MAX)))
     assert response.size == DECOMPRESSED_BYTES_MAX
+    members = gzip.compress(b"a") * GZIP_MEMBERS_MAX
+    assert (response := CheckResponse(9)).feed(b"HTTP/1.1 " + zipped(b"a") + members)
+    assert response.size == GZIP_MEMBERS_MAX
+
+
+@pytest.mark.parametrize("size", [1, 999])
+def test_every_gzip_member_is_read(size):
+    data = b"HTTP/1.1 " + zipped(b"u") + gzip.compress(b"p") + b"padding"
+    response = CheckResponse(9)
+    assert any(response.feed(data[at : at + size]) for at in range(0, len(data), size))
+    assert response.body == b"up"
+
+
+@pytest.mark.parametrize(
+    ("status", "sent"),
+    [(200, [False]), (429, [False]), (503, [False]), (401, [False, True])],
+)
+@pytest.mark.parametrize(
+    ("host", "name"), [(b"127.0.0.1", "Cookie"), (b"localhost", "Proxy-Authorization")]
+)
+def test_a_redirect_gets_credentials_only_after_a_rejection(host, name, status, sent):
+    async def run():
+        async with serving(b"HTTP/1.1 %d X\n\n" % status) as (other, target):
+            moved = b"HTTP/1.1 302 Go\nLocation: http://%s:%d/\n\n" % (host, other)
+            async with serving(moved) as (port, _):
+                url, header = f"http://127.0.0.1:{port}/", {name: ["secret"]}
+                await once(HttpProbe(url, 5, 9, header=header))
+        return [b"secret" in request for request in target.seen]
+
+    assert idle_time.run(run()) == sent

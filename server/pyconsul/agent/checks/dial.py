@@ -7,7 +7,7 @@ import errno
 import re
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -128,9 +128,11 @@ class ClientTls(msgspec.Struct):
         return made
 
 
-def tls_name(host: str, server_name: str) -> str:
-    """Return the name for SNI and for verifying the certificate."""
-    return (server_name or host).partition("%")[0].removesuffix(".") or "localhost"
+def tls_names(host: str, server_name: str) -> list[str]:
+    """Return the names for SNI: the standard one, and any with a trailing dot."""
+    written = (server_name or host).partition("%")[0]
+    name = written.removesuffix(".") or "localhost"
+    return [name, written] if written == f"{name}." else [name]
 
 
 async def resolve(host: str, port: int, kind: int) -> list[tuple[int, Any]]:
@@ -176,12 +178,22 @@ async def dial_unix(
         raise ValueError(NO_UNIX_SOCKETS)
     try:
         context = tls() if callable(tls) else tls
-        name = tls_name("", server_name) if context else None
+        name = tls_names("", server_name)[0] if context else None
         return await asyncio.get_running_loop().create_unix_connection(
             make, path, ssl=context, server_hostname=name
         )
     except OSError as error:
         raise ValueError(dial_error("unix", path, error)) from None
+
+
+async def _open_directly(
+    make: Callable[[], P], host: str, port: int, tls: ssl.SSLContext | None, name: str
+) -> tuple[asyncio.Transport, P]:
+    create, sni = asyncio.get_running_loop().create_connection, name if tls else None
+    if _is_one_address(host):
+        return await create(make, host, port, ssl=tls, server_hostname=sni)
+    sock = await _connect(host, port)
+    return await create(make, sock=sock, ssl=tls, server_hostname=sni)
 
 
 async def dial(
@@ -190,25 +202,28 @@ async def dial(
     port: int,
     tls: Context | None = None,
     server_name: str = "",
+    *,
+    tunnel: Callable[..., Awaitable[tuple[asyncio.Transport, Any]]] | None = None,
+    keeps_dot: bool = False,
 ) -> tuple[asyncio.Transport, P]:
-    """Open a TCP connection and return its asyncio transport and protocol.
+    """Open a TCP connection, directly or with a proxy's ``tunnel`` method.
 
     ``make`` is the protocol factory, and ``tls`` is an optional TLS context. If
     ``server_name`` is set, it is used instead of ``host`` for SNI and certificate
-    verification. On failure, raise ``ValueError`` with the message that Go would give.
+    verification. SNI has a name's trailing dot only with ``keeps_dot``, or after a
+    failed handshake. On failure, raise ``ValueError`` with Go's message.
     """
-    loop = asyncio.get_running_loop()
+    connect, names = tunnel or _open_directly, tls_names(host, server_name)
+    name, *others = names[-1:] if keeps_dot else names
     try:
         context = tls() if callable(tls) else tls
-        name = tls_name(host, server_name) if context else None
-        if _is_one_address(host):
-            return await loop.create_connection(
-                make, host, port, ssl=context, server_hostname=name
-            )
-        sock = await _connect(host, port)
-        return await loop.create_connection(
-            make, sock=sock, ssl=context, server_hostname=name
-        )
+        try:
+            return await connect(make, host, port, context, name)
+        except (ssl.SSLError, ConnectionResetError):
+            if context and others:
+                with suppress(OSError):
+                    return await connect(make, host, port, context, others[0])
+            raise
     except UnicodeError:
         raise ValueError(f"dial tcp: lookup {host}: no such host") from None
     except OSError as error:

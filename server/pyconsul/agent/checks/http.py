@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
-from pyconsul.agent.checks.dial import ClientTls, Context, P, dial
+from pyconsul.agent.checks.dial import ClientTls, Context, P, dial, tls_names
 from pyconsul.agent.checks.http2_client import Http2Request, request_fields
 from pyconsul.agent.checks.http_client import request_bytes, request_once
 from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
@@ -96,7 +96,7 @@ class HttpProbe(Probe):
         url = self._url
         response = await self._through_proxy(hop)
         if response is None:
-            response = await self._send(hop, method, url)
+            response = await self._send_until_accepted([hop], method, url)
         visited: list[str] = []
         while response.location:
             if len(visited) == MAX_REDIRECTS:
@@ -109,7 +109,9 @@ class HttpProbe(Probe):
             if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
                 method, body = "GET", b""
             hop = self._hop(url, method, body, visited)
-            response = await self._send(hop, method, url)
+            second = self._hop(url, method, body, visited, shares_credentials=True)
+            hops = [hop] if hop.request == second.request else [hop, second]
+            response = await self._send_until_accepted(hops, method, url)
         self._response = None
         return self._result(response)
 
@@ -159,6 +161,23 @@ class HttpProbe(Probe):
         except ValueError:
             return None
 
+    async def _send_until_accepted(
+        self, hops: list[_Hop], method: str, url: str
+    ) -> CheckResponse:
+        """Try each form of a request while the server reports a client error."""
+        first, *others = hops
+        if first.secure and len(tls_names(first.host, self._server_name)) > 1:
+            # A server can require that SNI equals the Host header.
+            others += [hop._replace(keeps_dot=True) for hop in hops]
+        response = await self._send(first, method, url)
+        for hop in others:
+            status = response.status
+            if status // 100 != 4 or status in (429, *self._expected_status):
+                break
+            with suppress(ValueError):
+                response = await self._send(hop, method, url)
+        return response
+
     async def _send(self, hop: _Hop, method: str, url: str) -> CheckResponse:
         """Send a request over HTTP/1.1, or over HTTP/2 if the server requires that."""
         self._current_url = url
@@ -196,11 +215,12 @@ class HttpProbe(Probe):
     async def _connect(
         self, make: Callable[[], P], hop: _Hop, tls: Context | None
     ) -> tuple[asyncio.Transport, P]:
-        if hop.proxy is None:
-            return await dial(make, hop.host, hop.port, tls, self._server_name)
-        if hop.proxy.is_http and not hop.secure:
+        if hop.proxy and hop.proxy.is_http and not hop.secure:
             return await hop.proxy.connect(make)
-        return await hop.proxy.tunnel(make, hop.host, hop.port, tls, self._server_name)
+        tunnel, name = hop.proxy.tunnel if hop.proxy else None, self._server_name
+        return await dial(
+            make, hop.host, hop.port, tls, name, tunnel=tunnel, keeps_dot=hop.keeps_dot
+        )
 
     def _new_response(self, method: str) -> CheckResponse:
         return CheckResponse(
@@ -218,6 +238,7 @@ class HttpProbe(Probe):
         visited: Sequence[str] = (),
         *,
         direct: bool = False,
+        shares_credentials: bool = False,
     ) -> _Hop:
         """Build the request for a check's URL, or for a redirect after ``visited``."""
         parts = urlsplit(url)
@@ -239,7 +260,7 @@ class HttpProbe(Probe):
         tls = partial(self._tls.context, self._skip_verify)
         proxy = None if direct else Proxy.for_url(url, tls)
         to_proxy = proxy is not None and proxy.is_http and not secure
-        headers = self._headers(url, method, visited, to_proxy)
+        headers = self._headers(url, method, visited, to_proxy, shares_credentials)
         if proxy is not None and to_proxy:
             target = f"http://{authority}{target}"
             headers += proxy.headers
@@ -251,9 +272,19 @@ class HttpProbe(Probe):
         return _Hop(host, port, secure, request, fields, body, proxy)
 
     def _headers(
-        self, url: str, method: str, visited: Sequence[str], to_proxy: bool
+        self,
+        url: str,
+        method: str,
+        visited: Sequence[str],
+        to_proxy: bool,
+        shares_credentials: bool,
     ) -> list[tuple[str, str]]:
-        """Return the headers; only the host and its subdomains get credentials."""
+        """Return the headers of a request.
+
+        The check's own host and port get its credentials. With ``shares_credentials``,
+        that host's other ports and its subdomains also get them, and any host gets a
+        ``Proxy-Authorization`` header, which an authenticating gateway can need.
+        """
         parts, own = urlsplit(url), urlsplit(self._url)
         same = parts.netloc == own.netloc
         # An unrelated host must not choose another recipient of the credentials.
@@ -273,8 +304,10 @@ class HttpProbe(Probe):
         headers += (item for item in defaults.items() if not given.get(item[0].lower()))
         skipped = {name.lower() for name, _ in headers}
         skipped |= {"content-length", "connection", "transfer-encoding"}
-        if not (same or is_related):
-            skipped.update(_PRIVATE, () if to_proxy else _FOR_PROXY)
+        if not (same or (is_related and shares_credentials)):
+            skipped.update(_PRIVATE)
+        if not (same or is_related or to_proxy or shares_credentials):
+            skipped.update(_FOR_PROXY)
         for name, values in self._header.items():
             if name.lower() not in skipped:
                 headers.extend((name, value) for value in values)
@@ -317,6 +350,7 @@ class _Hop(NamedTuple):
     """The headers for HTTP/2."""
     body: bytes
     proxy: Proxy | None = None
+    keeps_dot: bool = False
 
 
 def _error_prefix(method: str, url: str) -> str:

@@ -134,7 +134,7 @@ class GrpcProbe(_Http2Probe):
         ways = [partial(dial, make, host, port, self.tls, self.server_name)]
         with suppress(ValueError):
             if proxy := Proxy.for_url(f"https://{join_host_port(host, port)}"):
-                ways.append(partial(proxy.tunnel, *ways[0].args))
+                ways.append(partial(ways[0], tunnel=proxy.tunnel))
         return await first_success(ways, lambda made: made[0].abort())
 
     async def _call(self, address: str, service: str, authority: str = "") -> _Exchange:

@@ -10,7 +10,7 @@ from functools import cache, partial
 from ipaddress import ip_address
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
-from pyconsul.agent.checks.dial import Context, P, dial, dial_error, tls_name
+from pyconsul.agent.checks.dial import Context, P, dial
 from pyconsul.agent.checks.fallback import first_success
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
 from pyconsul.agent.checks.http_response import BLANK_LINE
@@ -76,29 +76,22 @@ class Proxy:
         make: Callable[[], P],
         host: str,
         port: int,
-        tls: Context | None = None,
-        server_name: str = "",
+        context: ssl.SSLContext | None,
+        name: str,
     ) -> tuple[asyncio.Transport, P]:
-        """Do what ``dial`` does, but through the proxy."""
+        """Open a connection through the proxy for ``dial``, with ``name`` as SNI."""
         transport, replies = await self.connect(_Replies)
         request = self._request_http if self.is_http else self._request_socks
         result = None
         try:
             await request(transport, replies, host, port)
-            context: ssl.SSLContext | None = tls() if callable(tls) else tls
             if context is None:
                 result = transport
             else:
                 replies = _Replies()
                 result = await asyncio.get_running_loop().start_tls(
-                    transport,
-                    replies,
-                    context,
-                    server_hostname=tls_name(host, server_name),
+                    transport, replies, context, server_hostname=name
                 )
-        except OSError as error:
-            address = join_host_port(host, port)
-            raise ValueError(dial_error("tcp", address, error)) from None
         finally:
             if result is None:
                 transport.abort()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import zlib
-from contextlib import suppress
 
 from pyconsul.agent.checks.http_client import MAX_BODY, MAX_HEAD
 from pyconsul_client.errors import ProtocolError
@@ -16,6 +15,7 @@ from pyconsul_client.http.asyncio_connection import ResponseParser
 SEARCHED_BYTES = 1 << 20
 """How much of a decompressed body is searched for ``expected_body``."""
 DECOMPRESSED_BYTES_MAX = 4 << 20
+GZIP_MEMBERS_MAX = 1000
 INTERIM_RESPONSES_MAX = 100
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
 BLANK_LINE = re.compile(rb"\n\r?\n")
@@ -49,7 +49,7 @@ class CheckResponse(ResponseParser):
         self._interim = 0
         self._searched = searched
         self._beginning = bytearray()
-        self._gzip: zlib._Decompress | None = None  # pyright: ignore[reportPrivateUsage]
+        self._gzip: _GzipBody | None = None
 
     @property
     def has_searched_text(self) -> bool:
@@ -122,7 +122,7 @@ class CheckResponse(ResponseParser):
             self.location = location.decode("utf-8", "surrogateescape")
             self.is_complete = True
         if headers.get(b"content-encoding", b"").lower() == b"gzip":
-            self._gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
+            self._gzip = _GzipBody()
 
     def on_body(self, body: bytes) -> None:
         """Decompress and store a part of the body."""
@@ -131,14 +131,38 @@ class CheckResponse(ResponseParser):
         limit = MAX_BODY
         if self._gzip is not None:
             limit = DECOMPRESSED_BYTES_MAX
-            with suppress(zlib.error):  # A plain body can be labelled as gzip.
-                body = self._gzip.decompress(body, limit - self.size)
-            self.is_complete = self._gzip.eof
+            body = self._gzip.decompress(body, limit - self.size)
+            self.is_complete = self._gzip.has_ended
         if self._searched:
             self._beginning += body[: SEARCHED_BYTES - len(self._beginning)]
         if body:
             super().on_body(body)
         self.is_complete |= self.size >= limit
+
+
+class _GzipBody:
+    """Decompresses a body, which can have several gzip members (RFC 1952)."""
+
+    def __init__(self) -> None:
+        self.has_ended = False
+        self._member = zlib.decompressobj(16 + zlib.MAX_WBITS)
+        self._finished = 0
+
+    def decompress(self, data: bytes, limit: int) -> bytes:
+        result = bytearray()
+        while data and len(result) < limit and not self.has_ended:
+            try:
+                result += self._member.decompress(data, limit - len(result))
+            except zlib.error:
+                if not self._finished:
+                    return data  # A plain body can be labelled as gzip.
+                self.has_ended = True
+            data = self._member.unused_data
+            if self._member.eof:
+                self._member = zlib.decompressobj(16 + zlib.MAX_WBITS)
+                self._finished += 1
+                self.has_ended = self._finished == GZIP_MEMBERS_MAX
+        return bytes(result)
 
 
 def _malformed(head: bytes | bytearray) -> ProtocolError:

@@ -38,7 +38,7 @@ class _NameVerifier(ssl.SSLObject):
     def do_handshake(self) -> None:
         super().do_handshake()
         host = self.server_hostname or ""
-        if kind := _mismatch(self.getpeercert() or {}, host.lower()):
+        if kind := _mismatch(self.getpeercert() or {}, host.lower().removesuffix(".")):
             text = f"{kind} mismatch, certificate is not valid for '{host}'."
             error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, text)
             error.verify_code, error.verify_message = _HOSTNAME_MISMATCH, text
