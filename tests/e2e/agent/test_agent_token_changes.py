@@ -108,7 +108,10 @@ def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, res
     assert stored("in-header") + stored("in-body") == [old] * 6
 
 
-def test_a_pending_move_survives_a_restart(agent, tmp_path):
+@pytest.mark.parametrize(
+    "revocation", [("DELETE",), ("PUT", {"Description": "unused"})]
+)
+def test_a_pending_move_survives_a_restart(agent, tmp_path, revocation):
     def restart():
         agent.stop()
         agent.start()
@@ -128,7 +131,8 @@ def test_a_pending_move_survives_a_restart(agent, tmp_path):
     new = install(agent, "default", WEB)
     eventually(lambda: "HasEarlierDefault" in stored("default"))
     restart()
+    method, *body = revocation
     for token in tokens.values():
-        agent.request("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+        agent.request(method, f"/v1/acl/token/{token['AccessorID']}", *body)
     eventually(lambda: stored("default")["Token"] == new)
     assert stored("own")["Token"] == tokens["own"]["SecretID"]

@@ -7,7 +7,8 @@ weak one, and then rely on the old token.
 Two kinds move only after the old token was deleted: those whose file does not record
 the token's origin, and all of them if the successor can read less or more, because
 proxies and alias checks also read with that token. Their files record the pending move,
-so that it survives a restart.
+so that it survives a restart. The first kind also moves when the old token can no
+longer register it.
 """
 
 from __future__ import annotations
@@ -112,19 +113,22 @@ class DefaultTokenFollower:
         new = self._token
         authz = await self._resolved(new)
         for old in [*self._earlier]:
-            is_deleted = False
             try:
-                can_move = _reads_the_same(await self._resolved(old), authz)
+                before = await self._resolved(old)
             except AclNotFoundError:
-                can_move = is_deleted = True
+                before = None
             if not new or new != self._token:
                 return
             users = self._users(old)
-            due = users if is_deleted else self._users(old, origins=(False,))
+            due = users if before is None else self._users(old, origins=(False,))
+            keeps_reads = before is None or _reads_all_of(authz, before)
+            can_move = keeps_reads and (before is None or _reads_all_of(before, authz))
             if not any(users) or (can_move and due == users):
                 self._earlier.discard(old)
             if can_move:
                 await self._move(*due, old, new, authz)
+            if before is not None and keeps_reads:
+                await self._move(*self._denied(old, before), old, new, authz)
             if old in self._earlier - self._saved:
                 self._saved.add(old)
                 await self._save(*self._users(old), old, old)
@@ -147,6 +151,14 @@ class DefaultTokenFollower:
         return (
             {key for key in services if key not in file_services},
             {key for key in checks if key not in file_checks},
+        )
+
+    def _denied(self, token: str, authz: Authorizer) -> tuple[set[str], set[str]]:
+        """Return the users of unknown origin that their token cannot register."""
+        services, checks = self._users(token, origins=(None,))
+        return (
+            {key for key in services if not self._can_register(authz, key)},
+            {key for key in checks if not self._can_register_check(authz, key)},
         )
 
     async def _move(
@@ -186,15 +198,15 @@ class DefaultTokenFollower:
         return authz.node_write(self._local.options.node)
 
 
-def _reads_the_same(old: Authorizer, new: Authorizer) -> bool:
-    """Return whether a proxy or an alias check would get the same data with both."""
+def _reads_all_of(new: Authorizer, old: Authorizer) -> bool:
+    """Return whether a proxy or an alias check would lose no data with ``new``."""
     if old is new:
         return True
     for resource in ("service", "node"):
         names = {r.name for one in (old, new) for r in one.rules_under(resource, "")}
         # The suffix stands for the longer names that a prefix rule matches.
         for name in (*(name + _LAST_CHARACTER for name in ("", *names)), *names):
-            levels = (one.decide(resource, name).level for one in (old, new))
-            if len({level >= Level.READ for level in levels}) > 1:
+            had, has = (one.decide(resource, name).level for one in (old, new))
+            if has < Level.READ <= had:
                 return False
-    return (old.mesh_read(), old.mesh_write()) == (new.mesh_read(), new.mesh_write())
+    return new.mesh_read() >= old.mesh_read() and new.mesh_write() >= old.mesh_write()
