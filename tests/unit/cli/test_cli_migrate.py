@@ -235,6 +235,7 @@ def test_check_and_validate_predict_the_import(agent, run, tmp_path):
     [
         ({}, 2, "warning: Peerings keep"),
         ({"ports": {"grpc_tls": 8503}}, 0, "note: Peerings keep"),
+        ({"ports": {"grpc_tls": 8503}}, 0, "note: Consul 1.11 to 1.15"),
         ({"server": False}, 0, ""),
     ],
 )
@@ -247,7 +248,7 @@ def test_in_place_also_checks_a_servers_cluster(
     ]
     records.append(record(35, encode_struct(Peering(id="1", name="far"))))
     agent.answer("GET /v1/snapshot", archive_of(*records))
-    agent.answer("GET /v1/agent/members", [member("a", "1.20.0")])
+    agent.answer("GET /v1/agent/members", [member("a", "1.15.0")])
     agent.answer("GET /v1/agent/self", {})
     agent.answer("GET /v1/catalog/datacenters", ["dc1"])
     config = server_config(tmp_path, **settings)

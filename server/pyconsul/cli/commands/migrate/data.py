@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, cast
 from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.datacenter import dotted
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.cli.commands.migrate.members import OTHER_VIRTUAL_IPS
 from pyconsul.cli.commands.migrate.newer_data import OTHER_RANGE, NewerData
 from pyconsul.cli.commands.migrate.rollback import rollback_limits
 from pyconsul.cli.commands.migrate.usage import read_usage
@@ -139,10 +140,14 @@ def for_server_in_place(
     findings: Iterable[Finding], *, has_grpc_tls: bool, has_range: bool = False
 ) -> Iterator[Finding]:
     """Adapt a cluster's findings to a server that keeps its ``data_dir``."""
+    # Advice that shows no loss must not stop an installer that tests the exit status.
+    advice = OTHER_VIRTUAL_IPS, _JWT_ALGORITHMS.message
+    if has_grpc_tls:
+        advice += (_ACCEPTED_PEERINGS.message,)
     for finding in findings:
         if has_range and finding.message.startswith(OTHER_RANGE):
             continue  # The check of the data_dir uses the configured range.
-        if has_grpc_tls and finding.message.startswith(_ACCEPTED_PEERINGS.message):
+        if finding.message.startswith(advice):
             yield Finding(Severity.NOTE, finding.message)
         elif not finding.message.startswith(_SERVICES_ON_SERVERS.message):
             yield finding

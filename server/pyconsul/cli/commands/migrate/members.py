@@ -22,6 +22,10 @@ _NEWEST_MIXED = (2, 1)
 _MIXED_RANGE = "Consul 1.7 to 2.1"
 """The versions that can share a cluster with pyconsul."""
 _TESTED = ((1, 7), (1, 10), (1, 20), (1, 22))
+OTHER_VIRTUAL_IPS = (
+    "Consul 1.11 to 1.15 can assign other virtual IPs than pyconsul. If you use "
+    "transparent proxies, migrate with a snapshot or first upgrade these servers"
+)
 
 
 class Obstacle(NamedTuple):
@@ -52,12 +56,7 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
     yield from (Finding(Severity.NOTE, note) for note in notes)
     yield from check_untested(servers)
     if names := _versioned(servers, lambda version: (1, 11) <= version < (1, 16)):
-        yield Finding(
-            Severity.WARNING,
-            "Consul 1.11 to 1.15 can assign other virtual IPs than pyconsul. If you "
-            "use transparent proxies, migrate with a snapshot or first upgrade these "
-            f"servers: {listed(names)}",
-        )
+        yield Finding(Severity.WARNING, f"{OTHER_VIRTUAL_IPS}: {listed(names)}")
     if names := _unmixable(clients):
         yield Finding(
             Severity.WARNING,
