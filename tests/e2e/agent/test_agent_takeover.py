@@ -76,6 +76,24 @@ def test_a_server_has_the_records_that_consul_1_22_had(server, store):
     assert [one["Service"]["Port"] for one in instances] == [80] * 3
 
 
+def test_an_ended_session_stays_ended_under_the_rules_of_an_earlier_release(server):
+    def put(path, **body):
+        return json.loads(server.succeed("PUT", path, json.dumps({"Node": "n"} | body)))
+
+    data, _ = unpack("boltdb", server.directory)
+    server.start(PYCONSUL)
+    check = {"Name": "held", "Type": "session", "Definition": {"SessionName": "a"}}
+    put("catalog/register", Address="127.0.0.9", Check=check)
+    first, second = (put("session/create", Name="a", NodeChecks=[]) for _ in range(2))
+    put("session/create", Name="dependent", NodeChecks=["held"])
+    put(f"session/destroy/{first['ID']}")
+    server.stop(signal.SIGTERM)
+    (data / "raft" / "consul-session-checks").unlink()  # Earlier releases ignore it.
+    server.start(PYCONSUL)
+    sessions = json.loads(server.succeed("GET", "session/node/n?consistent"))
+    assert [session["ID"] for session in sessions] == [second["ID"]]
+
+
 @pytest.mark.parametrize("is_waiting", sampled([False, True], 0))
 def test_consuls_rules_apply_until_its_backup_is_deleted(server, is_waiting):
     data, _ = unpack("boltdb", server.directory)

@@ -106,6 +106,7 @@ HAND_OVER_S = 1.5
 _LATE_WRITES_S = 0.2
 """Seconds in which a follower might still forward writes to the former leader."""
 _STOP_DELAY_MAX_S = 1.9
+_LAST_SNAPSHOT_S = 5.0
 _UNLOGGED_RECOVERY_SINCE: tuple[int, ...] = (0, 7, 0)
 
 
@@ -450,6 +451,7 @@ class ServerDelegate:
         if self._config.data_dir:
             closing.push_async_callback(way_back.save_applied, directory, self.driver)
         closing.push_async_callback(self.driver.stop)
+        closing.push_async_callback(self._snapshot_session_checks)
         closing.callback(self.server.stop)
         closing.callback(self._bootstrap.stop)
         self._bootstrap.start()
@@ -469,6 +471,12 @@ class ServerDelegate:
             tasks.start(history_file.run())
             closing.push_async_callback(history_file.save)
         closing.push_async_callback(tasks.stop)
+
+    async def _snapshot_session_checks(self) -> None:
+        """Keep an earlier release from replaying sessions by its own rules."""
+        if self.server.state.session_check_rules.has_used_consul_rules:
+            with contextlib.suppress(TimeoutError, ConsulError):
+                await asyncio.wait_for(self.driver.snapshot(), _LAST_SNAPSHOT_S)
 
     def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""

@@ -27,6 +27,8 @@ class SessionCheckRules:
     metadata: Table[Plain] | None = None
     is_consul_log: bool = False
     """Whether Consul began the log, and no release below ``LEVEL`` has applied it."""
+    has_used_consul_rules: bool = False
+    """Whether a release below ``LEVEL`` would replay an applied command differently."""
 
     @property
     def follows_consul(self) -> bool:
@@ -36,6 +38,7 @@ class SessionCheckRules:
     def admits(self, critical: HealthCheck, session: Session) -> bool:
         """Return whether a new session can depend on a critical check."""
         if self.follows_consul:
+            self.has_used_consul_rules |= critical.type == SESSION_CHECK
             return critical.type == SESSION_CHECK
         return critical.follows(session)  # It is about to pass.
 

@@ -178,6 +178,7 @@ class SessionTable(Table[Session]):
     def _set_status(
         self, index: int, check: HealthCheck, status: str, session: Session
     ) -> None:
+        self.check_rules.has_used_consul_rules |= self.check_rules.follows_consul
         output = self.check_rules.output(session, is_active=status == "passing")
         self._catalog.set_check(
             index,
