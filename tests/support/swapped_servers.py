@@ -21,8 +21,11 @@ from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.migrate.comparison import compare, hash_records
 from pyconsul.cli.commands.migrate.routes import bindings, unbound_by_consul
-from pyconsul.state.features import restored
+from pyconsul.http.bodies.decoding import DecodeError
+from pyconsul.http.routes.config_entries import decode_entry
+from pyconsul.state.features import FEATURES, restored
 from pyconsul.state.snapshot_archive import read_archive_file
+from pyconsul.types.config_entries import ConfigEntryRequest
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 OLD, NEW, PYCONSUL = "consul-1.7", "consul", "pyconsul"
@@ -241,7 +244,7 @@ class SwappedCluster(contextlib.ExitStack):
         ids = {}
         avoid_splitter_crash(operations := writes.sequence(seed, length))
         for operation in operations:
-            if not (operation.get("remote") or _OMITTED.search(json.dumps(operation))):
+            if not _is_omitted(operation):
                 self.generated += perform(self, operation, ids)[0] == 200
 
     def delete_routes_that_block_a_hand_back(self):
@@ -291,9 +294,24 @@ class SwappedCluster(contextlib.ExitStack):
         return type(data)(0, kept)
 
 
+def _is_omitted(operation):
+    """Return whether a write needs a second cluster, or a Consul later than 1.20."""
+    if operation.get("remote") or _OMITTED.search(json.dumps(operation)):
+        return True
+    try:
+        entry = decode_entry(json.dumps(operation.get("body")).encode())
+    except DecodeError:
+        return False
+    return any(
+        is_used(ConfigEntryRequest(entry=entry))
+        for feature in FEATURES
+        if (feature.consul_since or ()) > (1, 20)
+        and (is_used := feature.is_used_by.get("ConfigEntry.Apply"))
+    )
+
+
 _OMITTED = re.compile(
     r'"path": "(peering|operator|internal/service-virtual-ip)|(?i:sameness)|"Ports"'
-    r'|^(?=.*"Kind": "api-gateway").*"Listeners": .*"(?i:http2|grpc)"'
 )
 """Writes that need a second cluster, or whose data a hand-back rejects."""
 _LEADERS_KINDS = (
