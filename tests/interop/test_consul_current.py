@@ -193,7 +193,9 @@ def test_every_agent_saves_and_restores_snapshots_over_tls(agents, tmp_path, kin
         "verify_outgoing": True,
     }
     tls = "-hcl=" + json.dumps({"tls": {"internal_rpc": settings}})
-    leader = agents("-dev", tls, node="leader", kind=kinds[0])
+    # With -dev, Consul steps down if its follower is silent for 20 ms.
+    durable = "-server", "-bootstrap", f"-data-dir={tmp_path / 'leader'}"
+    leader = agents(*durable, tls, node="leader", kind=kinds[0])
     others = [
         join(agents, leader, tls, node=kind.__name__, kind=kind) for kind in kinds
     ]
