@@ -33,6 +33,10 @@ PREPARE = """
     ln -s pyconsul /etc/consul.d
     ln -s consul.service /etc/systemd/system/pyconsul.service
 """
+# Envoy's own backoff can outlast the agent's start.
+WAIT_FOR_ENVOY = """
+    eventually 'curl -s localhost:19000/stats | grep "control_plane.connected_state: 1"'
+"""
 
 pytestmark = pytest.mark.skipif(not CONSUL, reason="needs CONSUL_NEW")
 
@@ -109,6 +113,7 @@ def test_replace_the_client_agents(dc):
             dc.on(name, f"{check}{leave}; systemctl stop consul")
             start(dc.hosts[name], agent)
             dc.on(name, adapted(wait, {"web-1": name}))
+            dc.on(name, WAIT_FOR_ENVOY)
     assert dc.migrated() == {*CLIENTS}
 
 

@@ -170,10 +170,14 @@ def load(hosts, admin):
 def identity(hosts):
     """The votes, nodes, service, CA and lock that the cluster must keep."""
     hosts["c1"].run(f"{SHELL}consul services register -name=web -port=8080")
-    # A client agent leaves the cluster when it stops, which would end its sessions.
+    # An agent's sessions end when it leaves, or when autopilot removes it as failed.
     hosts["s1"].run(f"""{SHELL}
-        session=$(curl -fsS -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT \
-            -d '{{"Checks": []}}' localhost:8500/v1/session/create | jq -r .ID)
+        put() {{
+            curl -fsS -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" -X PUT -d "$2" \
+                localhost:8500/v1/$1
+        }}
+        put catalog/register '{{"Node": "holder", "Address": "127.0.0.9"}}'
+        session=$(put session/create '{{"Node": "holder", "Checks": []}}' | jq -r .ID)
         consul kv put -acquire -session=$session held
         eventually 'consul catalog services | grep web'
     """)
@@ -188,7 +192,7 @@ def wait_until_healthy(hosts):
         }}
         eventually 'health | jq -e ".Healthy and .FailureTolerance == 1"'
         eventually '[ $(consul members | grep -c alive) = {len(AGENTS)} ]'
-        eventually '[ $(consul catalog nodes | wc -l) = {len(AGENTS) + 1} ]'
+        eventually '[ $(consul catalog nodes | grep -vc holder) = {len(AGENTS) + 1} ]'
     """)
 
 
