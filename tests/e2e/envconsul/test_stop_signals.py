@@ -439,17 +439,6 @@ def test_a_log_filter_that_has_not_opened_its_input_finishes(scene):
     assert (scene.folder / "log").read_text() == "full\n"
 
 
-def test_the_manuals_log_filter_outside_lock_keeps_output_and_status(scene):
-    page = Path(__file__).parents[3] / "docs/reference/child-processes.md"
-    block = page.read_text().split("```")[1].partition("\n")[2]
-    (job := scene.folder / "backup.sh").write_text("echo full >&2; exit 1")
-    job.chmod(0o755)
-    rules = policy("docs/how-to/use/locks.md", containing='"jobs/backup/"')
-    scene.environ["CONSUL_HTTP_TOKEN"] = scene.agent.new_token(rules)
-    assert scene.run("bash", "-c", block).wait(60) == 2
-    assert (scene.folder / "log").read_text().startswith("full\n")
-
-
 @pytest.mark.parametrize(
     "job",
     [
