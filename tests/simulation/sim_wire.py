@@ -71,6 +71,9 @@ class SimTransport:
         assert self._receiver is not None
         return self._receiver
 
+    def reset_inbound(self) -> None:
+        self.waiting.clear()
+
     def reject_pending(self, reason: str) -> None:
         self.waiting.clear()
 

@@ -73,7 +73,7 @@ def is_backing_off(connection: socket.socket | None) -> bool:
 
 def discard_unsent(connection: socket.socket) -> None:
     """Make closing a connection reset it, so that TCP delivers nothing afterwards."""
-    with suppress(OSError):
+    with suppress(OSError, ValueError):
         linger = struct.pack("ii", 1, 0)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 

@@ -126,9 +126,10 @@ class Machine:
             writer.transport.abort()
 
     async def stop(self) -> None:
+        # The peers redial, and asyncio leaks a socket that it accepts during a close.
+        self.listener.close()
         await self.driver.stop()
         await self.transport.close()
-        self.listener.close()
         for writer in list(self.open):
             writer.transport.abort()
         await until_async(lambda: not self.open)

@@ -415,6 +415,26 @@ def test_refusals_and_bad_requests_are_answered() -> None:
     go(main())
 
 
+def test_a_stopping_follower_resets_its_leaders_connection() -> None:
+    """After an error response, Consul's leader can stop replicating to that server."""
+
+    async def main() -> None:
+        machine = Machine("a", None)
+        driver = await machine.start()
+        reader, writer = await asyncio.open_connection("127.0.0.1", machine.port)
+        beat = HeartbeatRequest(sender="x", target="a", term=1)
+        request = wire.Encoder("x", "127.0.0.1:1").request(beat)
+        writer.write(b"\x01" + request)
+        assert await reader.read(65536)
+        await driver.stop()
+        with pytest.raises(ConnectionResetError):
+            await asyncio.wait_for(reader.read(), 30)
+        writer.close()
+        await machine.stop()
+
+    go(main())
+
+
 def test_a_refused_snapshot_is_read_and_answered() -> None:
     async def main() -> None:
         client = Client()

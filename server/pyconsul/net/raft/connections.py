@@ -21,6 +21,7 @@ from pyconsul_client.backoff import Backoff
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.limits import Limit
 from pyconsul_support.meters import UNRECORDED, LabelledMeters
+from pyconsul_support.platform.sockets import discard_unsent
 
 if TYPE_CHECKING:
     from pyconsul.net.raft.transport import RaftTransport
@@ -415,6 +416,15 @@ class InboundConnection:
     async def drain(self) -> None:
         """Wait until the write buffer has drained."""
         await self._writer.drain()
+
+    def reset(self) -> None:
+        """Close the connection so that the peer's next write fails."""
+        transport = self._writer.transport
+        if not transport.is_closing():
+            self.flush()
+            if (connection := transport.get_extra_info("socket")) is not None:
+                discard_unsent(connection)
+            transport.abort()
 
     def close(self) -> None:
         """Close the connection and wake any task in ``wait_for_capacity``."""

@@ -117,6 +117,8 @@ class RaftDriver(RaftPump):
             self._timer = None
         await self._tasks.stop()
         await self._snapshots.stop()
+        if self._transport is not None:
+            self._transport.reset_inbound()
         self._halt(ConsulError("raft is shutting down"))
         await asyncio.get_running_loop().run_in_executor(None, self.store.close)
 

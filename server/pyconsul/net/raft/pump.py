@@ -77,6 +77,10 @@ class Transport(SnapshotSender, Protocol):
         """Send a message without blocking; drop it if it cannot be sent."""
         ...
 
+    def reset_inbound(self) -> None:
+        """Reset the connections that other servers have opened."""
+        ...
+
     def reject_pending(self, reason: str) -> None:
         """Respond with an error to every pending inbound request."""
         ...

@@ -179,6 +179,15 @@ class RaftTransport:
                 self._slots.pop(slot.tag, None)
             inbound.close()
 
+    def reset_inbound(self) -> None:
+        """Reset the connections that other servers have opened.
+
+        If a Consul leader can still send after a pipelined append has failed, it can
+        stop replicating to that server for the rest of its term (hashicorp/raft#612).
+        """
+        for inbound in self._inbound:
+            inbound.reset()
+
     def reject_pending(self, reason: str) -> None:
         """Respond with an error to every pending inbound request."""
         slots, self._slots = list(self._slots.values()), {}
