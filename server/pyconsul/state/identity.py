@@ -1,4 +1,4 @@
-"""The system metadata that identifies a datacenter and its restores.
+"""The system metadata that identifies a datacenter, its restores and its rules.
 
 Consul 1.8 and earlier cannot restore system metadata records. A snapshot therefore has
 each of these entries as an index record named ``KEY=VALUE``, which Consul and earlier
@@ -8,6 +8,7 @@ pyconsul releases keep in their own snapshots. Of several values, the newest app
 from __future__ import annotations
 
 from pyconsul.state import commands
+from pyconsul.state.rules import session_checks
 from pyconsul.types.gomsgpack import Plain
 
 DATACENTER_ID = "pyconsul-datacenter-id"
@@ -16,7 +17,7 @@ STARTED_EMPTY = "pyconsul-started-empty"
 """Set in a primary datacenter that had no data when it got its ID."""
 PRIMARY = "pyconsul-primary"
 """``NAME/ID`` of the primary datacenter from which this datacenter last replicated."""
-KEYS = (DATACENTER_ID, RESTORE_ID, STARTED_EMPTY, PRIMARY)
+KEYS = (DATACENTER_ID, RESTORE_ID, STARTED_EMPTY, PRIMARY, session_checks.KEY)
 
 
 def set_command(key: str, value: str) -> bytes:

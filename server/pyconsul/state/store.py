@@ -426,8 +426,8 @@ class StateStore:
         tables = Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
         tables.virtual_ips.is_old_log = self.virtual_ips.is_old_log
         tables.virtual_ips.range = self.virtual_ips.range
-        tables.sessions.check_rules.is_consul_log = (
-            self.session_check_rules.is_consul_log
+        tables.sessions.check_rules.consul_log_end = (
+            self.session_check_rules.consul_log_end
         )
         try:
             read_state(tables, chunks)

@@ -76,7 +76,10 @@ def test_a_server_has_the_records_that_consul_1_22_had(server, store):
     assert [one["Service"]["Port"] for one in instances] == [80] * 3
 
 
-def test_an_ended_session_stays_ended_under_the_rules_of_an_earlier_release(server):
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_an_ended_session_stays_ended_under_the_rules_of_an_earlier_release(
+    server, number
+):
     def put(path, **body):
         return json.loads(server.succeed("PUT", path, json.dumps({"Node": "n"} | body)))
 
@@ -87,7 +90,15 @@ def test_an_ended_session_stays_ended_under_the_rules_of_an_earlier_release(serv
     first, second = (put("session/create", Name="a", NodeChecks=[]) for _ in range(2))
     put("session/create", Name="dependent", NodeChecks=["held"])
     put(f"session/destroy/{first['ID']}")
-    server.stop(signal.SIGTERM)
+    if number == signal.SIGKILL:
+        before = {*data.glob("raft/snapshots/*")}
+        shutil.rmtree(data / "raft" / "consul-backup")
+        until(
+            lambda: {p for p in data.glob("raft/snapshots/*") if not p.suffix} - before,
+            "a snapshot",
+        )
+        assert "session checks: rules=pyconsul" in server.output()
+    server.stop(number)
     (data / "raft" / "consul-session-checks").unlink()  # Earlier releases ignore it.
     server.start(PYCONSUL)
     sessions = json.loads(server.succeed("GET", "session/node/n?consistent"))

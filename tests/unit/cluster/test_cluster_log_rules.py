@@ -224,7 +224,7 @@ def test_an_upgraded_server_applies_consuls_rules_only_to_new_entries(tmp_path, 
         ([CONSUL, DOWN], False, True),
         ([CONSUL, reporting()], True, False),
         ([reporting()], True, False),
-        ([reporting(has_consul_sessions=True)], False, True),
+        ([reporting(consul_log_end=7)], False, True),
     ],
 )
 def test_a_new_server_gets_the_session_check_rules_of_its_cluster(

@@ -87,7 +87,7 @@ def replayed(leader, consul_rules_since=1, version="1.20"):
         api, found = Api(acl=True, clock=clock), {}
         api.state.consul_rules_since = consul_rules_since
         api.state.consul_entries_since = consul_rules_since
-        api.state.session_check_rules.is_consul_log = leader == "consul"
+        api.state.session_check_rules.consul_log_end = int(leader == "consul")
         log.reverse()
         for name, result in results.items():
             while log and log[-1][0] <= result["index"]:

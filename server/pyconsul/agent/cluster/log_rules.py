@@ -63,7 +63,7 @@ An earlier release applied the entries before it, and their effect must not chan
 CONSUL_ENTRIES_FILE = "consul-entry-rules"
 """The same for the rules that 0.5 added for the config entry commands of Consul."""
 CONSUL_SESSIONS_FILE = "consul-session-checks"
-"""An empty file in ``raft/`` that selects Consul's rules for session checks."""
+"""A file in ``raft/`` with ``SessionCheckRules.consul_log_end``, unless that is 0."""
 VIRTUAL_RANGE_FILE = "virtual-ip-range"
 """A file in ``raft/`` with the configured range, for commands that replay the log."""
 POLL_S = 5.0
@@ -91,7 +91,7 @@ class _Start(NamedTuple):
     is_old_log: bool
     consul_rules_since: int
     consul_entries_since: int
-    has_consul_sessions: bool = False
+    consul_log_end: int = 0
 
 
 _NEW_LOG = _Start(
@@ -131,10 +131,10 @@ def _write(
     is_old_log: bool = True,
     consul_rules_since: int = 0,
     consul_entries_since: int = 0,
-    has_consul_sessions: bool = False,
+    consul_log_end: int = 0,
 ) -> None:
-    if has_consul_sessions:
-        replace_file(path.with_name(CONSUL_SESSIONS_FILE), b"", lasting=True)
+    if consul_log_end:
+        _write_index(path.with_name(CONSUL_SESSIONS_FILE), consul_log_end)
     else:
         path.with_name(CONSUL_SESSIONS_FILE).unlink(missing_ok=True)
     if rules is not None and consul_rules_since:
@@ -150,12 +150,12 @@ def _write_index(path: Path, index: int) -> None:
     replace_file(path, f"{index}\n".encode(), lasting=True)
 
 
-def _read_index(path: Path) -> int:
-    """Return the Raft index in a file, or ``_NEVER`` if the file does not exist."""
+def _read_index(path: Path, default: int = _NEVER) -> int:
+    """Return the Raft index in a file, or ``default`` if the file does not exist."""
     try:
         return int(path.read_bytes())
     except FileNotFoundError:
-        return _NEVER
+        return default
     except OSError as error:
         raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
     except ValueError:
@@ -195,8 +195,9 @@ def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
 def _read_consul_rules(directory: Path, state: StateStore) -> None:
     state.consul_rules_since = _read_index(directory / CONSUL_RULES_FILE)
     state.consul_entries_since = _read_index(directory / CONSUL_ENTRIES_FILE)
-    sessions = state.session_check_rules
-    sessions.is_consul_log = (directory / CONSUL_SESSIONS_FILE).exists()
+    sessions, path = state.session_check_rules, directory / CONSUL_SESSIONS_FILE
+    is_empty = path.exists() and not path.stat().st_size  # It can lack the index.
+    sessions.consul_log_end = 1 if is_empty else _read_index(path, default=0)
 
 
 def _save_range(path: Path, addresses: VirtualRange) -> None:
@@ -321,7 +322,7 @@ class LogRules:
                     self._state.consul_rules_since = start.consul_rules_since
                     self._state.consul_entries_since = start.consul_entries_since
                     sessions = self._state.session_check_rules
-                    sessions.is_consul_log = start.has_consul_sessions
+                    sessions.consul_log_end = start.consul_log_end
                     driver.resume_applying()
                     return
             except (ConsulError, OSError) as error:
@@ -343,7 +344,8 @@ class LogRules:
             raise errors[0]
         directory = self._directory
         is_imported = directory is not None and (directory / TAKEN_OVER_FILE).exists()
-        own = _NEW_LOG._replace(has_consul_sessions=is_imported)
+        end = self._driver.last_log_index + 1 if is_imported else 0
+        own = _NEW_LOG._replace(consul_log_end=end)
         return next((result for result in results if isinstance(result, _Start)), own)
 
     async def _initial_rules_of(self, address: str) -> _Start | None:
@@ -357,10 +359,10 @@ class LogRules:
                 not status.is_new_log,
                 since or entries,
                 entries,
-                status.has_consul_sessions,
+                status.consul_log_end,
             )
         if self._build_of(address) != UNVERSIONED_BUILD:
-            return _NEW_LOG._replace(has_consul_sessions=await self._ask_followers())
+            return _NEW_LOG._replace(consul_log_end=await self._consul_log_end(address))
         since = await self._next_index_of(address)
         try:
             # The method was added between the releases with rules 1 and rules 2.
@@ -373,8 +375,8 @@ class LogRules:
             return _Start(V1, True, since, since)
         return _Start(V2, True, since, since)
 
-    async def _ask_followers(self) -> bool:
-        """Return whether session checks follow Consul's rules under a Consul leader.
+    async def _consul_log_end(self, leader: str) -> int:
+        """Return ``SessionCheckRules.consul_log_end`` under a Consul leader.
 
         The pyconsul servers must agree, so one that applies the log already decides.
         """
@@ -385,15 +387,15 @@ class LogRules:
             if info.is_consul or member.status is Status.LEFT:
                 continue
             if info.feature_flags.get("nf", 0) < session_checks.LEVEL:
-                return False
+                return 0
             # A follower that is down must not keep this server from applying the log.
             with contextlib.suppress(ConsulError, OSError):
                 if (status := await self._status_of(server.address)) and status.initial:
-                    return status.has_consul_sessions
-        return True
+                    return status.consul_log_end
+        return await self._next_index_of(leader)
 
     async def _next_index_of(self, address: str) -> int:
-        """Return the index after the entries that an earlier release has applied."""
+        """Return the index after the last entry in a server's log."""
         return (await self._call(address, "Status.RaftStats")).last_index + 1
 
     def _build_of(self, address: str) -> str:

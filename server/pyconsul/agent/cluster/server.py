@@ -22,7 +22,7 @@ import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_authenticated
-from pyconsul.agent.cluster import way_back
+from pyconsul.agent.cluster import session_snapshots, way_back
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
 from pyconsul.agent.cluster.bootstrap_guard import (
@@ -106,7 +106,6 @@ HAND_OVER_S = 1.5
 _LATE_WRITES_S = 0.2
 """Seconds in which a follower might still forward writes to the former leader."""
 _STOP_DELAY_MAX_S = 1.9
-_LAST_SNAPSHOT_S = 5.0
 _UNLOGGED_RECOVERY_SINCE: tuple[int, ...] = (0, 7, 0)
 
 
@@ -451,7 +450,10 @@ class ServerDelegate:
         if self._config.data_dir:
             closing.push_async_callback(way_back.save_applied, directory, self.driver)
         closing.push_async_callback(self.driver.stop)
-        closing.push_async_callback(self._snapshot_session_checks)
+        state = self.server.state
+        closing.push_async_callback(
+            session_snapshots.snapshot_at_stop, state, self.driver
+        )
         closing.callback(self.server.stop)
         closing.callback(self._bootstrap.stop)
         self._bootstrap.start()
@@ -465,18 +467,13 @@ class ServerDelegate:
         )
         tasks.start(self.server.history_copies.run())
         tasks.start(watch_clocks(self.server))
+        tasks.start(session_snapshots.discard_after_switch(state, self.driver))
         if older_servers.expects_consul:
             tasks.start(way_back.watch_backup(directory, older_servers))
         if history_file is not None:
             tasks.start(history_file.run())
             closing.push_async_callback(history_file.save)
         closing.push_async_callback(tasks.stop)
-
-    async def _snapshot_session_checks(self) -> None:
-        """Keep an earlier release from replaying sessions by its own rules."""
-        if self.server.state.session_check_rules.has_used_consul_rules:
-            with contextlib.suppress(TimeoutError, ConsulError):
-                await asyncio.wait_for(self.driver.snapshot(), _LAST_SNAPSHOT_S)
 
     def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""

@@ -21,7 +21,7 @@ from pyconsul.endpoints.leader.autopilot_report import report
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, ServerMember, server_of
 from pyconsul.endpoints.leader.lost_servers import record_failures
 from pyconsul.endpoints.leader.raft_membership import RaftChanges
-from pyconsul.endpoints.leader.session_check_rules import follow_consul_if_needed
+from pyconsul.endpoints.leader.session_check_rules import select_session_rules
 from pyconsul.lib.futures import log_failure
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.tasks import Tasks
@@ -366,7 +366,7 @@ class Autopilot:
         A newcomer must wait for the returned future, if there is one.
         """
         context = self._server
-        follow_consul_if_needed(context)
+        select_session_rules(context, self.pool)
         if self._runs_consul(server, since=(1, 11)):
             handover = context.virtual_ips.hand_over(is_newcomer=is_newcomer)
             if handover is not None or context.state.virtual_ips.follows_consul:
@@ -468,6 +468,7 @@ class Autopilot:
         The report is updated when every request has succeeded or failed.
         """
         self._forget_admitted()
+        select_session_rules(self._server, self.pool)
         self._schedule("health", HEALTH_S, self._poll_peers)
         self._round += 1
         self._polled_at = raft_stats(self._server.log)

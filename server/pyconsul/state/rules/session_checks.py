@@ -17,7 +17,8 @@ CONSUL_SINCE = (1, 21)
 LEVEL = 5
 """The first ``serf.consul.FEATURE_LEVEL`` that has Consul's rules."""
 KEY = "pyconsul-session-checks"
-"""The system metadata key with which a leader selects Consul's rules."""
+"""The system metadata key that a leader sets to ``CONSUL`` or ``OWN``."""
+CONSUL, OWN = "consul", "pyconsul"
 
 
 @dataclass(slots=True)
@@ -25,15 +26,28 @@ class SessionCheckRules:
     """The rules that are in force in one state store."""
 
     metadata: Table[Plain] | None = None
-    is_consul_log: bool = False
-    """Whether Consul began the log, and no release below ``LEVEL`` has applied it."""
+    consul_log_end: int = 0
+    """The Raft index after Consul's log when pyconsul first joined or imported it.
+
+    It is 0 if pyconsul began the log, or a release below ``LEVEL`` had applied it.
+    """
     has_used_consul_rules: bool = False
     """Whether a release below ``LEVEL`` would replay an applied command differently."""
 
     @property
+    def selected(self) -> str:
+        """The rules that a leader has selected, or ``""``."""
+        entry = None if self.metadata is None else self.metadata.find(KEY)
+        # Consul keeps, but ignores, an entry from before a rollback or a restore.
+        if entry is None or entry["ModifyIndex"] < self.consul_log_end:
+            return ""
+        return entry["Value"]
+
+    @property
     def follows_consul(self) -> bool:
         """Whether Consul's rules apply."""
-        return self.is_consul_log or bool(self.metadata and self.metadata.find(KEY))
+        selected = self.selected
+        return selected == CONSUL if selected else bool(self.consul_log_end)
 
     def admits(self, critical: HealthCheck, session: Session) -> bool:
         """Return whether a new session can depend on a critical check."""
