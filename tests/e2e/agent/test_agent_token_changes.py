@@ -109,7 +109,12 @@ def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, res
 
 
 @pytest.mark.parametrize(
-    "revocation", [("DELETE",), ("PUT", {"Description": "unused"})]
+    "revocation",
+    [
+        ("DELETE",),
+        ("PUT", {"Description": "unused"}),
+        ("PUT", {"Policies": [{"Name": "writes-web"}]}),
+    ],
 )
 def test_a_pending_move_survives_a_restart(agent, tmp_path, revocation):
     def restart():
@@ -120,6 +125,8 @@ def test_a_pending_move_survives_a_restart(agent, tmp_path, revocation):
     def stored(name):
         return json.loads(paths[name].read_text())
 
+    rules = 'service "web" { policy = "write" }'
+    agent.put("/v1/acl/policy", {"Name": "writes-web", "Rules": rules})
     tokens = {name: agent.put("/v1/acl/token", WEB) for name in ("own", "default")}
     agent.put("/v1/agent/token/default", {"Token": tokens["default"]["SecretID"]})
     (directory := tmp_path / "data/services").mkdir(exist_ok=True)
@@ -129,7 +136,7 @@ def test_a_pending_move_survives_a_restart(agent, tmp_path, revocation):
         paths[name].write_text(json.dumps(record))
     restart()
     new = install(agent, "default", WEB)
-    eventually(lambda: "HasEarlierDefault" in stored("default"))
+    eventually(lambda: "HadSameReads" in stored("default"))
     restart()
     method, *body = revocation
     for token in tokens.values():

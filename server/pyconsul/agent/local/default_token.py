@@ -8,7 +8,7 @@ Two kinds move only after the old token was deleted: those whose file does not r
 the token's origin, and all of them if the successor can read less or more, because
 proxies and alias checks also read with that token. Their files record the pending move,
 so that it survives a restart. The first kind also moves when the old token can no
-longer register it.
+longer register it, or has fallen behind a successor that used to read the same.
 """
 
 from __future__ import annotations
@@ -49,12 +49,16 @@ class TokenOrigins:
         self.checks: dict[str, bool | None] = {}
         self.earlier: set[str] = set()
         """The earlier default tokens whose registrations wait for the move."""
+        self.had_same_reads: set[str] = set()
+        """The earlier default tokens that could once read the same as a successor."""
 
     def note(self, *records: StoredService | StoredCheck) -> None:
         """Remember the origins of records that were registered or restored."""
         for record in records:
             if record.has_earlier_default:
                 self.earlier.add(record.token)
+            if record.had_same_reads:
+                self.had_same_reads.add(record.token)
             if isinstance(record, StoredService):
                 self.services[record.service.id] = record.has_own_token
             else:
@@ -88,6 +92,7 @@ class DefaultTokenFollower:
             self._earlier.add(self._token)
         self._token = token
         self._earlier.discard(token)
+        self._origins.had_same_reads &= self._earlier
         self._saved.clear()
         self._changed.set()
         must_start = bool(self._earlier) and not self._is_running
@@ -126,7 +131,12 @@ class DefaultTokenFollower:
             if not any(users) or (can_move and due == users):
                 self._earlier.discard(old)
             if can_move:
+                if old not in self._origins.had_same_reads:
+                    self._origins.had_same_reads.add(old)
+                    self._saved.discard(old)
                 await self._move(*due, old, new, authz)
+            elif keeps_reads and old in self._origins.had_same_reads:
+                await self._move(*self._users(old, origins=(None,)), old, new, authz)
             if before is not None and keeps_reads:
                 await self._move(*self._denied(old, before), old, new, authz)
             if old in self._earlier - self._saved:
@@ -180,9 +190,12 @@ class DefaultTokenFollower:
     async def _save(
         self, services: set[str], checks: set[str], old: str, new: str
     ) -> None:
+        same = old in self._origins.had_same_reads
         for kind, keys in ((StoredService, services), (StoredCheck, checks)):
             for key in keys:
-                await self._store.replace_token(kind, key, old, new)
+                await self._store.replace_token(
+                    kind, key, old, new, had_same_reads=same
+                )
 
     def _can_register(self, authz: Authorizer, service_id: str) -> bool:
         service = self._local.service(service_id)

@@ -70,6 +70,8 @@ class StoredService(Record, frozen=True, kw_only=True):
     """Whether the request had the token. Consul and earlier versions omit it."""
     has_earlier_default: bool | None = None
     """Whether the token was the default token, and the move is still pending."""
+    had_same_reads: bool | None = None
+    """Whether that token could read the same as its successor at some time."""
 
 
 @hide_secrets
@@ -83,6 +85,7 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     source: str = "remote"
     has_own_token: bool | None = None
     has_earlier_default: bool | None = None
+    had_same_reads: bool | None = None
     expected_status: list[int] | None = None
     expected_body: str | None = None
     """Both are stored outside ``chk_type``, where Consul ignores them."""
@@ -226,7 +229,13 @@ class Persistence:
             yield stored
 
     async def replace_token(
-        self, record: type[StoredService | StoredCheck], key: str, old: str, new: str
+        self,
+        record: type[StoredService | StoredCheck],
+        key: str,
+        old: str,
+        new: str,
+        *,
+        had_same_reads: bool = False,
     ) -> None:
         """Replace the default token ``old`` in a persisted service or check.
 
@@ -241,7 +250,12 @@ class Persistence:
             stored = _read_record(path, record) if self._root else None
             if stored and stored.token == old and not stored.has_own_token:
                 mark = new == old or None
-                changed = structs.replace(stored, token=new, has_earlier_default=mark)
+                changed = structs.replace(
+                    stored,
+                    token=new,
+                    has_earlier_default=mark,
+                    had_same_reads=(mark and had_same_reads) or None,
+                )
                 if changed != stored:
                     self._write(kind, key, changed)
 
