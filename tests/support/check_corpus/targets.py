@@ -196,6 +196,13 @@ def datagrams():
     return {name: {"UDP": place} | SHORT for name, place in places.items()}
 
 
+def needs_dot(handle, otherwise, **settings):
+    """Return a handler and its TLS context, which route by SNI."""
+    context = tls(**settings)
+    context.sni_callback = lambda sock, name, _: setattr(sock, "sni", name)
+    return lambda sock: (handle if sock.sni == f"{WEB}." else otherwise)(sock), context
+
+
 def encryption():
     def https(host=WEB, handle=None, **settings):
         return get(handle, tls(**settings), host)
@@ -209,11 +216,15 @@ def encryption():
     def tcp(host, **settings):
         return {"TCP": f"{host}:{listen(http(), tls(**settings))}", "TCPUseTLS": True}
 
-    def compare_sni(sock):
-        http(OK if sock.sni == f"{WEB}." else b"HTTP/1.1 421 No\r\n\r\n")(sock)
+    def dot_or(response, **options):
+        return get(*needs_dot(http(), http(response, **options)), f"{WEB}.") | SKIP
 
-    recording = tls()
-    recording.sni_callback = lambda sock, name, _: setattr(sock, "sni", name)
+    def dot_in_http2(kind, otherwise):
+        serving = http2(lambda _: grpc_response())
+        port = listen(*needs_dot(serving, otherwise, alpn=["h2"]))
+        return {kind: f"{WEB}.:{port}", f"{kind}UseTLS": True} | SKIP
+
+    unavailable = http2(lambda _: grpc_response(b"", status="14"))
     dotted = {"sni": f"{WEB}.", "names": [f"{WEB}."]}
     cbc = "ECDHE-ECDSA-AES128-SHA"
     return {
@@ -233,7 +244,12 @@ def encryption():
         "trailing dot": https(f"{WEB}.", sni=WEB),
         "trailing dot in certificate": https(f"{WEB}.", names=[f"{WEB}."]),
         "trailing dot in SNI": https(f"{WEB}.", **dotted),
-        "trailing dot in SNI and Host": get(compare_sni, recording, f"{WEB}.") | SKIP,
+        "trailing dot in SNI and Host": dot_or(b"HTTP/1.1 421 No\r\n\r\n"),
+        "trailing dot or status 503": dot_or(b"HTTP/1.1 503 No\r\n\r\n"),
+        "trailing dot or no response": dot_or(b""),
+        "trailing dot or a timeout": dot_or(b"", stays=True) | SHORT,
+        "trailing dot or a gRPC error": dot_in_http2("GRPC", unavailable),
+        "trailing dot or no PING": dot_in_http2("H2Ping", lambda _: None),
         "trailing dot and wrong name": https(f"{WEB}.", names=["other.corpus.test"]),
         "server name": https("127.0.0.1", sni=WEB) | {"TLSServerName": WEB},
         "uppercase name": https(names=[WEB.upper()]),

@@ -28,6 +28,7 @@ from pyconsul.agent.checks.http_response import (
     SEARCHED_BYTES,
     CheckResponse,
 )
+from pyconsul.agent.checks.sni import TrailingDotProbe
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -325,6 +326,30 @@ def certificate(folder: Path, name: str) -> tuple[str, str]:
         )
     )
     return str(files[0]), str(files[1])
+
+
+def test_a_default_site_for_the_dotted_name_does_not_hide_an_outage(tmp_path):
+    server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.load_cert_chain(*certificate(tmp_path, "web.test"))
+    names, statuses = [], {}
+    server.sni_callback = lambda _, name, __: names.append(name)
+
+    def respond(_):
+        return b"HTTP/1.1 %d X\r\n\r\n" % statuses[names[-1]]
+
+    async def run():
+        results = []
+        async with serving(respond, server) as (port, _):
+            settings = {"tls_skip_verify": True, "tls_server_name": "web.test."}
+            url = f"https://127.0.0.1:{port}/"
+            probe = TrailingDotProbe(HttpProbe(url, 5, 9, **settings))
+            for plain, dotted in ((503, 429), (503, 200), (200, 200), (503, 200)):
+                statuses.update({"web.test": plain, "web.test.": dotted})
+                results.append((await once(probe))[0])
+        return results
+
+    assert idle_time.run(run()) == ["warning", "passing", "passing", "critical"]
+    assert names == ["web.test", "web.test."] * 2 + ["web.test"] * 2
 
 
 def test_tls(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from pyconsul.agent.checks.fallback import first_success
+from pyconsul.agent.checks.sni import tls_name
 from pyconsul.agent.checks.target_tls import accept_older_servers
 from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
@@ -128,13 +129,6 @@ class ClientTls(msgspec.Struct):
         return made
 
 
-def tls_names(host: str, server_name: str) -> list[str]:
-    """Return the names for SNI: the standard one, and any with a trailing dot."""
-    written = (server_name or host).partition("%")[0]
-    name = written.removesuffix(".") or "localhost"
-    return [name, written] if written == f"{name}." else [name]
-
-
 async def resolve(host: str, port: int, kind: int) -> list[tuple[int, Any]]:
     """Return the families and socket addresses of a host, which can be empty."""
     lookup = asyncio.get_running_loop().getaddrinfo
@@ -178,7 +172,7 @@ async def dial_unix(
         raise ValueError(NO_UNIX_SOCKETS)
     try:
         context = tls() if callable(tls) else tls
-        name = tls_names("", server_name)[0] if context else None
+        name = tls_name("", server_name) if context else None
         return await asyncio.get_running_loop().create_unix_connection(
             make, path, ssl=context, server_hostname=name
         )
@@ -204,26 +198,17 @@ async def dial(
     server_name: str = "",
     *,
     tunnel: Callable[..., Awaitable[tuple[asyncio.Transport, Any]]] | None = None,
-    keeps_dot: bool = False,
 ) -> tuple[asyncio.Transport, P]:
     """Open a TCP connection, directly or with a proxy's ``tunnel`` method.
 
     ``make`` is the protocol factory, and ``tls`` is an optional TLS context. If
     ``server_name`` is set, it is used instead of ``host`` for SNI and certificate
-    verification. SNI has a name's trailing dot only with ``keeps_dot``, or after a
-    failed handshake. On failure, raise ``ValueError`` with Go's message.
+    verification. On failure, raise ``ValueError`` with Go's message.
     """
-    connect, names = tunnel or _open_directly, tls_names(host, server_name)
-    name, *others = names[-1:] if keeps_dot else names
     try:
         context = tls() if callable(tls) else tls
-        try:
-            return await connect(make, host, port, context, name)
-        except (ssl.SSLError, ConnectionResetError):
-            if context and others:
-                with suppress(OSError):
-                    return await connect(make, host, port, context, others[0])
-            raise
+        name = tls_name(host, server_name) if context else ""
+        return await (tunnel or _open_directly)(make, host, port, context, name)
     except UnicodeError:
         raise ValueError(f"dial tcp: lookup {host}: no such host") from None
     except OSError as error:

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
-from pyconsul.agent.checks.dial import ClientTls, Context, P, dial, tls_names
+from pyconsul.agent.checks.dial import ClientTls, Context, P, dial
 from pyconsul.agent.checks.http2_client import Http2Request, request_fields
 from pyconsul.agent.checks.http_client import request_bytes, request_once
 from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
@@ -96,7 +96,7 @@ class HttpProbe(Probe):
         url = self._url
         response = await self._through_proxy(hop)
         if response is None:
-            response = await self._send_until_accepted([hop], method, url)
+            response = await self._send(hop, method, url)
         visited: list[str] = []
         while response.location:
             if len(visited) == MAX_REDIRECTS:
@@ -166,9 +166,6 @@ class HttpProbe(Probe):
     ) -> CheckResponse:
         """Try each form of a request while the server reports a client error."""
         first, *others = hops
-        if first.secure and len(tls_names(first.host, self._server_name)) > 1:
-            # A server can require that SNI equals the Host header.
-            others += [hop._replace(keeps_dot=True) for hop in hops]
         response = await self._send(first, method, url)
         for hop in others:
             status = response.status
@@ -218,9 +215,7 @@ class HttpProbe(Probe):
         if hop.proxy and hop.proxy.is_http and not hop.secure:
             return await hop.proxy.connect(make)
         tunnel, name = hop.proxy.tunnel if hop.proxy else None, self._server_name
-        return await dial(
-            make, hop.host, hop.port, tls, name, tunnel=tunnel, keeps_dot=hop.keeps_dot
-        )
+        return await dial(make, hop.host, hop.port, tls, name, tunnel=tunnel)
 
     def _new_response(self, method: str) -> CheckResponse:
         return CheckResponse(
@@ -350,7 +345,6 @@ class _Hop(NamedTuple):
     """The headers for HTTP/2."""
     body: bytes
     proxy: Proxy | None = None
-    keeps_dot: bool = False
 
 
 def _error_prefix(method: str, url: str) -> str:
