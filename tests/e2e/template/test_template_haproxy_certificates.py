@@ -168,7 +168,8 @@ def test_an_ed25519_certificate_competes_only_for_its_names(site, name):
     assert site.renew("a") == (name == "a.test")
 
 
-def test_without_a_command_only_client_verification_stops_a_renewal(site):
+def test_without_a_command_only_client_verification_stops_a_renewal(site, monkeypatch):
+    monkeypatch.setenv("PWD", str(site.directory))
     site.start(LIST, ["a !*", "b"])
     site.renew("a", can_reload=False)
     assert 200 not in site.visit(site.live, "anonymous", None)
@@ -238,3 +239,38 @@ def test_without_a_command_only_the_certificates_own_listener_counts(
     assert (200 in site.visit(site.live, "anonymous", None)) == was_open
     if is_safe:
         assert site.visit(site.live, "known", None)[0] == ("a", 3)
+
+
+SERVER = "\nbackend b\n  server s 127.0.0.1:9 ssl verify required ca-file ca.crt"
+
+
+@pytest.mark.parametrize(
+    ("source", "entries", "is_renewed", "is_uncertain"),
+    [
+        (f"crt d/a {SERVER} #", [], True, False),
+        ("crt d/a ca-file ca.crt #", [], True, False),
+        (f"crt d/a {SERVER} crt d/a #", [], True, True),
+        (f"crt d/a {OTHER}", [], True, True),
+        (LIST, ["a x.test"], True, True),
+        (LIST, ["a [verify none] !*", "a x.test"], True, True),
+        ("crt d/a", [], False, False),
+        (LIST, ["a [alpn http/1.1] !*"], False, False),
+        (f"{LIST} {OTHER}", ["a [verify required ca-file ca.crt] !*"], False, False),
+    ],
+)
+def test_with_an_unreadable_configuration_only_a_known_loss_stops_a_renewal(
+    site, source, entries, is_renewed, is_uncertain, caplog
+):
+    site.start(source, entries, a=[])
+    (site.directory / "cfg").unlink()
+    was_open = 200 in site.visit(site.live, "anonymous", None)
+    old = (path := site.directory / "d/a").read_bytes()
+    site.issue("a")
+    worker, new = Worker(site.live.address), path.read_bytes()
+    with contextlib.suppress(ReloadRequiredError):
+        asyncio.run(loaded_files.update(worker, path, old, new, can_reload=False))
+    assert (200 in site.visit(site.live, "anonymous", None)) == was_open
+    is_affected = worker.version < (3, 2)
+    is_new = site.visit(site.live, "known", None)[0] == ("a", 3)
+    assert is_new == (is_renewed or not is_affected)
+    assert ("turns off client" in caplog.text) == (is_uncertain and is_affected)
