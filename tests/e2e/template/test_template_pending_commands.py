@@ -2,19 +2,22 @@
 
 import json
 import os
+import shutil
 import signal
+import subprocess
 import tempfile
 import time
 from contextlib import suppress
 
 import pytest
 from running_agent import free_port
-from template_process import run, starter, until
+from template_process import PROGRAM, run, starter, until
 
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 
 MARKERS = ".local/state/pyconsul/pending-commands/*"
+CONTAINER = "unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc"
 
 
 @pytest.fixture
@@ -125,15 +128,29 @@ def test_an_interrupted_command_needs_no_lasting_home(start, configure, tmp_path
     assert (tmp_path / "runs").read_text() == "xx"
 
 
+@pytest.fixture
+def container(start):
+    """Return a function that starts an entry point as PID 1; ``$@`` is the tool."""
+    if not shutil.which("unshare") or subprocess.call([*CONTAINER, "true"]):
+        pytest.skip("needs a PID namespace")
+
+    def begin(script, *flags, shell="sh", **variables):
+        program = *CONTAINER, shell, "-c", script, "-", PROGRAM
+        return start("-config=c.json", *flags, program=program, **variables)
+
+    return begin
+
+
 @pytest.mark.parametrize(
     ("place", "kind"),
-    [("attribute", "atomic_dir"), ("access time", "template")],
+    [("home", "notify"), ("attribute", "atomic_dir"), ("access time", "template")],
 )
-def test_a_resumed_command_is_fatal_once_and_stays_pending(
-    agent, start, configure, tmp_path, place, kind
+def test_a_resumed_command_fails_one_container_and_stays_pending(
+    agent, container, configure, tmp_path, place, kind
 ):
     def codes(count):
-        runs = (start("-once", "-config=c.json", HOME=os.devnull) for _ in range(count))
+        home = str(tmp_path) if place == "home" else os.devnull
+        runs = (container('"$@" || exit', "-once", HOME=home) for _ in range(count))
         return [tool.process.wait(60) for tool in runs]
 
     if place != "attribute":
@@ -148,29 +165,53 @@ def test_a_resumed_command_is_fatal_once_and_stays_pending(
     assert (tmp_path / "loaded").read_text() == "2"
 
 
-def restart_container(folder):
-    """Make the markers older than PID 1."""
-    for marker in folder.glob(MARKERS):
-        os.utime(marker, (1, 1))
+@pytest.mark.parametrize("has_home", [True, False])
+def test_a_retry_loop_sees_each_failure_also_after_a_restart(
+    container, configure, tmp_path, has_home
+):
+    configure("false")
+    home = str(tmp_path) if has_home else os.devnull
+    for attempts in ("1 2 3", "1 2", "1"):
+        loop = f'for _ in {attempts}; do "$@"; echo $? >> codes; done'
+        container(loop, "-once", HOME=home).process.wait(60)
+    assert (tmp_path / "codes").read_text().split() == ["14"] * 6
 
 
-def test_a_retry_loop_sees_each_failure_until_a_restart(start, configure, tmp_path):
-    def code():
-        return start("-once", "-config=c.json").process.wait(60)
-
-    configure("false", "notify")
-    assert [code() for _ in range(4)] == [14] * 4
-    restart_container(tmp_path)
-    assert [code(), code()] == [0, 14]
+def test_a_unit_sees_each_failure_after_a_boot(container, configure, tmp_path):
+    configure("false")
+    (init := tmp_path / "systemd").symlink_to(shutil.which("sh"))
+    runs = (container('"$@" || exit', "-once", shell=str(init)) for _ in range(3))
+    assert [tool.process.wait(60) for tool in runs] == [14] * 3
 
 
-def test_a_resumed_command_lets_the_child_start(start, configure, tmp_path):
+@pytest.mark.skipif(
+    os.path.realpath("/proc/self/ns/pid").rpartition("/")[2] != "pid:[4026531836]",
+    reason="needs the host's PID namespace",
+)
+def test_a_host_reports_each_failure_after_a_boot(start, configure, tmp_path):
+    (tmp_path / "d").mkdir()
+    fill_attributes(tmp_path / "d")
+    configure("false")
+    for _ in range(3):
+        assert start("-once", "-config=c.json").process.wait(60) == 14
+        for marker in tmp_path.glob(MARKERS):
+            os.utime(marker, (1, 1))  # It is now older than PID 1.
+
+
+def test_a_new_state_directory_counts_as_a_container(start, configure, tmp_path):
+    configure("false")
+    runs = (start("-once", "-config=c.json", HOME=str(tmp_path / n)) for n in "abcc")
+    assert [tool.process.wait(60) for tool in runs] == [14, 14, 0, 14]
+
+
+def test_a_resumed_command_lets_the_child_start(container, configure):
     configure("test -e running && cp d/out live")
-    child = "-exec=touch running; exec sleep 99"
-    flags = "-config=c.json", "-command-error-fatal", child
-    assert [start(*flags).process.wait(60) for _ in range(2)] == [14, 14]
-    restart_container(tmp_path)
-    start(*flags).wrote("live", "1")
+    flags = "-command-error-fatal", "-exec=touch running; exec sleep 99"
+    runs = (container('"$@" || exit', *flags) for _ in range(2))
+    assert [tool.process.wait(60) for tool in runs] == [14, 14]
+    tool = container('"$@" || exit', *flags)
+    tool.wrote("live", "1")
+    tool.end(signal.SIGKILL)  # unshare ignores SIGTERM.
 
 
 def fill_attributes(directory):

@@ -81,8 +81,10 @@ class _ScheduledCommand(Struct):
     files: dict[Path, Change] = field(default_factory=dict[Path, Change])
     """A change of each file since the last success."""
     is_fatal: bool = False
+    is_new_container: bool = True
+    """Whether all changes are resumed from a container that has ended."""
     was_retried: bool = True
-    """Whether all changes are resumed, and an earlier retry has failed a start."""
+    """Whether that container had also resumed them from an earlier one."""
     rolls_back: bool = False
     health: HealthPlan | None = None
     failures: int = 0
@@ -122,7 +124,9 @@ class Commands:
         if error:
             self.errors[plan.command] = error
         due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
-        due.was_retried &= change.is_resumed and pending_marker.has_blocked_start(plan)
+        is_new = change.is_resumed and pending_marker.is_new_container(plan)
+        due.is_new_container &= is_new
+        due.was_retried &= is_new and pending_marker.was_retried(plan)
         pending_marker.create(plan)
         if not due.changes:  # A failed command returns to the configuration's order.
             self._due[plan.command] = self._due.pop(plan.command)
@@ -260,7 +264,7 @@ class Commands:
             for change in due.files.values():
                 # A rollback runs the command again, and then removes the marker.
                 pending_marker.create(change.plan, level, has_failed=not due.rolls_back)
-                if change.is_resumed and (due.was_retried or self._is_fatal(due)):
+                if due.is_new_container and (due.was_retried or self._is_fatal(due)):
                     pending_marker.mark_retried(change.plan)
             self.errors[command] = str(error)
             self.failures += 1

@@ -9,9 +9,9 @@ therefore stored in two places, either of which can be missing or temporary:
   output has a special access time. The last resort is a hidden, empty subdirectory.
   Some programs also try to load that, so it exists only between a failure and a retry.
 
-A second marker in the same places records that the command was resumed, failed again
-and ended the tool. In the next container, its failure is not fatal, so that a service
-can start. A cron job or a retry loop must still see each failure.
+A second marker in the same places records that the command has failed in a new
+container, as in the one before it. In the next container, its failure is not fatal, so
+that a service can start. A cron job or a retry loop must still see each failure.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from pyconsul_support.platform import attributes
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
@@ -32,6 +34,11 @@ from pyconsul_toolkit.state_directory import (
 )
 
 log = logging.getLogger("pyconsul_template")
+
+_HOST_PID_NAMESPACE = 0xEFFFFFFC
+"""Linux's ``PROC_PID_INIT_INO``."""
+_os: Any = os  # Its stubs have the functions for attributes only for Linux.
+_time: Any = time  # The same applies to the boot clock.
 
 
 class _Marker:
@@ -54,6 +61,20 @@ class _Marker:
             or attributes.has_time_mark(self.output, self.attribute)
             or os.path.lexists(self.subdirectory)
         )
+
+    def stored_at(self) -> float | None:
+        """Return when the marker was last stored, if a place on Linux shows that."""
+        times: list[float] = []
+        with suppress(OSError, ValueError):
+            times.append(float(_os.getxattr(self.directory, f"user.{self.attribute}")))
+        for path in filter(None, (self.state_file, self.subdirectory)):
+            with suppress(OSError):
+                times.append(os.lstat(path).st_mtime)
+        # Other programs can change the output's ctime, so it is the last choice.
+        if not times and attributes.has_time_mark(self.output, self.attribute):
+            with suppress(OSError):
+                times.append(os.stat(self.output).st_ctime)
+        return max(times, default=None)
 
     def create_state_file(self) -> bool:
         """Return whether the state directory now has the marker."""
@@ -101,27 +122,43 @@ def create(
 
 
 def mark_retried(plan: TemplatePlan) -> None:
-    """Record that the failure of the resumed command has been fatal once."""
+    """Record that the resumed command has also failed in a new container."""
     if marker := _marker(plan, is_second=True):
         _store(marker, logging.DEBUG, has_failed=True)
 
 
-def has_blocked_start(plan: TemplatePlan) -> bool:
-    """Return whether ``mark_retried`` might have run in an earlier container."""
-    if (marker := _marker(plan, is_second=True)) is None or not marker.exists():
+def was_retried(plan: TemplatePlan) -> bool:
+    """Return whether ``mark_retried`` was called after the command's last run."""
+    return (marker := _marker(plan, is_second=True)) is not None and marker.exists()
+
+
+def is_new_container(plan: TemplatePlan) -> bool:
+    """Return whether the command's last run was in a container that has ended."""
+    if not attributes.ARE_SUPPORTED:
         return False
     from pyconsul_support.platform.process_tree import find
 
-    try:
-        marked_at = os.lstat(marker.state_file or "").st_mtime
-    except OSError:
-        return True
-    return (init := find(1)) is not None and marked_at < init.start_order[0]
+    markers = _markers(plan)
+    if not (times := [at for each in markers if (at := each.stored_at())]):
+        return False
+    boot_clock = _time.clock_gettime(_time.CLOCK_BOOTTIME) - (time.time() - max(times))
+    if (init := find(1)) is not None and init.is_newer(boot_clock):
+        # A host or a container with systemd does not end with a failed command.
+        with suppress(OSError):
+            is_host = os.stat("/proc/self/ns/pid").st_ino == _HOST_PID_NAMESPACE
+            return not is_host and Path("/proc/1/comm").read_bytes() != b"systemd\n"
+        return False
+    # A container that shares its PID namespace still has a new state directory.
+    is_missing = not os.path.lexists(markers[0].state_file or "")
+    return is_missing and markers[0].create_state_file()
 
 
 def _store(marker: _Marker, level: int, *, has_failed: bool) -> None:
     is_stored = marker.create_state_file()
     if attributes.add(marker.directory, marker.attribute):
+        with suppress(OSError):  # An attribute has no time of its own.
+            now = b"%.3f" % time.time()
+            _os.setxattr(marker.directory, f"user.{marker.attribute}", now)
         return
     # On Linux, a home directory might be a container's, which does not last.
     if is_stored and (is_assigned(os.environ) or not attributes.ARE_SUPPORTED):
