@@ -349,9 +349,8 @@ UPLOADS = [
 ]
 UNLOGGED = [
     *(f"{log}\n{upload}" for log in IDLE_LOGS for upload in UPLOADS),
-    "log() { sort; }; false && exec > >(log) 2>&1\npython dump.py",
+    f"false && exec > >($FILTER) 2>&1\n{UPLOADS[1]}",
     f'false && exec > >(gzip > "$LOG") 2>&1\n{UPLOADS[2]}',
-    "false && exec > >($FILTER) 2>&1\npython dump.py",
 ]
 
 
@@ -382,6 +381,7 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
         "STAMP='sh filter.sh'; exec > >($STAMP) 2>&1",
         "exec > >(env nice sh -c 'sleep .3; cat > log') 2>&1",
         "exec > >(cat | sh filter.sh) 2>&1",
+        'exec > >(echo "$(sh filter.sh)") 2>&1',
     ],
 )
 def test_a_log_filter_of_an_included_file_finishes(scene, redirection):
@@ -401,10 +401,17 @@ INDIRECT_LOGS = [
     '[ "$FILTER" ] && own=$FILTER; exec > >(exec $own > log) 2>&1',
     "own=${INHERITED:-cat}; exec > >(exec $own > log) 2>&1",
     ". bin/library; log_to sort",
+    "exec > >(exec $(command -v absent || echo tros | rev) > log) 2>&1",
+    "echo tros | rev > name; exec > >(exec `cat name` > log) 2>&1",
+    "echo tros | rev > name; exec > >(exec sh bin/computed > log) 2>&1",
+    'words=(s o r t); IFS=; exec > >(exec "${words[*]}" > log) 2>&1',
+    'read -r own < <(echo tros | rev); exec > >(eval "exec $own" > log) 2>&1',
+    "cd bin; exec > >(exec sh wrapper > ../log) 2>&1",
+    'cp bin/wrapper bin/ts; exec > >(exec "$PWD"/bin/ts > log) 2>&1',
 ]
 
 
-@pytest.mark.parametrize("redirection", sampled(INDIRECT_LOGS, 1, 2, 4, 6))
+@pytest.mark.parametrize("redirection", sampled(INDIRECT_LOGS, 1, 2, 7, 8, 9))
 def test_a_log_filter_that_is_named_indirectly_finishes(scene, redirection):
     scene.environ["INHERITED"] = "sort"
     (folder := scene.folder / "bin").mkdir()
@@ -413,6 +420,7 @@ def test_a_log_filter_that_is_named_indirectly_finishes(scene, redirection):
         "settings": "FILTER=sort",
         "library": 'log_to() { exec > >(exec "$@" > log) 2>&1; }',
         "wrapper": "#!/bin/sh\nexec sort",
+        "computed": "exec $(cat na?e)",
         "script": "#!bin/interpreter -f\nEND { for (i = 0; i < NR; i++) print i }",
     }.items():
         (folder / name).write_text(text)

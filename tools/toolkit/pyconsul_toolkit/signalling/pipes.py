@@ -82,4 +82,4 @@ def started_as(member: Member) -> list[str]:
         program = script
     # The kernel passes an executable script's path to the interpreter in its #! line.
     paths = [program, script] if "/" in script and shutil.which(script) else [program]
-    return [os.path.basename(each) if os.path.isfile(each) else each for each in paths]
+    return [os.path.basename(p) for p in paths if " " not in p or os.path.isfile(p)]

@@ -7,6 +7,7 @@ Any other stream could be a backup, unless its reader is a known log program.
 from __future__ import annotations
 
 import re
+from shutil import which
 
 LOG_PROGRAMS = frozenset(
     ("awk", "cat", "date", "echo", "gawk", "grep", "printf", "read", "sed", "tee", "ts")
@@ -53,15 +54,11 @@ def writes_data(text: str) -> bool:
 
 
 def custom_filters(text: str) -> list[str]:
-    """Return the log readers other than log programs, with ``""`` for ``dup2``."""
-    readers = (_SUBSTITUTION.findall(text) or [""]) if _REDIRECTION.search(text) else []
-    return [each for each in readers if not (each and _only_logs(each))]
-
-
-def programs_of(command: str) -> set[str]:
-    """Return the first word of each part of a command."""
-    command = _QUOTED.sub("_", command.replace("\\\n", " "))
-    return set(_PROGRAM.findall(command)) - {"done"}
+    """Return each reader except installed log programs, with ``""`` for ``dup2``."""
+    readers = _SUBSTITUTION.findall(text) if _REDIRECTION.search(text) else []
+    known = {"read", *filter(which, LOG_PROGRAMS if readers else ())}
+    found = [r for r in readers if "`" in r or _programs(r.replace('"', "")) - known]
+    return [*found, ""] if _REDIRECTION.search(_SUBSTITUTION.sub("", text)) else found
 
 
 def _statements(text: str) -> list[str]:
@@ -70,7 +67,12 @@ def _statements(text: str) -> list[str]:
 
 
 def _only_logs(command: str) -> bool:
-    return {each.rpartition("/")[2] for each in programs_of(command)} <= LOG_PROGRAMS
+    return {each.rpartition("/")[2] for each in _programs(command)} <= LOG_PROGRAMS
+
+
+def _programs(command: str) -> set[str]:
+    command = _QUOTED.sub("_", command.replace("\\\n", " "))
+    return set(_PROGRAM.findall(command)) - {"done"}
 
 
 def log_fifos(text: str) -> set[str]:
