@@ -426,6 +426,20 @@ def test_a_withheld_entry_delays_no_other_entry(site, fails_check):
     site.until("x.test works", lambda: site.served_by("x.test") == {"127.0.0.2"})
 
 
+def test_a_map_with_another_use_loses_no_entry(site):
+    lookup = f"hdr(host),map({site.directory}/hosts.map)"
+    rule = f"  http-request return status 410 if {{ {lookup} -m str gone }}\n"
+    site.edit("haproxy.cfg.j2", "  use_backend", f"{rule}  use_backend")
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    with site.checks("broken"):
+        site.register(2, "first")
+        site.until("the check fails", lambda: "exit status 1" in site.health())
+        site.agent.put("/v1/kv/routes", b"x.test gone")
+        site.until("the entry is in use", lambda: site.served_by("x.test") == {410})
+    assert "withholding" not in site.tool.text()
+
+
 def test_a_backend_that_no_template_adds_does_not_freeze_the_map(site):
     site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
     site.start()

@@ -6,6 +6,7 @@ import pytest
 
 from pyconsul_template.actions.haproxy.loaded_files import might_name_new_backend
 from pyconsul_template.actions.haproxy.routing import (
+    Missing,
     compare,
     map_values,
     without_missing,
@@ -40,15 +41,47 @@ def test_only_a_new_value_for_routing_waits(tmp_path, use, new, expected):
         (ROUTING, b"", b"a blog", (True, True)),
         (ROUTING, b"a typo", b"a typo\nb shop", (False, False)),
         ("use_backend be_%[path,map(hosts.map)]", b"", b"a x", (False, False)),
-        ("use_backend be_%[var(txn.b)]", b"a x", b"a y", (True, True)),
-        ("", b"a shop", b"a blog", (True, True)),
-        ("http-request set-var(txn.n) src,map(hosts.map)", b"", b"a 9", (False, False)),
+        (f"{ROUTING} if {{ path,map(hosts.map) -m found }}", b"", b"a y", (True, True)),
+        (
+            f"{ROUTING} # hosts.map\n acl a src -f a.hosts.map",
+            b"",
+            b"a y",
+            (True, True),
+        ),
+        ('use_backend "%[path,map_beg(opt@hosts.map,x)]"', b"", b"a y", (True, True)),
     ],
 )
 def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected):
     files = {Path("cfg"): f"frontend f\n {use}\nbackend written\n".encode()}
     found = compare(Path("hosts.map"), map_values(old, new), {b"shop", b"be_x"}, files)
     assert (bool(found.now), bool(found.after_reload)) == expected
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        "",
+        f"# {ROUTING}",
+        "use_backend %[var(txn.b)]",
+        "use_backend %[path,map(hosts.map),map(colours.map)]",
+        "use_backend %[path,map(hosts.map),lower]",
+        "use_backend %[path,map(hosts.map)]_%[str(blue)]",
+        "use_backend %[str(blue)]_%[path,map(hosts.map)]",
+        "use_backend %[path,map(hosts.map)]${COLOUR}",
+        "use_backend %[path,map_beg_key(hosts.map)]",
+        "use_backend %[path,map(api-hosts.map)]",
+        "use_backend %[path,map(hosts.map.old)]",
+        "use_backend %[path,map(other.map)] if { path,map(hosts.map) -m found }",
+        f"{ROUTING}\n http-request redirect prefix /%[path,map(hosts.map)]",
+        f"{ROUTING}\n http-request deny unless {{ path -M -f /etc/hosts.map }}",
+    ],
+)
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_a_value_that_might_not_be_a_backend_is_never_missing(use, is_rendered):
+    text = f"frontend f\n {use}\n".encode()
+    files, loaded = ({Path("cfg"): text}, b"") if is_rendered else ({}, text)
+    values = map_values(b"a shop", b"a blog")
+    assert compare(Path("hosts.map"), values, {b"shop"}, files, loaded) == Missing()
 
 
 @pytest.mark.parametrize(
@@ -62,5 +95,6 @@ def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected
     ],
 )
 def test_only_the_entries_of_a_missing_backend_are_withheld(old, new, expected):
-    missing = compare(Path("hosts.map"), map_values(old, new), {b"x", b"y"}, {})
+    values, rule = map_values(old, new), ROUTING.encode()
+    missing = compare(Path("hosts.map"), values, {b"x", b"y"}, {}, rule)
     assert without_missing(old, new, missing) == expected

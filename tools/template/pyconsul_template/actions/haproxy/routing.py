@@ -13,10 +13,15 @@ from typing import NamedTuple
 from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.diff import backend_texts, has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.included import all_files
 from pyconsul_template.actions.haproxy.verification import read_files
 
 _NAME_VALUE = re.compile(rb"^[ \t]*+([^#\s]\S*+)[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
-_DYNAMIC_RULE = re.compile(rb"use_backend[ \t]++[\"']?([\w.:-]*+)%\[(\S*)\]([\w.:-]*)")
+_DIRECT_RULE = re.compile(
+    rb"\s*+use_backend\s++([\w.:-]*+)%\[(?:(?!%\[)\S)*"
+    rb",map(?:_[a-z]++)?\(([^\s,()]++)[^\s()]*+\)\]([\w.:-]*+)(?!\S)"
+)
+"""A rule whose backend is a map's value, between a literal prefix and suffix."""
 
 
 class Values(NamedTuple):
@@ -65,33 +70,53 @@ async def find_missing(
     worker: Worker, path: Path, values: Values, related: Iterable[Path]
 ) -> Missing:
     """Look for the added values of the map ``path`` in HAProxy and its files."""
-    running: set[bytes] = set()
+    running, loaded = set[bytes](), b""
     with suppress(ReloadRequiredError):  # A stopped HAProxy will start on the files.
         running = {*(await worker.send(["show backend"])).encode().split(b"\n")}
+        loaded = await all_files(worker) or b""
     files = {each: file.content for each, file in (await read_files(related)).items()}
-    return await asyncio.to_thread(compare, path, values, running, files)
+    return await asyncio.to_thread(compare, path, values, running, files, loaded)
 
 
 def compare(
-    path: Path, values: Values, running: set[bytes], files: dict[Path, bytes]
+    path: Path,
+    values: Values,
+    running: set[bytes],
+    files: dict[Path, bytes],
+    loaded: bytes = b"",
 ) -> Missing:
-    """Compare a map's values with the ``running`` backends and those in ``files``."""
+    """Compare a map's values with the ``running`` backends and the written ones.
+
+    ``files`` are those of related templates, and ``loaded`` is the text of HAProxy's.
+    """
     configurations = {each: text for each, text in files.items() if has_sections(text)}
-    text = b"\n".join(configurations.values())
+    text = b"\n".join((*configurations.values(), loaded))
+    if not (affixes := _affixes(os.fsencode(path.name), text)):
+        return Missing()
     written = running | {name.encode("latin-1") for name in backend_texts(text)}
-    rules: list[tuple[bytes, bytes, bytes]] = _DYNAMIC_RULE.findall(text)
-    affixes = {(b"", b""), *((prefix, suffix) for prefix, _, suffix in rules)}
 
     def is_in(backends: set[bytes], value: bytes) -> bool:
         return any(prefix + value + suffix in backends for prefix, suffix in affixes)
 
-    # The rule can also use a variable, or be in a file that the tool does not write.
-    has_rule = any(os.fsencode(path.name) in expression for _, expression, _ in rules)
-    if not (has_rule or any(is_in(written, value) for value in values.old)):
-        return Missing()
     return Missing(
         {value for value in values.added if not is_in(running, value)},
         {value for value in values.added if not is_in(written, value)},
         {value for value in values.old if running and not is_in(written, value)},
         {each for each in files if each not in configurations and files[each].strip()},
     )
+
+
+def _affixes(name: bytes, configuration: bytes) -> set[tuple[bytes, bytes]]:
+    """Return the text around the values of a map that only selects backends.
+
+    Any other use needs every entry, whether or not its value is a backend.
+    """
+    names_map = re.compile(rb"(?<![^\s/@(])%b(?![^\s,)])" % re.escape(name)).search
+    affixes: set[tuple[bytes, bytes]] = set()
+    for line in configuration.translate(None, b"\"'").split(b"\n"):
+        if name in line and names_map(re.split(rb"(?:^|\s)#", line)[0]):
+            rule = _DIRECT_RULE.match(line)
+            if not (rule and names_map(rule[2])):
+                return set()
+            affixes.add((rule[1], rule[3]))
+    return affixes
