@@ -426,6 +426,29 @@ def test_a_withheld_entry_delays_no_other_entry(site, fails_check):
     site.until("x.test works", lambda: site.served_by("x.test") == {"127.0.0.2"})
 
 
+def test_a_blocked_certificate_withholds_no_entry(site):
+    found = f"hdr(host),map({site.directory}/hosts.map) -m found"
+    rule = re.search("  use_backend.*", site.files["haproxy.cfg.j2"])[0]
+    others = "  use_backend none\n  default_backend service_shop"
+    site.edit("haproxy.cfg.j2", rule, f"{rule} if {{ {found} }}\n{others}")
+    site.files["haproxy.cfg.j2"] += "\nbackend none\n"
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    assert site.tool.end() == 0
+    (site.directory / "new.j2").write_text('{{ key("absent") }}')
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write(
+            '\ntemplate { source = "new.j2" destination = "new.pem" '
+            f'notify = "haproxy-socket:{site.directory}/admin" }}'
+        )
+    site.restart()
+    site.tool.said("absent")
+    assert site.served_by("x.test") == {503}
+    site.agent.put("/v1/kv/routes", b"x.test parked")
+    site.until("the entry is in use", lambda: site.served_by("x.test") == {"127.0.0.1"})
+    assert "withholding" not in site.tool.text()
+
+
 def test_a_map_with_another_use_loses_no_entry(site):
     lookup = f"hdr(host),map({site.directory}/hosts.map)"
     rule = f"  http-request return status 410 if {{ {lookup} -m str gone }}\n"

@@ -8,6 +8,7 @@ from pyconsul_template.actions.haproxy.loaded_files import might_name_new_backen
 from pyconsul_template.actions.haproxy.routing import (
     Missing,
     compare,
+    included_files,
     map_values,
     without_missing,
 )
@@ -98,3 +99,8 @@ def test_only_the_entries_of_a_missing_backend_are_withheld(old, new, expected):
     values, rule = map_values(old, new), ROUTING.encode()
     missing = compare(Path("hosts.map"), values, {b"x", b"y"}, {}, rule)
     assert without_missing(old, new, missing) == expected
+
+
+def test_a_file_without_content_is_a_configuration_only_by_its_place(tmp_path):
+    related = [tmp_path / n for n in ("main", "team.cfg", "new.pem", "other/team.cfg")]
+    assert included_files(related, [tmp_path / "main"]) == {*related[:2]}

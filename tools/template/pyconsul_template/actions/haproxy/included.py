@@ -17,9 +17,13 @@ async def earlier_files(worker: Worker, path: Path) -> bytes | None:
 
 async def all_files(worker: Worker) -> bytes | None:
     """Return the whole configuration, or ``None`` if it cannot be read."""
+    return await asyncio.to_thread(_read, await all_paths(worker))
+
+
+async def all_paths(worker: Worker) -> list[Path]:
+    """Return the configuration files, including those of a directory."""
     directory = await _variable(worker, "PWD")
-    files = [directory / file for file in await _files(worker)]
-    return await asyncio.to_thread(_read, files)
+    return [directory / file for file in await _files(worker)]
 
 
 async def _files(worker: Worker) -> list[Path]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Iterable, Set
+from collections.abc import Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from pyconsul_template.actions.haproxy.connection import Worker
 from pyconsul_template.actions.haproxy.diff import backend_texts, has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
-from pyconsul_template.actions.haproxy.included import all_files
+from pyconsul_template.actions.haproxy.included import all_files, all_paths
 from pyconsul_template.actions.haproxy.verification import read_files
 
 _NAME_VALUE = re.compile(rb"^[ \t]*+([^#\s]\S*+)[ \t]++([\w.:-]++)[ \t\r]*+$", re.M)
@@ -38,8 +38,8 @@ class Missing(NamedTuple):
     after_reload: Set[bytes] = frozenset()
     removed: Set[bytes] = frozenset()
     """The previous values that name no backend either."""
-    other_files: Set[Path] = frozenset()
-    """The related files that are not configurations, and so cannot add the backend."""
+    configurations: Set[Path] = frozenset()
+    """The related files that are known to be configurations."""
 
 
 def map_values(old: bytes, new: bytes) -> Values:
@@ -67,15 +67,30 @@ def without_missing(old: bytes, new: bytes, missing: Missing) -> bytes:
 
 
 async def find_missing(
-    worker: Worker, path: Path, values: Values, related: Iterable[Path]
+    worker: Worker, path: Path, values: Values, related: Sequence[Path]
 ) -> Missing:
     """Look for the added values of the map ``path`` in HAProxy and its files."""
-    running, loaded = set[bytes](), b""
+    running, loaded, paths = set[bytes](), b"", list[Path]()
     with suppress(ReloadRequiredError):  # A stopped HAProxy will start on the files.
         running = {*(await worker.send(["show backend"])).encode().split(b"\n")}
-        loaded = await all_files(worker) or b""
+        loaded, paths = await all_files(worker) or b"", await all_paths(worker)
     files = {each: file.content for each, file in (await read_files(related)).items()}
-    return await asyncio.to_thread(compare, path, values, running, files, loaded)
+    missing = await asyncio.to_thread(compare, path, values, running, files, loaded)
+    included = await asyncio.to_thread(included_files, related, paths)
+    return missing._replace(configurations={*missing.configurations, *included})
+
+
+def included_files(related: Sequence[Path], loaded: Sequence[Path]) -> set[Path]:
+    """Return the files that are among the ``loaded`` ones, or could join them."""
+    files = {os.path.realpath(each) for each in loaded}
+    directories = {os.path.realpath(each.parent) for each in loaded}
+    return {
+        each
+        for each in related
+        if os.path.realpath(each) in files
+        # HAProxy loads only the .cfg files of a directory.
+        or (each.suffix == ".cfg" and os.path.realpath(each.parent) in directories)
+    }
 
 
 def compare(
@@ -102,7 +117,7 @@ def compare(
         {value for value in values.added if not is_in(running, value)},
         {value for value in values.added if not is_in(written, value)},
         {value for value in values.old if running and not is_in(written, value)},
-        {each for each in files if each not in configurations and files[each].strip()},
+        {*configurations},
     )
 
 

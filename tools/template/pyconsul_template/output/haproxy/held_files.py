@@ -235,7 +235,7 @@ class HeldFiles:
         """Return whether a configuration file is older than the map's data."""
         for index, other in self._related(update.state).items():
             plan, at = other.plan, other.rendered_at
-            if plan.target is None or plan.target.path in missing.other_files:
+            if plan.target is None or plan.target.path not in missing.configurations:
                 continue
             if (
                 other.error
