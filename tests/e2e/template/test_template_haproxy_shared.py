@@ -449,6 +449,23 @@ def test_a_blocked_certificate_withholds_no_entry(site):
     assert "withholding" not in site.tool.text()
 
 
+def test_a_stop_withholds_no_entry_that_no_configuration_can_add(site):
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.start()
+    assert site.tool.end() == 0
+    # The map waits for the certificate's render until the tool stops.
+    config, source = site.directory / "c.hcl", 'shop.pem.j2"'
+    config.write_text(config.read_text().replace(source, f'{source}\n wait = "10m"'))
+    site.restart()
+    site.until("the tool is healthy", lambda: site.health() == "")
+    site.renew()
+    site.agent.put("/v1/kv/routes", b"x.test parked")
+    path = site.directory / "hosts.map"
+    site.until("the map is written", lambda: "parked" in path.read_text())
+    assert site.tool.end() == 0
+    assert ("parked" in path.read_text(), site.reloads()) == (True, 1)
+
+
 def test_a_map_with_another_use_loses_no_entry(site):
     lookup = f"hdr(host),map({site.directory}/hosts.map)"
     rule = f"  http-request return status 410 if {{ {lookup} -m str gone }}\n"

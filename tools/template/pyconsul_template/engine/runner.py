@@ -294,7 +294,7 @@ class Runner:
             raise RunError(f"timed out after {timeout:g}s; {self._describe_blocked()}")
         except asyncio.CancelledError:
             with anyio.CancelScope(shield=True):
-                await self.delivery.run_deferred()
+                await self.delivery.run_deferred(self.engine)
             raise
         finally:
             with anyio.CancelScope(shield=True):

@@ -299,13 +299,13 @@ class Delivery:
         action, self.child_action = self.child_action, NONE
         return action
 
-    async def run_deferred(self) -> None:
+    async def run_deferred(self, timers: Timers) -> None:
         """Run the commands that are still delayed, because the tool is shutting down.
 
         Their files have already been written.
         """
         if self._haproxy:
-            await self._haproxy.finish()
+            await self._haproxy.finish(timers)
         for change in self.groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)

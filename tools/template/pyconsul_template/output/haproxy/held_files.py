@@ -207,15 +207,18 @@ class HeldFiles:
         else:
             self._applied[path] = update
 
-    async def release_all(self) -> None:
+    async def release_all(self, timers: Timers) -> None:
         """Schedule the commands, because a pending render might need a reload.
 
         The next start renders the withheld entries again.
         """
         for update in self._held.values():
-            if (missing := await self._missing_backends(update)).after_reload:
-                with suppress(OutputError):
+            missing = await self._missing_backends(update)
+            with suppress(OutputError):
+                if missing.after_reload and self._might_arrive(update, missing, timers):
                     await self._withhold(update, missing)
+                else:
+                    update.rewrite()
             if not update.withheld:
                 self._scheduler.changed(update.change)
         self._held = {}

@@ -222,12 +222,12 @@ class HaproxyUpdates:
             ):
                 await early.finish_check()
 
-    async def finish(self) -> None:
+    async def finish(self, timers: Timers) -> None:
         """Complete the checks and updates before the tool stops or reloads."""
         for early in self._early.values():
             await early.finish_check()
             await self._settle(early)
-        await self._files.release_all()
+        await self._files.release_all(timers)
 
     async def aclose(self) -> None:
         """Stop the background tasks."""
