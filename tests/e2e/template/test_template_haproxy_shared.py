@@ -480,12 +480,16 @@ def test_a_map_with_another_use_loses_no_entry(site):
     assert "withholding" not in site.tool.text()
 
 
-def test_a_backend_that_no_template_adds_does_not_freeze_the_map(site):
+def test_a_backend_that_no_file_has_causes_no_reload(site):
     site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
     site.start()
-    site.agent.put("/v1/kv/routes", b"a.test typo\nb.test service_shop")
-    site.until("the map is in use", lambda: site.served_by("b.test") == {"127.0.0.1"})
-    site.tool.said("names a backend that HAProxy does not have; falling back")
+    with site.checks("failing"):
+        site.agent.put("/v1/kv/routes", b"a.test typo")
+        site.tool.said("updated the map")
+        site.agent.put("/v1/kv/routes", b"a.test typo\nb.test service_shop")
+        site.until("b.test works", lambda: site.served_by("b.test") == {"127.0.0.1"})
+        assert site.health() == ""
 
 
 def test_a_broken_certificate_stops_no_other_update_and_shows_no_key(site):

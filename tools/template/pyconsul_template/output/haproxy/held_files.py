@@ -185,7 +185,7 @@ class HeldFiles:
             except OutputError as error:
                 update.state.fail(str(error))
                 continue
-            await self._deliver(update, lacks_backend=bool(missing.now))
+            await self._deliver(update, lacks_backend=missing.needs_reload)
             del self._held[path]
             if path in self._applied:
                 self.remove_marker(update.change.plan)
@@ -262,8 +262,8 @@ class HeldFiles:
         pending_marker.create(plan)
         restore(target, new)
         if new != old:
-            lacks_backend = bool(missing.now - missing.after_reload)
-            await self._deliver(replace(update, new=new), lacks_backend=lacks_backend)
+            partial = replace(update, new=new)
+            await self._deliver(partial, lacks_backend=missing.needs_reload)
             update.change = replace(update.change, undo=lambda: restore(target, new))
         update.old, update.withheld = new, missing
         self.remove_marker(plan)
