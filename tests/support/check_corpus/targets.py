@@ -81,6 +81,11 @@ def needs(text):
     return http(lambda head: OK if text in head else DENIED)
 
 
+def fails_with(text, status=403):
+    failure = b"HTTP/1.1 %d No\r\n\r\n" % status
+    return http(lambda head: failure if text in head else OK)
+
+
 def redirect(location, status=302, required=b"", rest=b"\r\n\r\n", **options):
     def respond(head):
         if head.split()[1] != b"/":
@@ -106,6 +111,9 @@ def requests():
         "Host": get(needs(b"Host: shop")) | {"Header": {"Host": ["shop"]}},
         "empty Host": get(needs(b"Host: 127")) | {"Header": {"Host": [""]}},
         "empty Accept": get(needs(b"*/*")) | {"Header": {"Accept": [""]}},
+        "gzip fails": get(fails_with(b"gzip", 500)),
+        "empty User-Agent": get(fails_with(b"Consul"))
+        | {"Header": {"User-Agent": [""]}},
         "empty first Accept": get(needs(b"a/b")) | {"Header": {"Accept": ["", "a/b"]}},
         "dot segments": get(needs(b" //a/../b%2F "), path="//a/../b%2F"),
         "query without path": get(needs(b" /?a=1 "), path="?a=1#b"),
@@ -127,6 +135,9 @@ def redirects():
     plain = redirect(url(needs(b"secret"), host=WEB))
     for_proxy = {"Header": {"Proxy-Authorization": ["secret"]}}
     public = url(http(lambda head: DENIED if b"secret" in head else OK))
+    login = b"HTTP/1.1 511 Log in\r\n\r\n"
+    gateway = url(http(lambda head: OK if b"secret" in head else login), host=other)
+    strict = url(fails_with(b"secret"), host=other)
     post = {"Method": "POST"}
     return {
         "relative": get(redirect("a/../b", required=b" /b ")),
@@ -139,6 +150,9 @@ def redirects():
         "303 after POST": get(redirect("/b", 303, b"GET")) | post,
         "308 after POST": get(redirect("/b", 308, b"POST")) | post,
         "Referer is required": get(redirect("/b", required=b"Referer: http://127")),
+        "Referer is rejected": get(redirect(url(fails_with(b"Referer")))),
+        "proxy credentials or status 511": get(redirect(gateway)) | for_proxy,
+        "proxy credentials are rejected": get(redirect(strict)) | for_proxy,
         "loop": get(redirect("/")),
         "disabled": get(redirect("/b")) | {"DisableRedirects": True},
         "credentials are rejected": get(redirect(public)) | secret,

@@ -109,7 +109,6 @@ def test_what_is_sent() -> None:
             b"Host: web.test",
             b"Accept: text/plain, text/*, */*",
             b"Authorization: Basic dXNlcjpwQHNz",
-            b"Accept-Encoding: gzip",
             b"X-A: 1",
             b"X-A: 2",
             b"User-Agent: me",
@@ -482,15 +481,12 @@ def test_every_gzip_member_is_read(size):
     ("status", "sent"),
     [(200, [False]), (429, [False]), (503, [False]), (401, [False, True])],
 )
-@pytest.mark.parametrize(
-    ("host", "name"), [(b"127.0.0.1", "Cookie"), (b"localhost", "Proxy-Authorization")]
-)
-def test_a_redirect_gets_credentials_only_after_a_rejection(host, name, status, sent):
+def test_a_redirect_gets_credentials_only_after_a_rejection(status, sent):
     async def run():
         async with serving(b"HTTP/1.1 %d X\n\n" % status) as (other, target):
-            moved = b"HTTP/1.1 302 Go\nLocation: http://%s:%d/\n\n" % (host, other)
+            moved = b"HTTP/1.1 302 Go\nLocation: http://127.0.0.1:%d/\n\n" % other
             async with serving(moved) as (port, _):
-                url, header = f"http://127.0.0.1:{port}/", {name: ["secret"]}
+                url, header = f"http://127.0.0.1:{port}/", {"Cookie": ["secret"]}
                 await once(HttpProbe(url, 5, 9, header=header))
         return [b"secret" in request for request in target.seen]
 

@@ -28,6 +28,8 @@ from pyconsul_client.http.asyncio_connection import Exchange
 MAX_REDIRECTS = 10
 _HTTP1_REJECTIONS = frozenset({400, 403, 421, 426, 464, 505})
 """The statuses with which a server can demand HTTP/2."""
+_HEADER_REJECTIONS = frozenset({400, 403, 406, 415})
+"""The statuses with which a server can demand other headers, such as for gzip."""
 _DEFAULT_HEADERS = {
     "User-Agent": "Consul Health Check",
     "Accept": "text/plain, text/*, */*",
@@ -96,7 +98,7 @@ class HttpProbe(Probe):
         url = self._url
         response = await self._through_proxy(hop)
         if response is None:
-            response = await self._send(hop, method, url)
+            response = await self._send_until_accepted(hop, method, url, body)
         visited: list[str] = []
         while response.location:
             if len(visited) == MAX_REDIRECTS:
@@ -109,9 +111,7 @@ class HttpProbe(Probe):
             if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
                 method, body = "GET", b""
             hop = self._hop(url, method, body, visited)
-            second = self._hop(url, method, body, visited, shares_credentials=True)
-            hops = [hop] if hop.request == second.request else [hop, second]
-            response = await self._send_until_accepted(hops, method, url)
+            response = await self._send_until_accepted(hop, method, url, body, visited)
         self._response = None
         return self._result(response)
 
@@ -162,17 +162,17 @@ class HttpProbe(Probe):
             return None
 
     async def _send_until_accepted(
-        self, hops: list[_Hop], method: str, url: str
+        self, hop: _Hop, method: str, url: str, body: bytes, visited: Sequence[str] = ()
     ) -> CheckResponse:
-        """Try each form of a request while the server reports a client error."""
-        first, *others = hops
-        response = await self._send(first, method, url)
-        for hop in others:
-            status = response.status
-            if status // 100 != 4 or status in (429, *self._expected_status):
-                break
-            with suppress(ValueError):
-                response = await self._send(hop, method, url)
+        """Send a request, and repeat it with Consul's headers if it is rejected."""
+        response = await self._send(hop, method, url)
+        status = response.status
+        is_rejected = status // 100 == 4 if visited else status in _HEADER_REJECTIONS
+        if is_rejected and status not in (429, *self._expected_status):
+            second = self._hop(url, method, body, visited, as_consul=True)
+            if second.request != hop.request:
+                with suppress(ValueError):
+                    return await self._send(second, method, url)
         return response
 
     async def _send(self, hop: _Hop, method: str, url: str) -> CheckResponse:
@@ -233,7 +233,7 @@ class HttpProbe(Probe):
         visited: Sequence[str] = (),
         *,
         direct: bool = False,
-        shares_credentials: bool = False,
+        as_consul: bool = False,
     ) -> _Hop:
         """Build the request for a check's URL, or for a redirect after ``visited``."""
         parts = urlsplit(url)
@@ -255,7 +255,7 @@ class HttpProbe(Probe):
         tls = partial(self._tls.context, self._skip_verify)
         proxy = None if direct else Proxy.for_url(url, tls)
         to_proxy = proxy is not None and proxy.is_http and not secure
-        headers = self._headers(url, method, visited, to_proxy, shares_credentials)
+        headers = self._headers(url, method, visited, to_proxy, as_consul)
         if proxy is not None and to_proxy:
             target = f"http://{authority}{target}"
             headers += proxy.headers
@@ -272,13 +272,13 @@ class HttpProbe(Probe):
         method: str,
         visited: Sequence[str],
         to_proxy: bool,
-        shares_credentials: bool,
+        as_consul: bool,
     ) -> list[tuple[str, str]]:
         """Return the headers of a request.
 
-        The check's own host and port get its credentials. With ``shares_credentials``,
-        that host's other ports and its subdomains also get them, and any host gets a
-        ``Proxy-Authorization`` header, which an authenticating gateway can need.
+        Some targets reject the headers that only ``as_consul`` adds: the credentials
+        for other ports and subdomains, ``Accept-Encoding``, ``Referer``, and defaults
+        for empty values.
         """
         parts, own = urlsplit(url), urlsplit(self._url)
         same = parts.netloc == own.netloc
@@ -290,18 +290,20 @@ class HttpProbe(Probe):
         defaults = dict(_DEFAULT_HEADERS)
         if parts.username is not None:
             defaults["Authorization"] = basic_authorization(parts)
-        if method != "HEAD" and "range" not in given:
+        if as_consul and method != "HEAD" and "range" not in given:
             defaults["Accept-Encoding"] = "gzip"
-        if previous and (origin := urlsplit(previous)).scheme in ("http", parts.scheme):
+        origin = urlsplit(previous)
+        if as_consul and previous and origin.scheme in ("http", parts.scheme):
             # The query can have a secret.
             path = quote(origin.path, safe=_PLAIN)
             defaults["Referer"] = f"{origin.scheme}://{_authority(previous)}{path}"
-        headers += (item for item in defaults.items() if not given.get(item[0].lower()))
+        present = {name for name, value in given.items() if value or not as_consul}
+        headers += (item for item in defaults.items() if item[0].lower() not in present)
         skipped = {name.lower() for name, _ in headers}
         skipped |= {"content-length", "connection", "transfer-encoding"}
-        if not (same or (is_related and shares_credentials)):
+        if not (same or (is_related and as_consul)):
             skipped.update(_PRIVATE)
-        if not (same or is_related or to_proxy or shares_credentials):
+        if as_consul and not (same or is_related or to_proxy):
             skipped.update(_FOR_PROXY)
         for name, values in self._header.items():
             if name.lower() not in skipped:
