@@ -105,8 +105,9 @@ def _load_host_cas(context: ssl.SSLContext) -> None:
         # A minimal container has no trust store. httpx installs this one.
         context.load_verify_locations(importlib.import_module("certifi").where())
     if plain_files := _plain_ca_files():
-        # OpenSSL follows a hash link only if it has loaded no CA of that name.
-        _load_files(context, [*_hashed_ca_files(), *plain_files])
+        # OpenSSL follows a hash link only if it has loaded no CA of that name. For a
+        # certificate without an authority key identifier, the first such CA wins.
+        _load_files(context, [*plain_files, *_hashed_ca_files()])
 
 
 def _has_chosen_cas() -> bool:

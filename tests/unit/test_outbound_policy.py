@@ -244,6 +244,34 @@ def test_plain_files_in_ssl_cert_dir_are_trusted(serve, files, monkeypatch, tmp_
     assert outbound.host_ca_pem() == (files / "store/ca.pem").read_text()
 
 
+def test_a_plain_ca_file_comes_before_a_linked_ca_of_the_same_name(
+    files, monkeypatch, tmp_path
+):
+    """The order decides for a certificate without an authority key identifier."""
+    (store := tmp_path / "store").mkdir()
+    (link,) = files.glob("store/*.0")
+    (store / "current").write_bytes(link.read_bytes())
+    (tmp_path / "names").write_text("authorityKeyIdentifier=none")
+    for line in (
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key"
+        f" -out store/{link.name} -subj /CN=Example-CA",
+        f"x509 -req -in {files}/request -CA store/current -CAkey {files}/ca.key"
+        " -set_serial 2 -extfile names -out cert.pem",
+    ):
+        argv = ["openssl", *line.split()]
+        subprocess.run(argv, cwd=tmp_path, check=True, capture_output=True)
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serving.load_cert_chain(tmp_path / "cert.pem", files / "key.pem")
+    monkeypatch.setenv("SSL_CERT_DIR", str(store))
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = outbound.tls_context(check_hostname=False).wrap_bio(down, up)
+    for side in (client, serving.wrap_bio(up, down, server_side=True)):
+        with pytest.raises(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+    assert client.getpeercert()["serialNumber"] == "02"
+
+
 @pytest.mark.parametrize("linked", ["current", "old"])
 def test_an_old_ca_hides_no_ca_of_the_same_name(
     serve, files, monkeypatch, tmp_path, linked
