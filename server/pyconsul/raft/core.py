@@ -303,16 +303,20 @@ class Raft(Node):
             # There is no leader to wait for.
             self.election_due = self.now + spread * self._rng.random()
 
+    def can_log_recovery(self, term: int) -> bool:
+        """Return whether a recovery has had no election since it skipped ``term``."""
+        is_unused = (
+            self.term == term and not self.vote and self.last_leader_contact is None
+        )
+        return is_unused and self.configuration is self.recovered
+
     def log_recovery(self, term: int) -> None:
         """Append the recovered membership in ``term``, unless an election has begun.
 
         pyconsul 0.6 does that in every recovery, so its log would otherwise always win.
         """
         members, index = self.configuration, self.log.last_index + 1
-        is_unused = (
-            self.term == term and not self.vote and self.last_leader_contact is None
-        )
-        if members is self.recovered and is_unused:
+        if self.can_log_recovery(term):
             data = encode_configuration(members)
             self.log.append([Entry(index, term, CONFIGURATION, data)])
             self.adopt(index, Configuration(servers=members.servers))

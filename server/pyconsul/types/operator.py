@@ -82,6 +82,8 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """The first Raft index that ``state/rules/consul`` applies to, or 0 if unknown."""
     consul_entries_since: int = 0
     """The same for the rules that 0.5 added for the config entry commands of Consul."""
+    has_unlogged_recovery: bool = False
+    """Whether a recovery with ``peers.json`` adds no log entry on this server."""
     consul_log_end: int = 0
     """If not 0, session checks follow Consul's rules until a later command."""
     """Whether session checks follow Consul's rules from the start of the log."""

@@ -17,8 +17,11 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _INPUT = "It reads one connection; an error is about one message or an idle period."
 _HELPER = "It only computes a delay for a loop that reports."
 _REQUEST = "It retries within one request, whose caller gets the error."
+_RECOVERY = "It ends with the election, and Raft reports an unreachable peer."
 EXEMPT = {
     "agent/api/remote_exec.py:call": "It copies the output of one job.",
+    "agent/cluster/older_recovery.py:ask": _RECOVERY,
+    "agent/cluster/older_recovery.py:match_peers": _RECOVERY,
     "agent/cluster/pools.py:retry_delay_s": _HELPER,
     "agent/dataplane/tokens.py:_call_as_group": _REQUEST,
     "agent/local/anti_entropy.py:_next_full": _HELPER,

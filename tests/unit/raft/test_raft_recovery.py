@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 from polling import until_async
 from raft_machines import PATIENT, cluster, go, leader, stop
+
+from pyconsul.agent.cluster.older_recovery import match_peers
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Reply
+from pyconsul.types.operator import LogRulesStatus
 
 
 @pytest.mark.parametrize("has_uncommitted", [False, True])
@@ -48,5 +54,41 @@ def test_the_complete_log_wins_although_the_other_was_recovered_twice(
             for machine in both:
                 assert [*machine.fsm.rows] == ["acknowledged"]
                 await machine.stop()
+
+    go(main())
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_recovery_is_logged_if_a_peer_reports_an_older_release(
+    tmp_path, is_older, restarts
+):
+    calls = []
+
+    async def call(address, method, request, *, timeout_s):
+        calls.append(address)
+        if len(calls) == 1:
+            raise ConsulError("connection refused")
+        return Reply(LogRulesStatus(has_unlogged_recovery=not is_older))
+
+    async def main():
+        machines = await cluster(tmp_path, "abc", PATIENT)
+        own, other, _ = machines.values()
+        await leader(machines.values()).propose(b"acknowledged")
+        await until_async(lambda: own.fsm.rows)
+        await stop(machines)
+        path = tmp_path / own.name / "peers.json"
+        path.write_text(json.dumps([own.address, other.address]))
+        await own.start(PATIENT, peers_file=path)
+        if restarts:
+            await own.stop()
+            await own.start(PATIENT, peers_file=path)
+        core = own.driver.core
+        before = core.log.last_index
+        await match_peers(own.driver, SimpleNamespace(call=call), "dc1")
+        assert calls == [other.address] * 2
+        assert core.log.last_index == before + is_older
+        assert (core.log.last_term == core.term) == is_older
+        await own.stop()
 
     go(main())

@@ -22,7 +22,7 @@ import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_authenticated
-from pyconsul.agent.cluster import session_snapshots, way_back
+from pyconsul.agent.cluster import older_recovery, session_snapshots, way_back
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
 from pyconsul.agent.cluster.bootstrap_guard import (
@@ -84,7 +84,7 @@ from pyconsul.net.rpc.streaming import agent_calls, subscribe
 from pyconsul.net.rpc.wan_caller import GATEWAY_LIMITS, WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
 from pyconsul.raft.messages import Settings
-from pyconsul.serf.consul import pyconsul_version, runs_consul, server_info
+from pyconsul.serf.consul import server_info
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.peerings import PEERINGS
@@ -106,7 +106,6 @@ HAND_OVER_S = 1.5
 _LATE_WRITES_S = 0.2
 """Seconds in which a follower might still forward writes to the former leader."""
 _STOP_DELAY_MAX_S = 1.9
-_UNLOGGED_RECOVERY_SINCE: tuple[int, ...] = (0, 7, 0)
 
 
 def request_limits(limits: Limits) -> RequestLimits:
@@ -445,7 +444,8 @@ class ServerDelegate:
             older_servers.expects_consul = way_back.has_consul_backup(directory)
         await self.driver.start()
         self._log_rules.on_log_loaded()
-        self._match_older_recovery(self._peers.values())
+        datacenter = self._config.datacenter
+        older_recovery.match_members(self.driver, self._peers.values(), datacenter)
         _freeze()
         if self._config.data_dir:
             closing.push_async_callback(way_back.save_applied, directory, self.driver)
@@ -458,6 +458,7 @@ class ServerDelegate:
         closing.callback(self._bootstrap.stop)
         self._bootstrap.start()
         tasks = Tasks()
+        tasks.start(older_recovery.match_peers(self.driver, self.rpc_pool, datacenter))
         tasks.start(self.areas.run())
         tasks.start(watch_partitions(self._pools.lan, self._peers, self._rejoin))
         tasks.start(
@@ -654,18 +655,9 @@ class ServerDelegate:
                 self.rpc_pool.retire_connection(server.address)
         self.server.cluster.on_members(event)
         self._bootstrap.on_members()
-        self._match_older_recovery(event.members)
-
-    def _match_older_recovery(self, members: Iterable[Member]) -> None:
-        """Let the longer log win a recovery that includes an older release."""
-        for member in members:
-            server = server_of(member, self._config.datacenter)
-            if (
-                server is not None
-                and not runs_consul(member.tags)
-                and (pyconsul_version(member) or (0, 1, 0)) < _UNLOGGED_RECOVERY_SINCE
-            ):
-                self.driver.recover_like(server.id)
+        older_recovery.match_members(
+            self.driver, event.members, self._config.datacenter
+        )
 
     def on_datacenters(self, event: MemberEvent) -> None:
         """Handle a membership event of the WAN pool."""

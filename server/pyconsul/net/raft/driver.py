@@ -211,10 +211,17 @@ class RaftDriver(RaftPump):
             raise ConsulError(str(error)) from error
         self.schedule()
 
+    @property
+    def can_log_recovery(self) -> bool:
+        """Whether ``recover_like`` can still have an effect."""
+        core, recovery = self.core, self._startup.recovery
+        return bool(core and recovery and core.can_log_recovery(recovery.skipped_term))
+
     def recover_like(self, server_id: str) -> None:
         """Log a recovery as the older release of this member does."""
-        if self.core is not None and self.configuration.get(server_id):
-            self.core.log_recovery(self._startup.recovery_term)
+        core, recovery = self.core, self._startup.recovery
+        if core and recovery and self.configuration.get(server_id):
+            core.log_recovery(recovery.skipped_term)
             self.schedule()
 
     @property

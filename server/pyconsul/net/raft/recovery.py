@@ -113,7 +113,14 @@ def _id_of(address: str, ids: Mapping[str, str]) -> str:
     return ids[address]
 
 
-def begin_recovery(peers_file: Path, recovery: SnapshotMeta) -> None:
+class Recovery(SnapshotMeta, frozen=True, kw_only=True):
+    """The end of the log at a recovery, and the new membership."""
+
+    skipped_term: int = 0
+    """An older release logs an entry in this term, so no leader may use it."""
+
+
+def begin_recovery(peers_file: Path, recovery: Recovery) -> None:
     """Replace ``peers.json`` with its membership and the current end of the log."""
     data = msgspec.json.encode(recovery)
     replace_file(peers_file.with_name(RECOVERY_FILE), data, lasting=True)
@@ -121,11 +128,11 @@ def begin_recovery(peers_file: Path, recovery: SnapshotMeta) -> None:
     sync_directory(peers_file.parent)
 
 
-def read_recovery(directory: Path) -> SnapshotMeta | None:
+def read_recovery(directory: Path) -> Recovery | None:
     """Return the unfinished recovery of an earlier start; raises ``StartError``."""
     path = directory / RECOVERY_FILE
     try:
-        return msgspec.json.decode(path.read_bytes(), type=SnapshotMeta)
+        return msgspec.json.decode(path.read_bytes(), type=Recovery)
     except FileNotFoundError:
         return None
     except ValueError:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from pyconsul.lib.futures import open_in_thread
 from pyconsul.net.disk.store import LogStore, RecoveredState
 from pyconsul.net.raft.recovery import (
+    Recovery,
     begin_recovery,
     end_recovery,
     read_peers_file,
@@ -56,10 +57,8 @@ class StartupState(msgspec.Struct, kw_only=True):
     peers_file: Path | None
     settings: Settings
     rng: random.Random
-    recovery: SnapshotMeta | None = None
+    recovery: Recovery | None = None
     """The unfinished outage recovery, which ``open_store`` sets."""
-    recovery_term: int = 0
-    """The term that the elections after that recovery skip."""
 
 
 async def open_store(
@@ -76,16 +75,13 @@ async def open_store(
             await asyncio.to_thread(write_peers_info, peers_file.parent)
         recovered = await open_in_thread(store.open, lambda _: store.close())
         me = Peer(id=startup.node_id, address=startup.address)
-        is_new_recovery = False
         if peers_file is not None:
-            is_new_recovery = await asyncio.to_thread(peers_file.exists)
             startup.recovery = await asyncio.to_thread(
                 _recovery, peers_file, recovered, me
             )
-        if is_new_recovery:
-            # An older release logs an entry in this term, which no leader may reuse.
-            startup.recovery_term = recovered.hard_state.term + 1
-            recovered.hard_state = HardState(term=startup.recovery_term)
+        recovery = startup.recovery
+        if recovery is not None and recovered.hard_state.term < recovery.skipped_term:
+            recovered.hard_state = HardState(term=recovery.skipped_term)
             await durably(partial(store.submit, recovered.hard_state, ()))
         if startup.bootstrap and _is_empty(recovered):
             await _write_configuration(
@@ -138,7 +134,7 @@ def _is_empty(found: RecoveredState) -> bool:
     return found.last_index == 0 and found.snapshot is None
 
 
-def _recovery(peers_file: Path, found: RecoveredState, me: Peer) -> SnapshotMeta | None:
+def _recovery(peers_file: Path, found: RecoveredState, me: Peer) -> Recovery | None:
     """Return the recovery that ``peers.json`` begins, or else an unfinished one."""
     members = read_peers_file(peers_file, _members(found).with_server(me))
     if members is None:
@@ -154,7 +150,12 @@ def _recovery(peers_file: Path, found: RecoveredState, me: Peer) -> SnapshotMeta
         )
     base = found.snapshot or SnapshotMeta(index=0, term=0)
     term = found.terms[-1][1] if found.last_index > base.index else base.term
-    recovery = SnapshotMeta(index=found.last_index, term=term, configuration=members)
+    recovery = Recovery(
+        index=found.last_index,
+        term=term,
+        configuration=members,
+        skipped_term=found.hard_state.term + 1,
+    )
     begin_recovery(peers_file, recovery)
     _log.warning("raft: recovered from peers.json: index=%d", recovery.index)
     return recovery
