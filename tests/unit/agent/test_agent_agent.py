@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
 import pytest
 from agent_fakes import CONFIG, Catalog, agent_of
 from local_fakes import local_state
@@ -621,6 +622,25 @@ def test_the_ring_keeps_the_last_events_and_wakes_waiters() -> None:
     assert listed[-1].l_time == 300
     assert events.list_events("e299") == [listed[-1]]
     assert len(woken) == 300
+
+
+def test_a_reload_keeps_the_overridden_tags_of_a_service_that_lost_its_check() -> None:
+    check = CheckDefinition(id="c", ttl=10**12)
+    services = [
+        ServiceDefinition(name=name, check=check, tags=["a"], enable_tag_override=True)
+        for name in "ab"
+    ]
+
+    async def main():
+        agent, _ = agent_of()
+        agent.load(config := with_changes(CONFIG, services=tuple(services)))
+        overridden = msgspec.structs.replace(agent.local.service("a"), tags=["other"])
+        agent.local.add_service(overridden, "")
+        agent.reconfigure(config)
+        assert agent.local.service("a").tags == ["other"]
+        agent.stop_checks()
+
+    asyncio.run(main())
 
 
 def test_a_reload_repairs_a_shared_check_id() -> None:

@@ -112,6 +112,8 @@ class Agent(Registrations):
         for service_id, service in fresh.items():
             before, old_plans = self._file_services.get(service_id, (None, ()))
             if before == service and all(map(self._is_in_effect, old_plans)):
+                for plan in old_plans:
+                    self._take_back_checks(plan)
                 continue
             with explain_service_errors(service):
                 plans = self._plan_services(service, service.token)
@@ -132,13 +134,19 @@ class Agent(Registrations):
         """Return whether a service is still registered as its file defines it.
 
         This is false if an API request has replaced or removed the service or one of
-        its checks, or if another service has taken one of its check IDs.
+        its checks.
         """
-        owned = {check.check_id for check in self.local.checks_of(plan.service.id)}
         return (
             plan.service.id in self._configured_services
-            and _check_ids([plan]) <= owned & self._configured_checks
+            and _check_ids([plan]) <= self._configured_checks
         )
+
+    def _take_back_checks(self, plan: PlannedService) -> None:
+        """Register the checks again whose IDs another service has taken."""
+        owned = {check.check_id for check in self.local.checks_of(plan.service.id)}
+        for planned in plan.checks:
+            if planned.check.check_id not in owned:
+                self._add_check(planned, configured=True)
 
     def _drop_overridden(self, service_id: str, check_ids: Iterable[str]) -> None:
         """Delete the saved copies of a service and its checks from ``data_dir``.
