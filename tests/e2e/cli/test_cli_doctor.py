@@ -171,6 +171,8 @@ def test_the_overview_shows_the_findings_that_the_readers_token_can_see(secured)
 def test_missing_permissions_are_reported(secured):
     output = secured.doctor("")
     assert output["Checks"].pop("replication")["Status"] == "ok"  # It needs no token.
+    assert finding(output, "overrides", "service:read can list") == ("ok", [])
+    del output["Checks"]["overrides"]
     assert {one["Status"] for one in output["Checks"].values()} == {"unknown"}
     assert finding(output, "quorum", "needs operator:read")
     assert finding(output, "tokens", "needs acl:read")

@@ -18,5 +18,12 @@ def test_only_a_drain_that_is_older_than_a_day_is_a_warning():
     assert "override delete old" in found[0].fix
 
 
+def test_a_token_that_cannot_list_all_rules_gets_a_note_instead_of_a_failure():
+    hidden = {"internal/ui/nodes": [], "overrides": []}
+    (found,) = findings("overrides", LEADER | hidden)
+    assert found.severity == "ok"
+    assert "node:read and service:read" in found.message
+
+
 def test_an_agent_without_the_route_has_no_findings():
     assert findings("overrides", LEADER) == []
