@@ -35,13 +35,14 @@ def add_earlier_release(cluster):
     cluster.server.older_servers.on_members(MemberEvent(kind="join", members=[member]))
 
 
-async def write(cluster, kind, *, is_forwarded=False, is_from_consul=False, **fields):
+async def write(cluster, kind, *, is_forwarded=False, sender="", **fields):
     name = {} if kind == "mesh" else {"Name": "a"}
     entry = decode_entry(json.dumps({"Kind": kind, **name, **fields}).encode())
     args = ConfigEntryRequest(op="upsert", entry=entry)
     codec = argument_codec(METHODS["ConfigEntry.Apply"])
-    if is_from_consul:
+    if sender == "consul":
         entry.fields["Status"] = {"Conditions": None}
+    if sender:
         args = codec.decode(record_body(args))
     for _ in range(2 if is_forwarded else 0):  # To a follower, and then to the leader
         args = codec.decode(pack(codec.write(args)))
@@ -77,7 +78,10 @@ def test_only_an_explicit_0_beside_a_positive_weight_is_kept(path, given, stored
     ("build", "had_zero", "stored"),
     [("1.22.5", False, 1), ("1.22.5", True, 0), ("1.22.6", False, 0)],
 )
-def test_a_consul_agents_0_is_an_omitted_weight(is_forwarded, build, had_zero, stored):
+@pytest.mark.parametrize("sender", ["consul", "earlier release"])
+def test_another_agents_0_is_an_omitted_weight(
+    sender, is_forwarded, build, had_zero, stored
+):
     async def main():
         cluster = Cluster()
         agent = replace(server("client", build), tags={"role": "node", "build": build})
@@ -91,7 +95,7 @@ def test_a_consul_agents_0_is_an_omitted_weight(is_forwarded, build, had_zero, s
             cluster,
             "http-route",
             is_forwarded=is_forwarded,
-            is_from_consul=True,
+            sender=sender,
             Rules=rules,
         )
         return fields["Rules"][0]["Services"][1]["Weight"]

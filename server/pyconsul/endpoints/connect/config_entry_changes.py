@@ -115,8 +115,8 @@ def with_usable_weights(server: Context, request: ConfigEntryRequest) -> ConfigE
         )
     elif request.has_ambiguous_zeros and not _expects_zeros(server, entry.name):
         _log.warning(
-            "stored a Weight of 0 as 1, because Consul agents and Go clients also send "
-            "an omitted weight as 0; remove the service from the rule, or run "
+            "stored a Weight of 0 as 1, because Go clients, Consul agents and older "
+            "agents can send an omitted weight as 0; remove the service, or run "
             "pyconsul config write on a server: route=%r",
             entry.name,
         )

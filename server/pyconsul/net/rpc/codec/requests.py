@@ -209,8 +209,7 @@ def _config_entry_from_plain(plain: Any) -> ConfigEntryRequest:
     args = decode_record(plain)
     if _has_zero_weight(args.entry):
         _, body = unpack_record(plain)
-        # Only a sender that fills in omitted fields, as Consul does, sends a Status.
-        if not body.get(_EXPLICIT_ZEROS, "Status" not in body["Entry"]):
+        if not body.get(_EXPLICIT_ZEROS):
             return replace(args, has_ambiguous_zeros=True)
     return args
 
