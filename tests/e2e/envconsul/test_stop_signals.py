@@ -351,10 +351,11 @@ UNLOGGED = [
     *(f"{log}\n{upload}" for log in IDLE_LOGS for upload in UPLOADS),
     f"false && exec > >($FILTER) 2>&1\n{UPLOADS[1]}",
     f'false && exec > >(gzip > "$LOG") 2>&1\n{UPLOADS[2]}',
+    "false && exec > >(cronolog job.log) 2>&1\npython dump.py",
 ]
 
 
-@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9, 10))
+@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9, 10, 11))
 def test_an_unused_or_finished_log_spares_no_uploader(scene, job):
     (scene.folder / "filter.sh").write_text("cat")
     (scene.folder / "dump.py").write_text(f"{PIPING}; call('{READY}', shell=True)")
@@ -408,10 +409,12 @@ INDIRECT_LOGS = [
     'read -r own < <(echo tros | rev); exec > >(eval "exec $own" > log) 2>&1',
     "cd bin; exec > >(exec sh wrapper > ../log) 2>&1",
     'cp bin/wrapper bin/ts; exec > >(exec "$PWD"/bin/ts > log) 2>&1',
+    "ts() { exec sort; }; exec > >(ts > log) 2>&1",
+    "function cat { exec sort; }; exec > >(cat > log) 2>&1",
 ]
 
 
-@pytest.mark.parametrize("redirection", sampled(INDIRECT_LOGS, 1, 2, 7, 8, 9))
+@pytest.mark.parametrize("redirection", sampled(INDIRECT_LOGS, 1, 2, 7, 8, 9, -1))
 def test_a_log_filter_that_is_named_indirectly_finishes(scene, redirection):
     scene.environ["INHERITED"] = "sort"
     (folder := scene.folder / "bin").mkdir()

@@ -22,6 +22,7 @@ from .redirections import LOG_PROGRAMS, log_fifos, log_pipes, writes_data
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
 _WORD = re.compile(r"[\w./+-]+")
+_FUNCTION = re.compile(r"\b(\w++) *+\(\)\s*+[{(]|\bfunction ++(\w++)")
 _ANY_FILTER = LOG_PROGRAMS | {"", "env", "stdbuf"}  # These precede a filter's exec.
 
 
@@ -30,9 +31,11 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
     found, count = pipes.output_readers(members)
     if count > _log_pipes(texts := _job_texts(found, command)):
         return set()
-    filters = [each for text in texts for each in redirections.custom_filters(text)]
+    functions = {"".join(each) for text in texts for each in _FUNCTION.findall(text)}
+    known = LOG_PROGRAMS - functions
+    filters = [f for text in texts for f in redirections.custom_filters(text, known)]
     fifos = {os.path.basename(path) for text in texts for path in log_fifos(text)}
-    names = _literal_names(filters)
+    names = _literal_names(filters, functions)
     for reader in pipes.first_readers(found) if all(filters) else ():
         if path := os.path.basename(reader.input_path):
             is_log = path in fifos or not all(map(_WORD.fullmatch, fifos))
@@ -55,14 +58,15 @@ def _log_pipes(texts: set[str]) -> int:
     return 0 if any(map(writes_data, texts)) else sum(map(log_pipes, texts))
 
 
-def _literal_names(filters: list[str]) -> set[str]:
+def _literal_names(filters: list[str], functions: set[str]) -> set[str]:
     """Return the names that the filters can have, or none if one might be computed."""
     parts = (each.partition(">") for each in filters)  # The output file is no program.
     lines = [[head, *tail.lstrip(">").split()[1:]] for head, _, tail in parts]
     words = {*" ".join(_texts(lines)).split()} - {"|", "exec"}
     files = [w for w in words if not (w[0] == "-" and _WORD.fullmatch(w))]
     is_literal = all(shutil.which(each) or os.path.isfile(each) for each in files)
-    return {*_ANY_FILTER, *map(os.path.basename, files)} if is_literal else set()
+    names = {*_ANY_FILTER, *map(os.path.basename, files)}
+    return names if is_literal and functions.isdisjoint(files) else set()
 
 
 def _job_texts(readers: set[Member], command: list[str]) -> set[str]:

@@ -7,7 +7,6 @@ Any other stream could be a backup, unless its reader is a known log program.
 from __future__ import annotations
 
 import re
-from shutil import which
 
 LOG_PROGRAMS = frozenset(
     ("awk", "cat", "date", "echo", "gawk", "grep", "printf", "read", "sed", "tee", "ts")
@@ -53,10 +52,9 @@ def writes_data(text: str) -> bool:
     return False
 
 
-def custom_filters(text: str) -> list[str]:
-    """Return each reader except installed log programs, with ``""`` for ``dup2``."""
+def custom_filters(text: str, known: frozenset[str]) -> list[str]:
+    """Return each reader except the ``known`` programs, with ``""`` for ``dup2``."""
     readers = _SUBSTITUTION.findall(text) if _REDIRECTION.search(text) else []
-    known = {"read", *filter(which, LOG_PROGRAMS if readers else ())}
     found = [r for r in readers if "`" in r or _programs(r.replace('"', "")) - known]
     return [*found, ""] if _REDIRECTION.search(_SUBSTITUTION.sub("", text)) else found
 
