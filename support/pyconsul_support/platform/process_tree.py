@@ -179,6 +179,14 @@ def has_descendant(program: str) -> bool:
     return False
 
 
+def is_descendant(pid: int) -> bool:
+    """Return whether a process is known to run below this one."""
+    with suppress(psutil.Error):
+        if member := find(pid):
+            return any(each.pid == os.getpid() for each in member.parents())
+    return False
+
+
 def pipe_readers(members: list[Member]) -> set[Member]:
     """Return the members whose standard input is a member's output."""
     outputs = {each.pipe(number) for each in members for number in (1, 2)} - {None}

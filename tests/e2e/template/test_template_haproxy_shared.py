@@ -610,6 +610,96 @@ def test_the_command_of_another_service_keeps_nothing_from_haproxy(site):
     assert site.reloads() == 0
 
 
+def start_with_a_shared_name(site, command):
+    """Let two certificates share a host name, and then run ``command`` for files."""
+    site.files["twin.j2"] = '{{ key("twin") }}'
+    site.agent.put("/v1/kv/twin", (twin := "".join(CA.issue("shop.test"))).encode())
+    (site.directory / "twin.pem").write_text(twin)
+    bind = f"/front\n  bind {site.directory}/twin ssl crt {site.directory}/twin.pem\n"
+    site.edit("haproxy.cfg.j2", "/front\n", bind)
+    site.edit("c.hcl", "servers_before_check = true", "")
+    site.start()
+    assert site.tool.end() == 0
+    config = site.directory / "c.hcl"
+    text = config.read_text() + (
+        '\ntemplate { source = "twin.j2" destination = "twin.pem" command = "sh reload"'
+        f' notify = "haproxy-socket:{site.directory}/admin" }}'
+    )
+    config.write_text(text.replace('"sh reload"', f'"{command}"'))
+
+
+def renew_both(site):
+    """Return a function that checks whether HAProxy has both certificates."""
+    site.renew()
+    twin = CA.issue("shop.test")
+    site.agent.put("/v1/kv/twin", "".join(twin).encode())
+    return lambda: (
+        site.presented() == site.certificate
+        and presented(site.directory / "twin", "shop.test") == twin[0]
+    )
+
+
+def test_certificates_are_renewed_if_a_single_run_does_not_reload(site):
+    start_with_a_shared_name(site, "true")
+    is_renewed = renew_both(site)
+    assert site.launch("-config=c.hcl", "-once").process.wait(60) == 0
+    assert is_renewed()
+
+
+def test_certificates_are_renewed_if_the_child_is_not_haproxy(site):
+    start_with_a_shared_name(site, "")
+    child = 'command = ["sh", "-c", "touch ready; exec sleep 120"]'
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write(f'\nexec {{ {child} reload_signal = "SIGCONT" }}')
+    site.restart()
+    site.until("the child runs", (site.directory / "ready").exists)
+    site.until("both are renewed", renew_both(site))
+    assert "falling back" not in site.tool.text()
+
+
+def test_a_child_that_is_haproxy_is_reloaded_for_a_shared_name(site):
+    start_with_a_shared_name(site, "")
+    site.stop_haproxy()
+    child = f'command = ["{site.program}", "-W", "-db", "-f", "haproxy.cfg"]'
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write(f'\nexec {{ {child} reload_signal = "SIGUSR2" }}')
+    site.restart()
+    site.tool.said("started the child")
+    site.until("HAProxy serves", site.is_right)
+    site.until("both are renewed", renew_both(site))
+    assert "sending the child SIGUSR2" in site.tool.text()
+    assert site.tool.end() == 0
+
+
+@pytest.mark.parametrize("setting", ["", "exit", "rollback"])
+def test_a_failing_reload_for_a_shared_name_stops_no_update(site, setting):
+    site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
+    start_with_a_shared_name(site, "sh reload")
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write(f'\non_command_error = "{setting}"' if setting else "")
+    site.restart()
+    with site.checks("failing"):
+        for _ in range(2):
+            site.until("both are renewed", renew_both(site))
+        site.register(2, "shop", "a.test")
+        site.until("the instance and its host name are in use", site.is_right)
+    site.until("the reload is repeated", lambda: site.reloads() and not site.health())
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_map_prefers_a_reload_that_adds_its_backend(site, fails):
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    command = RELOAD.replace("-f haproxy.cfg", "-f haproxy.cfg -f own.cfg")
+    site.files |= {"reload": f"[ ! -e failing ] && {command}", "own.cfg": ""}
+    site.start()
+    (site.directory / "own.cfg").write_text("backend own\n  http-request deny\n")
+    with site.checks("failing" if fails else "none"):
+        for host in ("a.test", "b.test"):
+            site.agent.put("/v1/kv/routes", f"x.test own\n{host} service_shop".encode())
+            site.until(host, lambda h=host: site.served_by(h) == {"127.0.0.1"})
+    site.until("the backend is in use", lambda: site.served_by("x.test") == {403})
+
+
 def test_without_a_command_a_server_with_any_keyword_is_updated(site):
     site.edit("c.hcl", "servers_before_check = true", "")
     site.edit(

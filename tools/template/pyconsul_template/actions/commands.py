@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
@@ -137,6 +138,11 @@ class Commands:
         due.is_fatal |= plan.command_error_fatal
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
+
+    def mark_applied(self, change: Change) -> None:
+        """Record that no later update has to wait for the command of a change."""
+        if change.plan.command and (due := self._due.get(change.plan.command)):
+            due.files[change.target.path] = replace(change, is_applied=True)
 
     def inherit(self, last: Commands) -> None:
         """Keep HAProxy's state, and the backoff of a command that caused the reload."""

@@ -257,6 +257,8 @@ class Delivery:
         if self._haproxy:
             await self._haproxy.before_reload()
         await self.commands.run()
+        if self._haproxy:
+            await self._haproxy.after_commands(at_end=self._settings.once)
 
     def next_timer(self, timers: Timers) -> float | None:
         """Return when buffered output, a retry or a child reload is next due.
@@ -309,6 +311,8 @@ class Delivery:
         for change in self.groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)
+        if self._haproxy:
+            await self._haproxy.after_commands(at_end=True)
 
     async def aclose(self) -> None:
         """Stop the background tasks."""

@@ -96,6 +96,11 @@ class Haproxy:
         """Why HAProxy does not run its files after a reload, or ``""``."""
         return self._reload.error if self._reload else ""
 
+    def expect_no_reload(self, path: Path) -> None:
+        """Accept an unchanged process, because ``path`` can be applied at run time."""
+        if self._reload is not None and not self._reload.unread:
+            self._reload.changed.discard(path)
+
     def pop_unread(self) -> frozenset[Path]:
         """Return the files for which the caller must repeat the last reload."""
         reload = self._reload

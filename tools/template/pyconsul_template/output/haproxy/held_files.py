@@ -7,6 +7,9 @@ backend is worth another template's ``wait``, which must not delay a deny list.
 
 A map entry is *withheld* while it names a backend that a failed or unfinished
 configuration might add. The file also omits it, because anyone can reload HAProxy.
+
+A reload is only *preferred* for a certificate without its own host name, and for a map
+whose backend it adds. If that reload does not happen, the file is applied at run time.
 """
 
 from __future__ import annotations
@@ -21,13 +24,16 @@ import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pyconsul_support.platform.process_tree import is_descendant
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.haproxy import loaded_files, routing
+from pyconsul_template.actions.haproxy.client import RELOAD_S
+from pyconsul_template.actions.haproxy.connection import pid_at
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.reload_command import purpose
-from pyconsul_template.actions.haproxy.verification import read_files
+from pyconsul_template.actions.haproxy.verification import process_of, read_files
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import restore
@@ -75,6 +81,14 @@ class _Update(Struct):
         self.withheld = None
 
 
+class _PreferredReload(Struct):
+    """An update that becomes necessary if HAProxy keeps its process."""
+
+    update: _Update
+    process: tuple[str, str]
+    until: float
+
+
 class HeldFiles:
     """The files that wait for their runtime update, or have recently had it."""
 
@@ -87,6 +101,7 @@ class HeldFiles:
         """Whether a file is a map, an ACL file or a certificate, once that is known."""
         self._held: dict[Path, _Update] = {}
         self._applied: dict[Path, _Update] = {}
+        self._preferred: dict[Path, _PreferredReload] = {}
         self._replaced_commands: set[Command] = set()
 
     async def accept(
@@ -145,6 +160,7 @@ class HeldFiles:
     def forget(self, path: Path) -> None:
         """Drop the update of a file that a later render has removed or created."""
         self._held.pop(path, None)
+        self._preferred.pop(path, None)
         self._applied.pop(path, None)
 
     def before_write(self, state: TemplateState) -> None:
@@ -190,22 +206,83 @@ class HeldFiles:
             if path in self._applied:
                 self.remove_marker(update.change.plan)
 
-    async def _deliver(self, update: _Update, *, lacks_backend: bool = False) -> None:
+    async def _deliver(
+        self, update: _Update, *, lacks_backend: bool = False, can_reload: bool = True
+    ) -> None:
         """Apply a file at run time, or else schedule its command."""
-        path = update.change.target.path
+        change, path = update.change, update.change.target.path
         self._applied.pop(path, None)
+        can_reload = can_reload and await self._can_reload(change.plan)
         try:
-            if self._joins_reload(update.change):
+            if self._joins_reload(change):
                 raise ReloadRequiredError("pending", PENDING)
-            if lacks_backend and self._can_reload(update.change.plan):
-                raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
-            await self._apply(update)
+            await self._apply(update, lacks_backend, can_reload)
         except ReloadRequiredError as error:
+            process = can_reload and await self._process_to_replace(update, error)
+            self._preferred.pop(path, None)
+            if process:
+                until = anyio.current_time() + RELOAD_S
+                self._preferred[path] = _PreferredReload(update, process, until)
+                plan = replace(change.plan, rolls_back=False, command_error_fatal=False)
+                change = replace(change, plan=plan)
             is_safe = loaded_files.is_pem(update.old, update.new)
             await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
-            self._scheduler.changed(update.change)
+            self._scheduler.changed(change)
         else:
+            self._preferred.pop(path, None)
             self._applied[path] = update
+
+    async def _process_to_replace(
+        self, update: _Update, error: ReloadRequiredError
+    ) -> tuple[str, str] | None:
+        """Return HAProxy's process if a file causes or joins a preferred reload."""
+        plan = update.change.plan
+        if error.reason in ("backend", "certificate"):
+            with suppress(ReloadRequiredError):
+                worker = await self._commands.haproxy(plan.haproxy).worker()
+                return (await process_of(worker)).identity
+        elif error.reason == "pending" and _purpose(plan) != "more":
+            for other in reversed(self._preferred.values()):
+                if other.update.change.plan.haproxy == plan.haproxy:
+                    return other.process
+        return None
+
+    async def after_commands(self, *, at_end: bool) -> None:
+        """Apply the files whose preferred reload has failed or has had no effect."""
+        for path, preferred in self._preferred.items():
+            address = preferred.update.change.plan.haproxy
+            self._commands.haproxy(address).expect_no_reload(path)
+        now = anyio.current_time()
+        for path, preferred in list(self._preferred.items()):
+            plan, held = preferred.update.change.plan, self._held.get(path)
+            has_failed = plan.command in self._commands.errors
+            if (
+                (held and not held.withheld)
+                or self._groups.is_pending(plan.group)
+                or self._scheduler.is_child_pending(plan)
+                or (self._commands.is_pending(plan.command) and not has_failed)
+            ):
+                preferred.until = now + RELOAD_S
+            elif has_failed or at_end or now >= preferred.until:
+                with suppress(ReloadRequiredError):  # HAProxy has stopped.
+                    await self._replace_reload(self._preferred.pop(path))
+
+    async def _replace_reload(self, preferred: _PreferredReload) -> None:
+        update = preferred.update
+        plan, path = update.change.plan, update.change.target.path
+        worker = await self._commands.haproxy(plan.haproxy).worker()
+        if (await process_of(worker)).identity != preferred.process:
+            return
+        file = (await read_files([path])).get(path)
+        if file is None or file.content != update.new:
+            return
+        self._commands.mark_applied(update.change)
+        update.pid = worker.pid  # The children have already been reloaded.
+        await self._deliver(update, can_reload=False)
+        if self._applied.pop(path, None):  # A later process reads the file itself.
+            text = "haproxy at %s was not reloaded, so %s was updated at run time"
+            log.warning(text, plan.haproxy, path)
+            update.state.runtime_updates += 1
 
     async def release_all(self, timers: Timers) -> None:
         """Schedule the commands, because a pending render might need a reload.
@@ -286,8 +363,13 @@ class HeldFiles:
             if is_related(plan, other.plan) and not other.is_applied
         )
 
-    def _can_reload(self, plan: TemplatePlan) -> bool:
-        return has_reload(self._scheduler, plan) and _purpose(plan) != "other"
+    async def _can_reload(self, plan: TemplatePlan) -> bool:
+        if not has_reload(self._scheduler, plan):
+            return False
+        if plan.command is not None:
+            return _purpose(plan) != "other"
+        pid = await pid_at(plan.haproxy)
+        return pid.isdecimal() and await asyncio.to_thread(is_descendant, int(pid))
 
     async def _has_own_command(self, state: TemplateState) -> bool:
         """Return whether the rendered configurations all have another command."""
@@ -308,15 +390,19 @@ class HeldFiles:
             )
         )
 
-    async def _apply(self, update: _Update) -> None:
+    async def _apply(
+        self, update: _Update, lacks_backend: bool, can_reload: bool
+    ) -> None:
         plan, path = update.change.plan, update.change.target.path
         kind = _purpose(plan)
         self._require_equivalence(plan, path, kind)
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
+        if lacks_backend and can_reload:
+            raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
         noun = await loaded_files.update(
-            worker, path, update.old, update.new, can_reload=self._can_reload(plan)
+            worker, path, update.old, update.new, can_reload=can_reload
         )
         is_repeated, update.pid = bool(update.pid), worker.pid
         update.until = anyio.current_time() + NEW_WORKER_S
@@ -357,6 +443,10 @@ class HeldFiles:
     def deadlines(self) -> list[float]:
         """Return when each held file stops waiting for other templates."""
         return [update.until for update in self._held.values()]
+
+    def reload_deadlines(self) -> list[float]:
+        """Return when each file stops waiting for a preferred reload."""
+        return [preferred.until for preferred in self._preferred.values()]
 
     def watched(self) -> Iterator[tuple[str, str]]:
         """Yield the socket and the worker's PID of each recent update."""

@@ -21,7 +21,7 @@ from pyconsul_template.actions.haproxy.client import MISSED
 from pyconsul_template.actions.haproxy.connection import pid_at
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
-from pyconsul_template.actions.haproxy.loaded_files import NOT_LOADED
+from pyconsul_template.actions.haproxy.loaded_files import NOT_LOADED, is_pem
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.output.files import read_current
 from pyconsul_template.output.haproxy.early_servers import EarlyServers
@@ -150,13 +150,16 @@ class HaproxyUpdates:
             return False
         plan, path, (old, new) = change.plan, change.target.path, change.contents
         try:
-            is_known = self._files.is_data_file.get(path)
+            is_known = self._files.is_data_file.get(path) or is_pem(old, new)
             if self._scheduler.is_child_pending(plan) and not is_known:
                 raise ReloadRequiredError("pending", PENDING)
             if await self._files.accept(state, change, old, new):
                 return True
             is_postponed = self._scheduler.groups.is_pending(plan.group)
-            if is_postponed or self._commands.is_pending(plan.command):
+            if is_postponed or any(
+                other.plan.command == plan.command and not other.is_applied
+                for other in self._commands.unapplied()
+            ):
                 raise ReloadRequiredError("pending", PENDING)
             can_reload = has_reload(self._scheduler, plan)
             haproxy = self._commands.haproxy(plan.haproxy)
@@ -222,6 +225,10 @@ class HaproxyUpdates:
             ):
                 await early.finish_check()
 
+    async def after_commands(self, *, at_end: bool) -> None:
+        """Apply the files for which HAProxy has not been reloaded."""
+        await self._files.after_commands(at_end=at_end)
+
     async def finish(self, timers: Timers) -> None:
         """Complete the checks and updates before the tool stops or reloads."""
         for early in self._early.values():
@@ -245,6 +252,7 @@ class HaproxyUpdates:
         """Return when a file stops waiting, or a failed check is repeated."""
         now = anyio.current_time()
         times = [at for at in self._files.deadlines() if at > now]
+        times += self._files.reload_deadlines()
         times += [
             early.retry_at
             for early in self._early.values()
