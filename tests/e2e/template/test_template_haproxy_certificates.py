@@ -206,6 +206,37 @@ def test_without_a_command_a_client_certificate_is_renewed(site, source, monkeyp
     assert 200 not in site.visit(site.live, "anonymous", None)
 
 
+@pytest.mark.parametrize(
+    ("setting", "file", "is_verifying"),
+    [
+        ("", "e/a", False),
+        ("", '"${OTHER}"', False),
+        ("", '"${OWN}"', True),
+        ("", '"${UNSET-d/a}"', True),
+        ("crt-base d", "a", True),
+        ("crt-base d", "../e/a", False),
+    ],
+)
+def test_without_a_command_a_file_is_identified_by_its_whole_path(
+    site, setting, file, is_verifying, monkeypatch
+):
+    for name, value in {"PWD": site.directory, "OWN": "d/a", "OTHER": "d/b"}.items():
+        monkeypatch.setenv(name, str(value))
+    site.start("crt d/b", a=[])
+    (site.directory / "e").mkdir()
+    (site.directory / "e/a").write_bytes((site.directory / "d/b").read_bytes())
+    config = CONFIG.replace("global", f"global\n  {setting}")
+    own = "a" if setting else "d/a"
+    server = f"backend b\n server s 127.0.0.1:9 ssl crt {own}\n"
+    (site.directory / "cfg").write_text(
+        config.replace("SOURCE", f"crt {file}") + server
+    )
+    site.reload()
+    is_affected = site.live.command("show version") < "3.2"
+    assert site.renew("a", can_reload=False) == (is_verifying and is_affected)
+    assert 200 not in site.visit(site.live, "anonymous", None)
+
+
 OTHER = '\n  bind "$SOCKET.other" ssl crt d/c'
 """A second listener, which takes over the options for client verification."""
 

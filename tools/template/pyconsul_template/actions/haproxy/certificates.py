@@ -15,6 +15,8 @@ import itertools
 import logging
 import os
 import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from pyconsul_support.limits import Limit
@@ -25,7 +27,7 @@ from pyconsul_template.actions.haproxy.host_names import (
     names_of,
     read_host_names,
 )
-from pyconsul_template.actions.haproxy.included import all_files
+from pyconsul_template.actions.haproxy.included import all_files, environment
 
 log = logging.getLogger("pyconsul_template")
 
@@ -36,6 +38,9 @@ The file and its command must fit into HAProxy's default buffer of 16 kB.
 """
 _EXTRA_SUFFIXES = (".ocsp", ".issuer", ".sctl")
 """HAProxy loads these files with a certificate, but only at its start."""
+_BUNDLE_SUFFIXES = (".rsa", ".dsa", ".ecdsa")
+"""A ``crt`` option can omit these suffixes."""
+_VARIABLE = re.compile(r"\$(\w++)|\$\{(\w++)(?:-([^}]*+))?\}")
 _BEGIN, _END = b"-----BEGIN CERTIFICATE-----", b"-----END CERTIFICATE-----"
 
 
@@ -147,8 +152,8 @@ async def _loses_verification(
     if any(re.search(r"\bverify (?!none)", options) for _, options in uses):
         return True
     sources = {name, *(entry.source for entry in loaded.entries if entry.file == name)}
-    configuration = await all_files(worker) or b""
-    verifies = await asyncio.to_thread(_verifies_clients, configuration, sources, uses)
+    lines = _tls_lines(await all_files(worker) or b"", await environment(worker))
+    verifies = await asyncio.to_thread(_verifies_clients, lines, sources, uses)
     if verifies is not None:
         return verifies
     if not (is_used := await _uses_ca_file(worker)):
@@ -176,32 +181,51 @@ async def _uses_ca_file(worker: Worker) -> bool | None:
     return False
 
 
+def _tls_lines(
+    configuration: bytes, variables: Mapping[str, str]
+) -> Iterator[list[str]]:
+    """Yield the words of each line that might load a certificate."""
+
+    def value(found: re.Match[str]) -> str:
+        return variables.get(found[1] or found[2], found[3] or found[0])
+
+    for line in os.fsdecode(configuration).split("\n"):
+        if "crt" in line or "bind" in line:
+            with contextlib.suppress(ValueError):  # HAProxy rejects such a line too.
+                words = shlex.split(line, comments=True)
+                yield [_VARIABLE.sub(value, word) for word in words]
+
+
 def _verifies_clients(
-    configuration: bytes, sources: set[str], uses: list[tuple[str, str]]
+    lines: Iterable[list[str]], sources: set[str], uses: list[tuple[str, str]]
 ) -> bool | None:
     """Return whether a listener of ``uses`` verifies clients, if the files show it."""
     is_found = has_hidden_options = False
-    for line in os.fsdecode(configuration.translate(None, b"\"'")).split("\n"):
-        words = re.split(r"(?:^|\s)#", line)[0].split()
-        is_found = is_found or any(_might_load(words, each) for each in sources)
-        if words and words[0] in ("bind", "default-bind"):
-            has_hidden_options |= "[*]" in line  # A variable expands to several words.
+    bases = {""}
+    for words in filter(None, lines):
+        if words[0] == "crt-base":
+            bases.add(words[-1])
+        is_found = is_found or any(_loads(words, bases, each) for each in sources)
+        if words[0] in ("bind", "default-bind"):
+            # The value of a variable is unknown, or it expands to several words.
+            has_hidden_options |= any("$" in word for word in words)
             for source, options in uses:
                 pairs = dict(itertools.pairwise([*words, *options.split()]))
-                if pairs.get("verify", "none") != "none" and _might_load(words, source):
+                verifies = pairs.get("verify", "none") != "none"
+                if verifies and _loads(words, bases, source):
                     return True
     return False if is_found and not has_hidden_options else None
 
 
-def _might_load(words: list[str], source: str) -> bool:
-    """Return whether a line might load a certificate, a directory or a list."""
-    for option, file in itertools.pairwise(words):
-        if option in ("crt", "crt-list", "default-crt"):
-            # A variable can name any file, and a bundle omits the key type's suffix.
-            last, path = Path(file.partition("#")[0]).name, Path(source)
-            if last in ("", path.name, path.stem) or "$" in last or "\\" in file:
-                return True
-    return False
+def _loads(words: list[str], bases: set[str], source: str) -> bool:
+    """Return whether a line loads the certificate, directory or list ``source``."""
+    path = Path(source)
+    names = {path, path.with_suffix("")} if path.suffix in _BUNDLE_SUFFIXES else {path}
+    return any(
+        option in ("crt", "crt-list", "default-crt")
+        and not names.isdisjoint(Path(base, file) for base in bases)
+        for option, file in itertools.pairwise(words)
+    )
 
 
 def _rejected(text: str) -> ReloadRequiredError:

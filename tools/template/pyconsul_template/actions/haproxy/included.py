@@ -26,6 +26,12 @@ async def all_paths(worker: Worker) -> list[Path]:
     return [directory / file for file in await _files(worker)]
 
 
+async def environment(worker: Worker) -> dict[str, str]:
+    """Return the variables that a configuration can use."""
+    lines = (await worker.send(["show env"])).split("\n")
+    return {name: value for name, _, value in (each.partition("=") for each in lines)}
+
+
 async def _files(worker: Worker) -> list[Path]:
     return [*map(Path, (await _variable(worker, "HAPROXY_CFGFILES")).split(";"))]
 
