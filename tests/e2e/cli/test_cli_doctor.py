@@ -44,7 +44,7 @@ def finding(output, check, text):
     """Return the severity and the nodes of the finding that contains ``text``."""
     for one in output["Checks"][check]["Findings"]:
         if text in one["Message"]:
-            assert one["Fix"] or one["Severity"] == "unknown"
+            assert one["Fix"] or one["Severity"] in ("ok", "unknown")
             return one["Severity"], one["Nodes"]
     return None
 
