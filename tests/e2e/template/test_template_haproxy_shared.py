@@ -646,6 +646,17 @@ def test_certificates_are_renewed_if_a_single_run_does_not_reload(site):
     assert is_renewed()
 
 
+def test_a_second_renewal_does_not_wait_for_another_ineffective_reload(site):
+    start_with_a_shared_name(site, "true")
+    site.renew()
+    site.restart()
+    site.tool.said("ran true")
+    site.renew()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+    assert site.tool.text().count("ran true") == 1
+    site.until("the tool is healthy", lambda: site.health() == "")
+
+
 def test_certificates_are_renewed_if_the_child_is_not_haproxy(site):
     start_with_a_shared_name(site, "")
     child = 'command = ["sh", "-c", "touch ready; exec sleep 120"]'

@@ -210,20 +210,23 @@ class HeldFiles:
         self, update: _Update, *, lacks_backend: bool = False, can_reload: bool = True
     ) -> None:
         """Apply a file at run time, or else schedule its command."""
-        change, path = update.change, update.change.target.path
+        plan, path = update.change.plan, update.change.target.path
         self._applied.pop(path, None)
-        can_reload = can_reload and await self._can_reload(change.plan)
+        can_reload = can_reload and await self._can_reload(plan)
         try:
-            if self._joins_reload(change):
+            if self._joins_reload(update.change):
                 raise ReloadRequiredError("pending", PENDING)
+            if (earlier := self._preferred.get(path)) and await self._is_kept(earlier):
+                can_reload = False  # Frequent changes must not keep postponing it.
             await self._apply(update, lacks_backend, can_reload)
         except ReloadRequiredError as error:
+            change = update.change
             process = can_reload and await self._process_to_replace(update, error)
             self._preferred.pop(path, None)
             if process:
                 until = anyio.current_time() + RELOAD_S
                 self._preferred[path] = _PreferredReload(update, process, until)
-                plan = replace(change.plan, rolls_back=False, command_error_fatal=False)
+                plan = replace(plan, rolls_back=False, command_error_fatal=False)
                 change = replace(change, plan=plan)
             is_safe = loaded_files.is_pem(update.old, update.new)
             await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
@@ -267,17 +270,22 @@ class HeldFiles:
                 with suppress(ReloadRequiredError):  # HAProxy has stopped.
                     await self._replace_reload(self._preferred.pop(path))
 
+    async def _is_kept(self, preferred: _PreferredReload) -> bool:
+        """Wait for a reload, and return whether HAProxy still has its process."""
+        address = preferred.update.change.plan.haproxy
+        worker = await self._commands.haproxy(address).worker()
+        return (await process_of(worker)).identity == preferred.process
+
     async def _replace_reload(self, preferred: _PreferredReload) -> None:
         update = preferred.update
         plan, path = update.change.plan, update.change.target.path
-        worker = await self._commands.haproxy(plan.haproxy).worker()
-        if (await process_of(worker)).identity != preferred.process:
+        if not await self._is_kept(preferred):
             return
         file = (await read_files([path])).get(path)
         if file is None or file.content != update.new:
             return
         self._commands.mark_applied(update.change)
-        update.pid = worker.pid  # The children have already been reloaded.
+        update.pid = preferred.process[0]  # The children have already been reloaded.
         await self._deliver(update, can_reload=False)
         if self._applied.pop(path, None):  # A later process reads the file itself.
             text = "haproxy at %s was not reloaded, so %s was updated at run time"
