@@ -86,7 +86,6 @@ class LogRulesStatus(Record, frozen=True, kw_only=True):
     """Whether a recovery with ``peers.json`` adds no log entry on this server."""
     consul_log_end: int = 0
     """If not 0, session checks follow Consul's rules until a later command."""
-    """Whether session checks follow Consul's rules from the start of the log."""
 
 
 class FeatureGateQuery(QueryOptions, frozen=True, kw_only=True):

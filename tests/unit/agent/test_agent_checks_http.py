@@ -28,7 +28,8 @@ from pyconsul.agent.checks.http_response import (
     SEARCHED_BYTES,
     CheckResponse,
 )
-from pyconsul.agent.checks.sni import TrailingDotProbe
+from pyconsul.agent.checks.runner import Probe
+from pyconsul.agent.checks.sni import TrailingDotProbe, tls_name
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -349,6 +350,36 @@ def test_a_default_site_for_the_dotted_name_does_not_hide_an_outage(tmp_path):
 
     assert idle_time.run(run()) == ["warning", "passing", "passing", "critical"]
     assert names == ["web.test", "web.test."] * 2 + ["web.test"] * 2
+
+
+def test_the_standard_name_stays_first_after_a_timeout():
+    class Target(Probe):
+        timeout, plain = 5, "hangs"
+
+        async def run(self):
+            if tls_name("web.test.", "").endswith("."):
+                return "passing", "default site"
+            await asyncio.sleep(99 if self.plain == "hangs" else 0)
+            return self.plain, "application"
+
+    async def run():
+        probe, results = TrailingDotProbe(target := Target()), []
+        for target.plain in ("hangs", "hangs", "hangs", "passing", "critical"):
+            results.append((await once(probe))[0])
+        return results
+
+    assert idle_time.run(run()) == ["critical", *["passing"] * 3, "critical"]
+
+
+def test_a_precompressed_file_is_found():
+    def respond(head):
+        return OK if b"gzip" in head else b"HTTP/1.1 404 No\r\n\r\n"
+
+    async def run():
+        async with serving(respond) as (port, _):
+            return await once(HttpProbe(f"http://127.0.0.1:{port}/", 5, 9))
+
+    assert idle_time.run(run())[0] == "passing"
 
 
 def test_tls(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from pyconsul_client.http.asyncio_connection import Exchange
 MAX_REDIRECTS = 10
 _HTTP1_REJECTIONS = frozenset({400, 403, 421, 426, 464, 505})
 """The statuses with which a server can demand HTTP/2."""
-_HEADER_REJECTIONS = frozenset({400, 403, 406, 415})
+_HEADER_REJECTIONS = frozenset({400, 403, 404, 406, 415})
 """The statuses with which a server can demand other headers, such as for gzip."""
 _DEFAULT_HEADERS = {
     "User-Agent": "Consul Health Check",

@@ -5,6 +5,7 @@ SNI omits the dot (RFC 6066), but some targets route by the name as it was writt
 
 from __future__ import annotations
 
+import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -36,37 +37,46 @@ class TrailingDotProbe(Probe):
     def __init__(self, probe: Probe) -> None:
         self.timeout = probe.timeout
         self._probe = probe
-        self._order = [False, True]
-        """The values of ``keeps_dot`` to try."""
         self._attempt = _Attempt(keeps_dot=False)
+        self._has_passed = False
+        """If so, a default site that answers the other name must not hide an outage."""
+        self._has_timed_out = False
+        """If so, the first attempt leaves half of the timeout to the second."""
 
     async def run(self) -> tuple[str, str]:
-        """Return the best result of the attempts, preferring the first."""
-        first, *others = self._order
-        results = [await self._try(first)]
-        if others and results[0][0] != "passing" and self._attempt.has_dot:
-            results.append(await self._try(others[0]))
-        return min(results, key=lambda one: (one[0] != "passing", one[0] != "warning"))
+        """Return the better result of the two attempts, preferring the first."""
+        limit_s = self.timeout / 2 if self._has_timed_out else None
+        self._has_timed_out = is_slow = False
+        try:
+            async with asyncio.timeout(limit_s):
+                first = await self._try(keeps_dot=False)
+        except TimeoutError:
+            first, is_slow = self._probe.timeout_text(), True
+        if not self._can_repeat(first):
+            return first
+        second = await self._try(keeps_dot=True)
+        self._has_timed_out = is_slow and second[0] == "passing"
+        is_better = second[0] not in ("critical", first[0])
+        return second if is_better else first
 
-    async def _try(self, keeps_dot: bool) -> tuple[str, str]:
+    def timeout_text(self) -> tuple[str, str]:
+        """Return the probe's result for a timeout."""
+        result = self._probe.timeout_text()
+        self._has_timed_out = not self._attempt.keeps_dot and self._can_repeat(result)
+        return result
+
+    def _can_repeat(self, first: tuple[str, str]) -> bool:
+        self._has_passed |= self._attempt.has_dot and first[0] == "passing"
+        return self._attempt.has_dot and not self._has_passed
+
+    async def _try(self, *, keeps_dot: bool) -> tuple[str, str]:
         self._attempt = _Attempt(keeps_dot)
         token = _ATTEMPT.set(self._attempt)
         try:
-            status, output = await self._probe.run()
+            return await self._probe.run()
         except TimeoutError:
             raise
         except (OSError, ValueError) as error:
             return "critical", str(error) or type(error).__name__
         finally:
             _ATTEMPT.reset(token)
-        if status == "passing" and self._attempt.has_dot and not keeps_dot:
-            # A default site that answers for the other name must not hide an outage.
-            self._order = [False]
-        return status, output
-
-    def timeout_text(self) -> tuple[str, str]:
-        """Return the probe's result for a timeout, and try the other name first."""
-        result = self._probe.timeout_text()
-        if result[0] != "passing" and self._attempt.has_dot:
-            self._order.sort(key=lambda dot: dot == self._attempt.keeps_dot)
-        return result
