@@ -639,11 +639,29 @@ def renew_both(site):
     )
 
 
-def test_certificates_are_renewed_if_a_single_run_does_not_reload(site):
-    start_with_a_shared_name(site, "true")
-    is_renewed = renew_both(site)
-    assert site.launch("-config=c.hcl", "-once").process.wait(60) == 0
-    assert is_renewed()
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_certificates_are_renewed_if_a_single_run_does_not_reload(site, is_failing):
+    site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
+    start_with_a_shared_name(site, "sh reload" if is_failing else "true")
+    (site.directory / "failing").touch()
+    for _ in range(1 + is_failing):  # No marker of the first run blocks the second.
+        is_renewed = renew_both(site)
+        assert site.launch("-config=c.hcl", "-once").process.wait(60) == 0
+        assert is_renewed()
+
+
+@pytest.mark.parametrize("is_once", [False, True])
+def test_a_shared_name_with_a_wrong_key_is_rolled_back(site, is_once):
+    start_with_a_shared_name(site, "sh reload")
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write('\non_command_error = "rollback"')
+    good = (path := site.directory / "twin.pem").read_text()
+    wrong = CA.issue("shop.test")[0] + CA.issue("shop.test")[1]
+    site.agent.put("/v1/kv/twin", wrong.encode())
+    tool = site.launch("-config=c.hcl", *["-once"] * is_once)
+    tool.said("rolled back")
+    assert path.read_text() == good
+    assert not is_once or tool.process.wait(60) == 14
 
 
 def test_a_second_renewal_does_not_wait_for_another_ineffective_reload(site):
@@ -703,11 +721,14 @@ def test_a_map_prefers_a_reload_that_adds_its_backend(site, fails):
     command = RELOAD.replace("-f haproxy.cfg", "-f haproxy.cfg -f own.cfg")
     site.files |= {"reload": f"[ ! -e failing ] && {command}", "own.cfg": ""}
     site.start()
+    site.agent.put("/v1/kv/routes", b"x.test service_shop")
+    site.until("the route works", lambda: site.served_by("x.test") == {"127.0.0.1"})
     (site.directory / "own.cfg").write_text("backend own\n  http-request deny\n")
     with site.checks("failing" if fails else "none"):
         for host in ("a.test", "b.test"):
             site.agent.put("/v1/kv/routes", f"x.test own\n{host} service_shop".encode())
             site.until(host, lambda h=host: site.served_by(h) == {"127.0.0.1"})
+            assert not fails or site.served_by("x.test") == {"127.0.0.1"}
     site.until("the backend is in use", lambda: site.served_by("x.test") == {403})
 
 

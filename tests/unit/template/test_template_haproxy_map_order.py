@@ -14,6 +14,8 @@ from pyconsul_template.actions.haproxy.routing import (
 )
 
 ROUTING = "use_backend %[hdr(host),map(/etc/hosts.map)]"
+STORING = "http-request set-var(txn.b) path,map(hosts.map)"
+BY_VARIABLE = "use_backend %[var(txn.b)]"
 
 
 @pytest.mark.parametrize(
@@ -39,6 +41,14 @@ def test_only_a_new_value_for_routing_waits(tmp_path, use, new, expected):
     [
         (ROUTING, b"", b"a shop", (False, False)),
         (ROUTING, b"", b"a written", (True, False)),
+        (f"acl a path,map(hosts.map) -m found\n {ROUTING}", b"", b"a y", (True, True)),
+        (f"{STORING} if {{ ssl_fc }}\n {BY_VARIABLE}", b"", b"a y", (True, True)),
+        (
+            f"{STORING}\n {BY_VARIABLE} if {{ var(txn.b) -m found }}",
+            b"",
+            b"a y",
+            (True, True),
+        ),
         (ROUTING, b"", b"a blog", (True, True)),
         (ROUTING, b"a typo", b"a typo\nb shop", (False, False)),
         ("use_backend be_%[path,map(hosts.map)]", b"", b"a x", (False, False)),
@@ -63,7 +73,10 @@ def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected
     [
         "",
         f"# {ROUTING}",
-        "use_backend %[var(txn.b)]",
+        BY_VARIABLE,
+        f"{STORING}\n {ROUTING}",
+        f"{STORING}\n use_backend %[var(txn.b),lower]",
+        f"{STORING}\n {BY_VARIABLE}\n acl gone var(txn.b,x) -m str gone",
         "use_backend %[path,map(hosts.map),map(colours.map)]",
         "use_backend %[path,map(hosts.map),lower]",
         "use_backend %[path,map(hosts.map)]_%[str(blue)]",

@@ -69,6 +69,8 @@ class Change(Struct, frozen=True):
     """Whether the file was written before the tool restarted."""
     is_applied: bool = False
     """Whether HAProxy already has the file, and the command might not reload it."""
+    is_optional: bool = False
+    """Whether a runtime update has replaced the command, which is only retried."""
     is_for_other: bool = False
     """Whether HAProxy's configuration is also known to have a different command."""
 
@@ -156,6 +158,14 @@ class Commands:
     def unapplied(self) -> list[Change]:
         """Return the changes whose command is due or has failed."""
         return [change for due in self._due.values() for change in due.files.values()]
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a command has failed that no runtime update has replaced."""
+        return any(
+            due is None or not all(each.is_optional for each in due.files.values())
+            for due in map(self._due.get, self.errors)
+        )
 
     def due_now(self) -> list[TemplatePlan]:
         """Return the templates whose command is not waiting for a retry."""
@@ -268,6 +278,8 @@ class Commands:
         except CommandError as error:
             level = logging.DEBUG if command in self.errors else logging.WARNING
             for change in due.files.values():
+                if change.is_optional:
+                    continue
                 # A rollback runs the command again, and then removes the marker.
                 pending_marker.create(change.plan, level, has_failed=not due.rolls_back)
                 if due.is_new_container and (due.was_retried or self._is_fatal(due)):

@@ -256,7 +256,15 @@ class Delivery:
                 self.commands.add(change)
         if self._haproxy:
             await self._haproxy.before_reload()
-        await self.commands.run()
+        try:
+            await self.commands.run()
+        except RunError:
+            if not (self._haproxy and self._settings.once):
+                raise
+            await self._haproxy.after_commands(at_end=True)
+            await self.commands.run()  # It rolls back a file that HAProxy has rejected.
+            if self.commands.has_failed:
+                raise
         if self._haproxy:
             await self._haproxy.after_commands(at_end=self._settings.once)
 

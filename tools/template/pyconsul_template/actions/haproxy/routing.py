@@ -22,6 +22,8 @@ _DIRECT_RULE = re.compile(
     rb",map(?:_[a-z]++)?\(([^\s,()]++)[^\s()]*+\)\]([\w.:-]*+)(?!\S)"
 )
 """A rule whose backend is a map's value, between a literal prefix and suffix."""
+_KEY_TEST = re.compile(rb",map(?:_[a-z]++)?\([^\s()]++\)[ \t]++-m[ \t]++found\b")
+_ASSIGNMENT = re.compile(rb"^[ \t]*+http-request set-var\(([\w.]++)\) ++(\S++)", re.M)
 
 
 class Values(NamedTuple):
@@ -133,7 +135,14 @@ def _affixes(name: bytes, configuration: bytes) -> set[tuple[bytes, bytes]]:
     """
     names_map = re.compile(rb"(?<![^\s/@(])%b(?![^\s,)])" % re.escape(name)).search
     affixes: set[tuple[bytes, bytes]] = set()
-    for line in configuration.translate(None, b"\"'").split(b"\n"):
+    # A test for the key does not depend on the value.
+    text = _KEY_TEST.sub(b"", configuration.translate(None, b"\"'"))
+    for found in _ASSIGNMENT.finditer(text):
+        if names_map(found[2]):
+            variable = rb"(?<!-)var\(%b(?:,[^\s)]*+)?\)" % re.escape(found[1])
+            parts = re.split(variable, text.replace(found[0], b""))
+            text = _KEY_TEST.sub(b"", found[2].join(parts)) if parts[1:] else text
+    for line in text.split(b"\n"):
         if name in line and names_map(re.split(rb"(?:^|\s)#", line)[0]):
             rule = _DIRECT_RULE.match(line)
             if not (rule and names_map(rule[2])):

@@ -7,9 +7,6 @@ backend is worth another template's ``wait``, which must not delay a deny list.
 
 A map entry is *withheld* while it names a backend that a failed or unfinished
 configuration might add. The file also omits it, because anyone can reload HAProxy.
-
-A reload is only *preferred* for a certificate without its own host name, and for a map
-whose backend it adds. If that reload does not happen, the file is applied at run time.
 """
 
 from __future__ import annotations
@@ -28,22 +25,22 @@ from pyconsul_support.platform.process_tree import is_descendant
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.haproxy import loaded_files, routing
-from pyconsul_template.actions.haproxy.client import RELOAD_S
 from pyconsul_template.actions.haproxy.connection import pid_at
 from pyconsul_template.actions.haproxy.diff import has_sections
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
-from pyconsul_template.actions.haproxy.reload_command import purpose
-from pyconsul_template.actions.haproxy.verification import process_of, read_files
+from pyconsul_template.actions.haproxy.verification import read_files
 from pyconsul_template.actions.quiescence import Timers
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import restore
 from pyconsul_template.output.haproxy.early_servers import NEW_WORKER_S
+from pyconsul_template.output.haproxy.preferred_reloads import PreferredReloads
 from pyconsul_template.output.haproxy.reloads import (
     PENDING,
     Scheduler,
     fall_back,
     has_reload,
     is_related,
+    purpose_of,
     report_update,
 )
 from pyconsul_template.output.state import TemplateState
@@ -81,14 +78,6 @@ class _Update(Struct):
         self.withheld = None
 
 
-class _PreferredReload(Struct):
-    """An update that becomes necessary if HAProxy keeps its process."""
-
-    update: _Update
-    process: tuple[str, str]
-    until: float
-
-
 class HeldFiles:
     """The files that wait for their runtime update, or have recently had it."""
 
@@ -101,7 +90,11 @@ class HeldFiles:
         """Whether a file is a map, an ACL file or a certificate, once that is known."""
         self._held: dict[Path, _Update] = {}
         self._applied: dict[Path, _Update] = {}
-        self._preferred: dict[Path, _PreferredReload] = {}
+        self._preferred = PreferredReloads(scheduler)
+        self._fallbacks: dict[Path, _Update] = {}
+        """The update that replaces each preferred reload if necessary."""
+        self._partial: dict[Path, tuple[str, bytes]] = {}
+        """A worker's PID and its content of a map that waits for a reload."""
         self._replaced_commands: set[Command] = set()
 
     async def accept(
@@ -112,6 +105,8 @@ class HeldFiles:
         if not await self._classify(plan, path, old, new):
             return False
         related, values = self._related(state), routing.Values()
+        if partial := self._partial.pop(path, None):
+            old = partial[1] if await pid_at(plan.haproxy) == partial[0] else old
         loaded = self._held[path].old if path in self._held else old
         if not loaded_files.is_pem(loaded, new):
             values = await asyncio.to_thread(routing.map_values, loaded, new)
@@ -160,7 +155,8 @@ class HeldFiles:
     def forget(self, path: Path) -> None:
         """Drop the update of a file that a later render has removed or created."""
         self._held.pop(path, None)
-        self._preferred.pop(path, None)
+        self._preferred.forget(path)
+        self._partial.pop(path, None)
         self._applied.pop(path, None)
 
     def before_write(self, state: TemplateState) -> None:
@@ -172,7 +168,10 @@ class HeldFiles:
     def remove_marker(self, plan: TemplatePlan) -> None:
         """Remove a template's marker, unless one of its files still needs it."""
         held = (each.change for each in self._held.values() if not each.withheld)
-        changes = (*held, *self._scheduler.unapplied())
+        changes = (
+            *held,
+            *(c for c in self._scheduler.unapplied() if not c.is_optional),
+        )
         if all(change.plan.source != plan.source for change in changes):
             pending_marker.remove(plan)
 
@@ -201,93 +200,77 @@ class HeldFiles:
             except OutputError as error:
                 update.state.fail(str(error))
                 continue
-            await self._deliver(update, lacks_backend=missing.needs_reload)
+            await self._deliver(update, missing)
             del self._held[path]
             if path in self._applied:
                 self.remove_marker(update.change.plan)
 
     async def _deliver(
-        self, update: _Update, *, lacks_backend: bool = False, can_reload: bool = True
+        self,
+        update: _Update,
+        missing: routing.Missing | None = None,
+        *,
+        can_reload: bool = True,
     ) -> None:
         """Apply a file at run time, or else schedule its command."""
         plan, path = update.change.plan, update.change.target.path
         self._applied.pop(path, None)
-        can_reload = can_reload and await self._can_reload(plan)
+        has_command = await self._can_reload(plan)
+        can_reload &= has_command
         try:
             if self._joins_reload(update.change):
                 raise ReloadRequiredError("pending", PENDING)
-            if (earlier := self._preferred.get(path)) and await self._is_kept(earlier):
+            if await self._preferred.kept_pid(path):
                 can_reload = False  # Frequent changes must not keep postponing it.
-            await self._apply(update, lacks_backend, can_reload)
+            content = update.new
+            if has_command and missing and missing.needs_reload:
+                content = None if can_reload else await _running_part(update, missing)
+            await self._apply(update, content, can_reload)
         except ReloadRequiredError as error:
-            change = update.change
-            process = can_reload and await self._process_to_replace(update, error)
-            self._preferred.pop(path, None)
-            if process:
-                until = anyio.current_time() + RELOAD_S
-                self._preferred[path] = _PreferredReload(update, process, until)
-                plan = replace(plan, rolls_back=False, command_error_fatal=False)
-                change = replace(change, plan=plan)
+            reason = error.reason if can_reload else ""
+            change = await self._preferred.track(update.change, reason)
+            self._fallbacks[path] = update
             is_safe = loaded_files.is_pem(update.old, update.new)
             await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
             self._scheduler.changed(change)
         else:
-            self._preferred.pop(path, None)
+            self._preferred.forget(path)
             self._applied[path] = update
-
-    async def _process_to_replace(
-        self, update: _Update, error: ReloadRequiredError
-    ) -> tuple[str, str] | None:
-        """Return HAProxy's process if a file causes or joins a preferred reload."""
-        plan = update.change.plan
-        if error.reason in ("backend", "certificate"):
-            with suppress(ReloadRequiredError):
-                worker = await self._commands.haproxy(plan.haproxy).worker()
-                return (await process_of(worker)).identity
-        elif error.reason == "pending" and _purpose(plan) != "more":
-            for other in reversed(self._preferred.values()):
-                if other.update.change.plan.haproxy == plan.haproxy:
-                    return other.process
-        return None
+            if content is not None and content != update.new:
+                self._partial[path] = update.pid, content
 
     async def after_commands(self, *, at_end: bool) -> None:
         """Apply the files whose preferred reload has failed or has had no effect."""
-        for path, preferred in self._preferred.items():
-            address = preferred.update.change.plan.haproxy
-            self._commands.haproxy(address).expect_no_reload(path)
-        now = anyio.current_time()
-        for path, preferred in list(self._preferred.items()):
-            plan, held = preferred.update.change.plan, self._held.get(path)
-            has_failed = plan.command in self._commands.errors
-            if (
-                (held and not held.withheld)
-                or self._groups.is_pending(plan.group)
-                or self._scheduler.is_child_pending(plan)
-                or (self._commands.is_pending(plan.command) and not has_failed)
-            ):
-                preferred.until = now + RELOAD_S
-            elif has_failed or at_end or now >= preferred.until:
-                with suppress(ReloadRequiredError):  # HAProxy has stopped.
-                    await self._replace_reload(self._preferred.pop(path))
+        self._fallbacks = {
+            p: u for p, u in self._fallbacks.items() if p in self._preferred
+        }
+        held = {path for path, update in self._held.items() if not update.withheld}
+        for path in self._preferred.due(held, at_end=at_end):
+            update = self._fallbacks[path]
+            try:
+                pid = await self._preferred.kept_pid(path)
+            except ReloadRequiredError:
+                pid = ""
+                # The file might have stopped HAProxy, and then needs its rollback.
+                if update.change.plan.command in self._commands.errors:
+                    self._scheduler.changed(update.change)
+            self._preferred.forget(path)
+            if pid:
+                await self._replace_reload(update, pid)
 
-    async def _is_kept(self, preferred: _PreferredReload) -> bool:
-        """Wait for a reload, and return whether HAProxy still has its process."""
-        address = preferred.update.change.plan.haproxy
-        worker = await self._commands.haproxy(address).worker()
-        return (await process_of(worker)).identity == preferred.process
-
-    async def _replace_reload(self, preferred: _PreferredReload) -> None:
-        update = preferred.update
+    async def _replace_reload(self, update: _Update, pid: str) -> None:
         plan, path = update.change.plan, update.change.target.path
-        if not await self._is_kept(preferred):
-            return
         file = (await read_files([path])).get(path)
         if file is None or file.content != update.new:
             return
+        missing = await self._missing_backends(update)
         self._commands.mark_applied(update.change)
-        update.pid = preferred.process[0]  # The children have already been reloaded.
-        await self._deliver(update, can_reload=False)
+        update.pid = pid  # The children have already been reloaded.
+        await self._deliver(update, missing, can_reload=False)
         if self._applied.pop(path, None):  # A later process reads the file itself.
+            if path not in self._partial:
+                self._commands.mark_applied(replace(update.change, is_optional=True))
+                self.remove_marker(plan)
             text = "haproxy at %s was not reloaded, so %s was updated at run time"
             log.warning(text, plan.haproxy, path)
             update.state.runtime_updates += 1
@@ -348,7 +331,7 @@ class HeldFiles:
         restore(target, new)
         if new != old:
             partial = replace(update, new=new)
-            await self._deliver(partial, lacks_backend=missing.needs_reload)
+            await self._deliver(partial, missing)
             update.change = replace(update.change, undo=lambda: restore(target, new))
         update.old, update.withheld = new, missing
         self.remove_marker(plan)
@@ -375,7 +358,7 @@ class HeldFiles:
         if not has_reload(self._scheduler, plan):
             return False
         if plan.command is not None:
-            return _purpose(plan) != "other"
+            return purpose_of(plan) != "other"
         pid = await pid_at(plan.haproxy)
         return pid.isdecimal() and await asyncio.to_thread(is_descendant, int(pid))
 
@@ -399,18 +382,19 @@ class HeldFiles:
         )
 
     async def _apply(
-        self, update: _Update, lacks_backend: bool, can_reload: bool
+        self, update: _Update, content: bytes | None, can_reload: bool
     ) -> None:
+        """Give HAProxy ``content``, which is ``None`` if it needs a new backend."""
         plan, path = update.change.plan, update.change.target.path
-        kind = _purpose(plan)
+        kind = purpose_of(plan)
         self._require_equivalence(plan, path, kind)
         worker = await self._commands.haproxy(plan.haproxy).worker()
         if self._commands.reload_error(plan):  # The old worker might lack a backend.
             raise ReloadRequiredError("pending", "the last reload has not completed")
-        if lacks_backend and can_reload:
+        if content is None:
             raise ReloadRequiredError("backend", f"{path} {_MISSING_BACKEND}")
         noun = await loaded_files.update(
-            worker, path, update.old, update.new, can_reload=can_reload
+            worker, path, update.old, content, can_reload=can_reload
         )
         is_repeated, update.pid = bool(update.pid), worker.pid
         update.until = anyio.current_time() + NEW_WORKER_S
@@ -454,7 +438,7 @@ class HeldFiles:
 
     def reload_deadlines(self) -> list[float]:
         """Return when each file stops waiting for a preferred reload."""
-        return [preferred.until for preferred in self._preferred.values()]
+        return self._preferred.deadlines()
 
     def watched(self) -> Iterator[tuple[str, str]]:
         """Yield the socket and the worker's PID of each recent update."""
@@ -464,5 +448,8 @@ class HeldFiles:
             yield update.change.plan.haproxy, update.pid
 
 
-def _purpose(plan: TemplatePlan) -> str:
-    return purpose(plan.command, plan.command_only_reloads) if plan.command else ""
+async def _running_part(update: _Update, missing: routing.Missing) -> bytes:
+    """Return a map without the entries whose backend needs a reload."""
+    later = routing.Missing(after_reload=missing.now - missing.after_reload)
+    without = routing.without_missing
+    return await asyncio.to_thread(without, update.old, update.new, later)

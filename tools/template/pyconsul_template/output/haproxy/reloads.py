@@ -8,6 +8,7 @@ from typing import Protocol
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
+from pyconsul_template.actions.haproxy.reload_command import purpose
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.settings.plans import NONE, TemplatePlan
 
@@ -83,3 +84,8 @@ async def fall_back(
     report("haproxy at %s: %s; falling back to a reload", plan.haproxy, text)
     if plan.command is None and not scheduler.is_child_pending(plan):
         await scheduler.commands.expect_child_reload(plan)
+
+
+def purpose_of(plan: TemplatePlan) -> str:
+    """Classify a template's command, or return ``""`` if it has none."""
+    return purpose(plan.command, plan.command_only_reloads) if plan.command else ""
