@@ -41,11 +41,11 @@ class TrailingDotProbe(Probe):
         self._has_passed = False
         """If so, a default site that answers the other name must not hide an outage."""
         self._has_timed_out = False
-        """If so, the first attempt leaves half of the timeout to the second."""
+        """If so, the first attempt leaves most of the timeout to the second."""
 
     async def run(self) -> tuple[str, str]:
         """Return the better result of the two attempts, preferring the first."""
-        limit_s = self.timeout / 2 if self._has_timed_out else None
+        limit_s = self.timeout / 10 if self._has_timed_out else None
         self._has_timed_out = is_slow = False
         try:
             async with asyncio.timeout(limit_s):
@@ -55,7 +55,7 @@ class TrailingDotProbe(Probe):
         if not self._can_repeat(first):
             return first
         second = await self._try(keeps_dot=True)
-        self._has_timed_out = is_slow and second[0] == "passing"
+        self._has_timed_out = is_slow and second[0] != "critical"
         is_better = second[0] not in ("critical", first[0])
         return second if is_better else first
 
