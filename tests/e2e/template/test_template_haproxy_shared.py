@@ -732,6 +732,51 @@ def test_a_map_prefers_a_reload_that_adds_its_backend(site, fails):
     site.until("the backend is in use", lambda: site.served_by("x.test") == {403})
 
 
+def test_single_runs_keep_updating_a_map_whose_reload_fails(site):
+    site.files["hosts.map.j2"] += '{{ key("routes", "") }}\n'
+    command = RELOAD.replace("-f haproxy.cfg", "-f haproxy.cfg -f own.cfg")
+    site.files |= {"reload": f"[ ! -e failing ] && {command}", "own.cfg": ""}
+    site.start()
+    assert site.tool.end() == 0
+    (site.directory / "own.cfg").write_text("backend own\n")
+    (site.directory / "failing").touch()
+    for host in ("a.test", "b.test"):
+        site.agent.put("/v1/kv/routes", f"x.test own\n{host} service_shop".encode())
+        assert site.launch("-config=c.hcl", "-once").process.wait(60) == 0
+        assert site.served_by(host) == {"127.0.0.1"}
+
+
+def test_a_single_run_does_not_repeat_another_failed_command(site):
+    site.files["reload"] = f"{RELOAD}; [ ! -e slow ] || sleep 2"
+    site.start()
+    assert site.tool.end() == 0
+    config = site.directory / "c.hcl"
+    failing = 'contents = "x" destination = "x" command = "echo >>runs; false"'
+    config.write_text(f"template {{ {failing} }}\n{config.read_text()}")
+    (site.directory / "slow").touch()
+    site.register(2, "other", "other.test")
+    assert site.launch("-config=c.hcl", "-once").process.wait(60) == 14
+    assert (site.directory / "runs").read_text() == "\n"
+
+
+def test_a_replaced_reload_stays_optional_after_sighup(site):
+    site.files["reload"] = f"[ ! -e failing ] && {RELOAD}"
+    start_with_a_shared_name(site, "sh reload")
+    with (site.directory / "c.hcl").open("a") as file:
+        file.write('\non_command_error = "exit"')
+    (site.directory / "failing").touch()
+    site.renew()
+    site.restart()
+    site.tool.said("was updated at run time")
+    count = site.tool.text().count("retrying")
+    site.tool.process.send_signal(signal.SIGHUP)
+    site.until("it retries", lambda: site.tool.text().count("retrying") > count + 1)
+    assert site.tool.end() == 0
+    site.renew()
+    site.restart()
+    site.until("it is renewed", lambda: site.presented() == site.certificate)
+
+
 def test_without_a_command_a_server_with_any_keyword_is_updated(site):
     site.edit("c.hcl", "servers_before_check = true", "")
     site.edit(

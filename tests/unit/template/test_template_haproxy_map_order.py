@@ -15,6 +15,7 @@ from pyconsul_template.actions.haproxy.routing import (
 
 ROUTING = "use_backend %[hdr(host),map(/etc/hosts.map)]"
 STORING = "http-request set-var(txn.b) path,map(hosts.map)"
+KNOWN = "acl known path,map(hosts.map) -m found"
 BY_VARIABLE = "use_backend %[var(txn.b)]"
 
 
@@ -41,7 +42,7 @@ def test_only_a_new_value_for_routing_waits(tmp_path, use, new, expected):
     [
         (ROUTING, b"", b"a shop", (False, False)),
         (ROUTING, b"", b"a written", (True, False)),
-        (f"acl a path,map(hosts.map) -m found\n {ROUTING}", b"", b"a y", (True, True)),
+        (f"{KNOWN}\n {ROUTING} if known", b"", b"a y", (True, True)),
         (f"{STORING} if {{ ssl_fc }}\n {BY_VARIABLE}", b"", b"a y", (True, True)),
         (
             f"{STORING}\n {BY_VARIABLE} if {{ var(txn.b) -m found }}",
@@ -74,6 +75,9 @@ def test_a_backend_is_missing_now_or_also_after_a_reload(use, old, new, expected
         "",
         f"# {ROUTING}",
         BY_VARIABLE,
+        f"{KNOWN}\n {ROUTING} if known\n http-request deny if !known",
+        f"{ROUTING}\n http-request deny if {{ path,map(hosts.map) -m found }}",
+        f"{STORING}\n {BY_VARIABLE}\n use_backend %[str(web_),concat(,txn.b)]",
         f"{STORING}\n {ROUTING}",
         f"{STORING}\n use_backend %[var(txn.b),lower]",
         f"{STORING}\n {BY_VARIABLE}\n acl gone var(txn.b,x) -m str gone",

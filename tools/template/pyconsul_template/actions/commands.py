@@ -130,14 +130,15 @@ class Commands:
         is_new = change.is_resumed and pending_marker.is_new_container(plan)
         due.is_new_container &= is_new
         due.was_retried &= is_new and pending_marker.was_retried(plan)
-        pending_marker.create(plan)
+        if not change.is_optional:
+            pending_marker.create(plan)
         if not due.changes:  # A failed command returns to the configuration's order.
             self._due[plan.command] = self._due.pop(plan.command)
             due.plan, due.at = plan, 0.0
         if due.files.setdefault(change.target.path, change).is_applied:
             due.files[change.target.path] = change
         due.changes.append(change)
-        due.is_fatal |= plan.command_error_fatal
+        due.is_fatal |= plan.command_error_fatal and not change.is_optional
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
 
@@ -230,6 +231,7 @@ class Commands:
                 error = await self._run(command, due)
                 if error and self._is_fatal(due):
                     failed.append(error)
+                    due.at = math.inf if self._once else due.at
                 due.changes, due.is_fatal = [], False
         if failed:
             raise RunError(f"command {'; '.join(failed)}")

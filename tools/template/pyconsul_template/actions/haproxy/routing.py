@@ -22,7 +22,7 @@ _DIRECT_RULE = re.compile(
     rb",map(?:_[a-z]++)?\(([^\s,()]++)[^\s()]*+\)\]([\w.:-]*+)(?!\S)"
 )
 """A rule whose backend is a map's value, between a literal prefix and suffix."""
-_KEY_TEST = re.compile(rb",map(?:_[a-z]++)?\([^\s()]++\)[ \t]++-m[ \t]++found\b")
+_KEY_ACL = re.compile(rb"\s*+acl\s++(\S++)\s++\S++\s++-m\s++found\s*+$")
 _ASSIGNMENT = re.compile(rb"^[ \t]*+http-request set-var\(([\w.]++)\) ++(\S++)", re.M)
 
 
@@ -135,17 +135,24 @@ def _affixes(name: bytes, configuration: bytes) -> set[tuple[bytes, bytes]]:
     """
     names_map = re.compile(rb"(?<![^\s/@(])%b(?![^\s,)])" % re.escape(name)).search
     affixes: set[tuple[bytes, bytes]] = set()
-    # A test for the key does not depend on the value.
-    text = _KEY_TEST.sub(b"", configuration.translate(None, b"\"'"))
+    text = configuration.translate(None, b"\"'")
     for found in _ASSIGNMENT.finditer(text):
         if names_map(found[2]):
             variable = rb"(?<!-)var\(%b(?:,[^\s)]*+)?\)" % re.escape(found[1])
             parts = re.split(variable, text.replace(found[0], b""))
-            text = _KEY_TEST.sub(b"", found[2].join(parts)) if parts[1:] else text
-    for line in text.split(b"\n"):
-        if name in line and names_map(re.split(rb"(?:^|\s)#", line)[0]):
-            rule = _DIRECT_RULE.match(line)
-            if not (rule and names_map(rule[2])):
-                return set()
+            if parts[1:] and not any(found[1] in part for part in parts):
+                text = found[2].join(parts)
+    others, acls = list[bytes](), set[bytes]()
+    for whole in text.split(b"\n"):
+        line = re.split(rb"(?:^|\s)#", whole)[0] if b"#" in whole else whole
+        if not (name in line and names_map(line)):
+            others.append(line)
+        elif (rule := _DIRECT_RULE.match(line)) and names_map(rule[2]):
             affixes.add((rule[1], rule[3]))
-    return affixes
+        elif acl := _KEY_ACL.match(line):
+            acls.add(acl[1])
+        else:
+            return set()
+    # A test for the key can guard the map's own rules, but nothing else.
+    words = b" ".join(others).replace(b"!", b" ").replace(b"|", b" ").split()
+    return affixes if acls.isdisjoint(words) else set()

@@ -268,9 +268,8 @@ class HeldFiles:
         update.pid = pid  # The children have already been reloaded.
         await self._deliver(update, missing, can_reload=False)
         if self._applied.pop(path, None):  # A later process reads the file itself.
-            if path not in self._partial:
-                self._commands.mark_applied(replace(update.change, is_optional=True))
-                self.remove_marker(plan)
+            self._commands.mark_applied(replace(update.change, is_optional=True))
+            self.remove_marker(plan)
             text = "haproxy at %s was not reloaded, so %s was updated at run time"
             log.warning(text, plan.haproxy, path)
             update.state.runtime_updates += 1
