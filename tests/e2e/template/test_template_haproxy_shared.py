@@ -747,14 +747,13 @@ def test_single_runs_keep_updating_a_map_whose_reload_fails(site):
 
 
 def test_a_single_run_does_not_repeat_another_failed_command(site):
-    site.files["reload"] = f"{RELOAD}; [ ! -e slow ] || sleep 2"
     site.start()
     assert site.tool.end() == 0
-    config = site.directory / "c.hcl"
-    failing = 'contents = "x" destination = "x" command = "echo >>runs; false"'
-    config.write_text(f"template {{ {failing} }}\n{config.read_text()}")
-    (site.directory / "slow").touch()
-    site.register(2, "other", "other.test")
+    # The second command outlasts the first one's backoff.
+    with (site.directory / "c.hcl").open("a") as file:
+        for name, command in (("x", "echo >>runs; false"), ("y", "sleep 3")):
+            fields = f'contents = "x" destination = "{name}" command = "{command}"'
+            file.write(f"\ntemplate {{ {fields} }}")
     assert site.launch("-config=c.hcl", "-once").process.wait(60) == 14
     assert (site.directory / "runs").read_text() == "\n"
 
