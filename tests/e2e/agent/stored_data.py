@@ -15,7 +15,8 @@ leader's clock, and each of the two tools has a halted rollout and its cache. Fo
 adds blocked deletes, a pending command, the event of a failed watch handler, and a
 rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
 pending command in the state directory. Format 8 has the same content, and the space
-that a server reserves for elections. Writing the archive requires ``vault``.
+that a server reserves for elections. Format 9 adds overrides. Writing the archive
+requires ``vault``.
 """
 
 from __future__ import annotations
@@ -428,6 +429,31 @@ def fill_format_7(agent: RunningAgent, folder: Path) -> dict[str, object]:
     return {"identity": agent.get("/v1/status/identity")}
 
 
+def fill_format_9(agent: RunningAgent, folder: Path) -> dict[str, object]:
+    """Set overrides, and return what a later version must find."""
+    for name in ("blue", "green"):
+        service = {"Service": "shop", "Port": 80, "Tags": [name]}
+        node = {"Node": name, "Address": "127.0.0.9"}
+        agent.put("/v1/catalog/register", node | {"Service": service})
+    for line in (
+        "override set -service=shop -tag=blue -add-tag=live shop-live",
+        "override set -service=shop -tag=blue -weight=19 shop-weight",
+        "maint -enable -node=green -service=shop -reason=disk",
+        "snapshot save format-9.snap",
+    ):
+        tool(agent, folder, f"pyconsul {line}")
+    return {"overridden": overridden(agent)}
+
+
+def overridden(agent: RunningAgent) -> dict[str, object]:
+    """Return the names of the overrides, and the instances that get requests."""
+    entries = agent.get("/v1/health/service/shop?passing")
+    return {
+        "rules": [rule["Name"] for rule in agent.get("/v1/overrides")],
+        "passing": [[e["Service"]["Tags"], e["Service"]["Weights"]] for e in entries],
+    }
+
+
 def asked(agent: RunningAgent) -> dict[str, object]:
     """Return what the server says of what it keeps."""
     return {path: agent.get(path) for path in ASKED}
@@ -449,6 +475,7 @@ def main(out: str) -> None:
             expected |= fill_format_3(agent, folder) | fill_format_4(agent, folder)
             fill_format_5(agent, folder)
             fill_format_6(agent, folder)
+            expected |= fill_format_9(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.
             agent.start()
             time.sleep(3)

@@ -19,6 +19,7 @@ from stored_data import (
     PENDING_COMMAND,
     ROLLOUT_HOSTS,
     UNCACHED_HOST,
+    overridden,
     replication_source,
     rollout_host,
     tool,
@@ -242,6 +243,17 @@ def test_the_datacenter_keeps_its_ids(stored, agents):
     assert identity["DatacenterID"]
     assert identity["RestoreID"]
     assert start_server(stored, agents).get("/v1/status/identity") == identity
+
+
+@pytest.mark.parametrize("stored", ARCHIVES[8:], indirect=True, ids=lambda p: p.name)
+def test_overrides_still_apply(stored, agents):
+    wanted = expected(stored, "overridden")
+    assert wanted["passing"] == [[["blue", "live"], {"Passing": 19, "Warning": 1}]]
+    server = start_server(stored, agents)
+    assert overridden(server) == wanted
+    tool(server, stored, "pyconsul override delete shop-live")
+    tool(server, stored, "pyconsul snapshot restore format-9.snap")
+    assert overridden(server) == wanted
 
 
 @since_format_3
