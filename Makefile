@@ -9,6 +9,7 @@
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   also the long, end-to-end and deployment tests, with all repetitions
+#   make test-operations  working days with all features (ARGS='--seeds=1-80 --jobs=6')
 #   make test-busy  make test in random order (SEED), beside two busy loops
 #   make test-windows  the Windows client agent and tools, under Wine
 #   make test-posix the demo, README and fixtures without Linux's features, as on macOS
@@ -61,7 +62,7 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys events exec \
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-operations test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
@@ -117,6 +118,10 @@ e2e: $(VENV)/.dev
 
 deployment: $(VENV)/.dev
 	$(BIN)/python -m pytest -q $(ARGS) tests/deployment
+
+# It needs Linux with user namespaces, curl, haproxy and ip. See ARGS=--help.
+test-operations: $(VENV)/.dev
+	$(BIN)/python tests/operations $(ARGS)
 
 # It needs Linux with user namespaces, dig, haproxy and ip. RUN='make test' runs that there.
 RUN = $(BIN)/python -m pytest -q $(ARGS) tests/posix/check_*.py $$(grep ^tests tests/posix/tests.txt)

@@ -1,0 +1,1 @@
+"""One working day with all features together. README.md describes the test."""

@@ -1,0 +1,477 @@
+"""The operator's actions, and the accidents.
+
+An action yields once: while its state lasts or its command runs. A second action can
+take place at that point. Afterwards, the action follows the manual's recovery steps.
+"""
+
+import contextlib
+import functools
+import signal
+
+from operations import network, rules, users
+from operations.day import ALERT_FOR_S, FRONT, SERVERS, Host
+from operations.journal import EVERYTHING
+from operations.rules import DETECTION_S, PROPAGATION_S
+
+action = contextlib.contextmanager
+
+
+@contextlib.contextmanager
+def absent(day, host, why, seconds=PROPAGATION_S):
+    """Within the block, no reader may send requests to the host."""
+    host.absences.append(why)
+    with rules.readers_avoid(day, host.service, {host.name}, why, seconds):
+        yield
+    host.absences.remove(why)
+
+
+def returns(day, host, seconds=PROPAGATION_S):
+    if not host.absences:
+        rules.readers_use(day, host.service, {host.name}, seconds)
+
+
+def maint(day, host, flag):
+    day.run(f"pyconsul maint -config-dir={host.config} {flag}", None, host)
+
+
+@contextlib.contextmanager
+def agent_is_down(day, host):
+    """Programs must retry while their own agent is down, and its sessions end."""
+    with contextlib.ExitStack() as stack:
+        if host.name == FRONT:
+            # The sender of the alerts waits for a lock-delay, which exceeds our -for.
+            stack.enter_context(day.excuse("alert cluster", linger=20))
+        with day.excuse(f"agent {host.name}"):
+            yield
+
+
+# Planned work on hosts
+
+
+@action
+def drain(day, name, scope):
+    host = day.hosts[name]
+    target = f"-node={name}" + " -service=web" * (scope == "service")
+    day.run(f"pyconsul maint -enable {target} -reason=disk")
+    with absent(day, host, "drained"):
+        yield
+    day.run(f"pyconsul maint -disable {target}")
+    returns(day, host)
+
+
+@action
+def maintenance(day, name):
+    host = day.hosts[name]
+    maint(day, host, "-enable")
+    with absent(day, host, "in maintenance"):
+        yield
+    maint(day, host, "-disable")
+    returns(day, host)
+
+
+def restart_in_turn(day, names):
+    """Run the loop of the host maintenance guide."""
+    for host in map(day.hosts.get, names):
+        day.retry("pyconsul operator upgrade check")
+        day.run(f"pyconsul wait -node={host.name}")
+        maint(day, host, "-enable")
+        with contextlib.ExitStack() as stack:
+            with absent(day, host, "in maintenance"):
+                stack.enter_context(agent_is_down(day, host))
+                if host.is_server:
+                    day.rush.set()
+                host.agent.stop()
+                day.rush.clear()
+                host.agent.start()
+                day.wait(lambda h=host: day.agent_responds(h), DETECTION_S)
+            day.retry(f"pyconsul maint -config-dir={host.config} -disable", None, host)
+            day.run(f"pyconsul wait -node={host.name} -service={host.service}")
+        returns(day, host)
+
+
+@action
+def restart_agents(day, which):
+    names = {"servers": SERVERS, "all": list(day.hosts)}.get(which)
+    names = names or [find(day, which).name]
+    loop = day.spawn(restart_in_turn, day, names)
+    yield
+    loop.join()
+    day.retry("pyconsul operator upgrade check")
+
+
+@action
+def power_off(day, name, how):
+    """Take a host out of service, and cut its power to repair it."""
+    host = day.hosts[name]
+    idle = drain(day, name, "node") if how == "drained" else maintenance(day, name)
+    with contextlib.ExitStack() as stack, idle:
+        stack.enter_context(agent_is_down(day, host))
+        host.absences.append("off")
+        host.power_off()
+        day.wait(lambda: day.has_failed(host), DETECTION_S)
+        day.sleep(ALERT_FOR_S + 2)
+        yield
+        host.agent.start()
+        host.app.start()
+        day.wait(lambda: day.agent_responds(host), DETECTION_S)
+        day.wait(lambda: day.own_checks_pass(host), DETECTION_S)
+        host.absences.remove("off")
+
+
+def start_new_host(day, host):
+    host.install_agent()
+    host.install_app()
+    day.wait(lambda: day.own_checks_pass(host), DETECTION_S)
+
+
+def terminate(host):
+    host.app.stop()
+    host.agent.stop()
+    host.erase()
+
+
+@action
+def add_host(day):
+    host = day.spare = day.spare or Host(day, "c5")
+    host.absences.append("new")
+    day.hosts[host.name] = host
+    start_new_host(day, host)
+    host.absences.remove("new")
+    returns(day, host)
+    rules.hosts_run(day, PROPAGATION_S, mode=day.mode)
+    yield
+    maint(day, host, "-enable")
+    with absent(day, host, "in maintenance"):
+        terminate(host)
+    del day.hosts[host.name]
+
+
+@action
+def replace_host(day, name):
+    """An autoscaler removes a drained host, and gives its name to a new machine."""
+    host = day.hosts[name]
+    with contextlib.ExitStack() as stack, drain(day, name, "node"):
+        stack.enter_context(agent_is_down(day, host))
+        host.absences.append("off")
+        terminate(host)
+        yield
+        start_new_host(day, host)
+        host.absences.remove("off")
+        rules.an_idle_new_host_is_reported(day)
+
+
+# Accidents
+
+
+@action
+def fill_disk(day, name):
+    host = day.hosts[name]
+    with day.excuse(f"alert {name}"), contextlib.ExitStack() as stack:
+        with day.excuse("application"):
+            (host.app.directory / "disk-full").touch()
+            stack.enter_context(absent(day, host, "failing"))
+        rules.an_outage_raises_an_alert(day, name)
+        yield
+        stack.close()
+        (host.app.directory / "disk-full").unlink()
+        returns(day, host, DETECTION_S)
+
+
+@contextlib.contextmanager
+def outage(day, host, why, begin):
+    """Let a host fail. The users and the readers must recover within the limits."""
+    lasting = [f"agent {host.name}", f"alert {host.name}"]
+    if host.is_server:
+        lasting += ["connections", "alert cluster"]
+    with day.excuse(*lasting), contextlib.ExitStack() as stack:
+        with day.excuse("cluster" if host.is_server else "application"):
+            begin()
+            stack.enter_context(absent(day, host, why, DETECTION_S))
+            rules.writes_work_again(day)
+        rules.an_outage_raises_an_alert(day, host.name)
+        yield stack.close
+        returns(day, host, DETECTION_S)
+        rules.writes_work_again(day)
+        day.retry("pyconsul operator upgrade check")
+
+
+def find(day, name):
+    if name in ("leader", "follower"):
+        [leader] = day.names({day.api("status/leader").partition(":")[0]})
+        name = leader if name == "leader" else min(set(SERVERS) - {leader})
+    return day.hosts[name]
+
+
+@action
+def kill(day, name):
+    host = find(day, name)
+    with outage(day, host, "dead", host.power_off) as end_absence:
+        yield
+        end_absence()
+        host.agent.start()
+        host.app.start()
+
+
+@action
+def cut_off(day, name, application):
+    """Unplug a host. Its application might fail, as a database demotes itself."""
+    host = find(day, name)
+    flag = host.app.directory / "disk-full"
+
+    unplug = functools.partial(network.connect, host.name, False)
+    with outage(day, host, "cut off", unplug) as end_absence:
+        yield
+        if application == "fails":
+            flag.touch()
+            day.sleep(10)
+        else:
+            end_absence()
+        # The host has declared the others failed, and gossip briefly believes it.
+        with day.excuse("alert cluster", linger=20), day.excuse(EVERYTHING):
+            network.connect(host.name, True)
+            day.wait(lambda: not day.has_failed(host), DETECTION_S)
+            rules.healthy_hosts_outlast_a_partition(day, host)
+        if application == "fails":
+            day.sleep(rules.RELAPSE_S + 1)
+            end_absence()
+            flag.unlink()
+
+
+# Overrides
+
+
+@action
+def switch_versions(day):
+    for colour in ("blue", "green"):
+        rule = f"-service=web -tag={colour} -add-tag=live web-live"
+        day.run(f"pyconsul override set {rule}")
+        live = {host.name for host in day.clients if host.colour == colour}
+        others = set(day.hosts) - live
+        with rules.readers_avoid(day, "live.web", others, "not live"):
+            rules.readers_use(day, "live.web", live)
+            if colour == "green":
+                yield
+    day.run("pyconsul override delete web-live")
+
+
+@action
+def weight_canary(day):
+    def expect(**weights):
+        def have_arrived():
+            found = users.haproxy_weights(day).items()
+            return all(weights[day.hosts[n].colour] == w for n, w in found)
+
+        rules.eventually(day, f"HAProxy lacks the weights {weights}", have_arrived)
+
+    day.run("pyconsul override set -service=web -weight=3 web-stable")
+    day.run("pyconsul override set -service=web -tag=green -weight=1 web-canary")
+    expect(blue=3, green=1)
+    yield
+    day.run("pyconsul override delete web-stable")
+    day.run("pyconsul override delete web-canary")
+    expect(blue=1, green=1)
+
+
+# Deployments
+
+
+def start_exec(day, batch):
+    # The drain is longer than a check needs to fail, as the guide requires.
+    drain_s = 3 if day.release.startswith("fragile") else 1
+    timeout_s = 4 if day.release.startswith("broken") else 20
+    flags = f"-batch={batch} -drain={drain_s}s -healthy-for=2s"
+    flags += f" -health-timeout={timeout_s}s {day.deploy_script}"
+    return day.start(f"pyconsul exec -service-name=web {flags}", "exec")
+
+
+@contextlib.contextmanager
+def rolling_restart(day, batch, is_repeat=False):
+    release, started = day.release, day.now()
+    size = max(len(day.clients) * int(batch[:-1]) // 100, 1)
+    must_succeed = (
+        release.startswith("good") and day.is_intact and size < len(day.serving)
+    )
+    process, result = start_exec(day, batch), {}
+    yield result
+    status, output = day.finish(process)
+    if day.is_excused(["cluster"], started, day.now()):
+        must_succeed = False
+    # A finished node that restarts for another reason stops the run.
+    restarts = ("change_key", "add_cache") if day.has_rollouts else ()
+    if any(day.has_overlapped(name, started) for name in restarts):
+        must_succeed = False
+    # The run must name a drained host that has left the catalog, and not succeed.
+    if is_repeat and day.has_rollouts and "-node" in output:
+        must_succeed = False
+    if must_succeed:
+        has_rival = day.has_overlapped(f"deploy_again:{batch}", started)
+        run = "repeated" if is_repeat else "concurrent" if has_rival else "single"
+        rules.a_good_release_succeeds(day, run, status, output)
+    rules.a_deployment_reports_the_truth(day, release, status)
+    result["status"] = status
+
+
+def repair_hosts(day):
+    """Restart each host that runs a bad release, and then lift the runs' drains."""
+    for host in day.clients:
+        if (host.app.directory / "installed").read_text().startswith("good"):
+            continue
+        selection = f"-service-name=web -node='^{host.name}$'"
+        line = f"pyconsul exec {selection} {day.deploy_script}"
+        status, output = day.attempt(line, "exec")
+        if status:
+            day.report("exec", f"the guide's repair ended with {status}: {output}")
+            host.deploy()
+        if not host.absences:
+            day.wait(lambda host=host: day.own_checks_pass(host), DETECTION_S)
+    for name in rules.rule_names(day):
+        if name.startswith("exec:"):
+            day.run(f"pyconsul override delete {name}", "exec")
+    for host in day.serving:
+        returns(day, host)
+
+
+@action
+def deploy(day, batch):
+    day.release = day.version("good")
+    with rolling_restart(day, batch) as result:
+        day.sleep(2)
+        yield
+    if result["status"] == 0:
+        rules.no_drain_is_left(day, "status 0")
+    repair_hosts(day)
+
+
+@action
+def deploy_again(day, batch):
+    """A second operator starts the same deployment."""
+    with rolling_restart(day, batch):
+        yield
+
+
+@action
+def deploy_badly(day, quality, recovery):
+    bad = day.release = day.version(quality)
+    with contextlib.ExitStack() as stack:
+        if quality == "fragile":
+            alerts = [f"alert {host.name}" for host in day.clients]
+            stack.enter_context(day.excuse(bad, *alerts))
+        outage_start = day.now()
+        with rolling_restart(day, "25%"):
+            pass
+        if not rules.a_bad_release_spares_a_host(day, bad):
+            # That finding covers the outage that follows.
+            stack.enter_context(day.excuse("outage", since=outage_start))
+        yield
+        day.release = day.version("good")
+        if recovery == "repeat":
+            with rolling_restart(day, "50%", is_repeat=True):
+                pass
+        repair_hosts(day)
+
+
+@action
+def interrupt_deploy(day, how):
+    day.release = day.version("good")
+    process = start_exec(day, "50%")
+    day.wait(lambda: any(n.startswith("exec:") for n in rules.rule_names(day)), 30)
+    day.sleep(1)
+    process.send_signal(signal.SIGINT if how == "ctrl-c" else signal.SIGHUP)
+    rules.a_deployment_reports_the_truth(day, day.release, day.finish(process)[0])
+    if how == "hangup":
+        rules.no_drain_is_left(day, "a hangup")
+    yield
+    with rolling_restart(day, "50%", is_repeat=True):
+        pass
+    repair_hosts(day)
+
+
+# Keys and other services
+
+
+def put_mode(day, mode):
+    day.run(f"pyconsul kv put config/web/mode {mode}", "rollout")
+
+
+def wait_for_rollout(day):
+    line = "pyconsul rollout wait -timeout=2m rollouts/web config/web/mode"
+    return day.attempt(line, "rollout")
+
+
+@action
+def change_key(day):
+    day.mode = day.version("good")
+    put_mode(day, day.mode)
+    yield
+    # A host that is down or failing can keep the command waiting.
+    if day.is_intact:
+        status, output = wait_for_rollout(day)
+        if status:
+            day.report("rollout", f"`wait` exited with {status}: {output}")
+        rules.hosts_run(day, 3, mode=day.mode)
+    else:
+        rules.hosts_run(day, 2 * DETECTION_S, mode=day.mode)
+
+
+@action
+def change_key_badly(day, quality, recovery):
+    bad = day.version(quality)
+    with day.excuse("alert rollout", bad):
+        put_mode(day, bad)
+        rules.a_bad_value_stops_at_the_canary(day, bad, wait_for_rollout(day)[0])
+        is_released = sum(host.has_run(bad) for host in day.serving) > 1
+        if not is_released:
+            rules.hosts_run(day, DETECTION_S, mode=day.mode, ok=True)
+            rules.an_outage_raises_an_alert(day, "rollout")
+        yield
+        if recovery == "urgent" and not is_released:
+            day.run(f"pyconsul kv put config/web/limit {day.serial}", "rollout")
+            line = "pyconsul rollout release -dry-run rollouts/web"
+            rules.a_release_names_the_failed_value(day, day.attempt(line, "rollout")[1])
+        if recovery == "fix" and not is_released:
+            day.mode = day.version("good")
+            put_mode(day, day.mode)
+        else:
+            flag = " -previous" * is_released
+            day.run(f"pyconsul rollout revert{flag} rollouts/web", "rollout")
+        rules.hosts_run(day, 2 * DETECTION_S, mode=day.mode, ok=True)
+
+
+@action
+def change_timeout(day, quality):
+    """Change the key that HAProxy's template reads. HAProxy rejects a bad value."""
+    file = day.haproxy_directory / "haproxy.cfg"
+    if quality == "bad":
+        day.run("pyconsul kv put app/timeout soon")
+        day.sleep(1)
+        yield
+        if "soon" in file.read_text():
+            day.report("effect", "HAProxy's file has a value that it rejects")
+    value = f"{30 + int(day.version('timeout').partition('-')[2])}s"
+    day.run(f"pyconsul kv put app/timeout {value}")
+    if quality == "good":
+        yield
+    rules.eventually(day, "HAProxy lacks a key", lambda: value in file.read_text())
+
+
+@action
+def add_cache(day):
+    """Add an instance of a service that the application's template lists."""
+
+    def expect(count):
+        def is_listed():
+            return len(users.dns(day, "cache")) == count
+
+        rules.eventually(day, f"DNS lacks {count} cache instances", is_listed)
+        if day.set_up == "template":
+            rules.hosts_run(day, 2 * DETECTION_S, caches=str(count))
+            for host in day.serving:
+                returns(day, host)
+
+    node = {"Node": "external", "Address": day.hosts["s1"].address}
+    service = {"Service": "cache", "Port": 6379}
+    day.api("catalog/register", "PUT", {**node, "Service": service})
+    expect(1)
+    yield
+    day.api("catalog/deregister", "PUT", {"Node": "external"})
+    expect(0)
