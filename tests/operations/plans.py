@@ -12,19 +12,19 @@ OTHERS = ("c2", "c3", "c4")
 TARGETS = ("leader", "follower", *OTHERS)
 # The weight, the estimated seconds, and the choices for each argument.
 CHOICES = {
-    "drain": (4, 2, ("c1", *OTHERS), ("node", "service")),
+    "drain": (5, 2, ("c1", "c1", *OTHERS), ("node", "service")),
     "maintenance": (2, 1, ("c1", *OTHERS)),
     "restart_agents": (8, 6, ("servers", "servers", "all", "leader", "c1", *OTHERS)),
-    "power_off": (2, 20, OTHERS, ("drained", "maintenance")),
-    "add_host": (1, 6),
+    "power_off": (4, 16, OTHERS, ("drained", "maintenance")),
+    "add_host": (1, 10),
     "replace_host": (1, 7, OTHERS),
     "fill_disk": (2, 12, OTHERS),
-    "kill": (2, 20, TARGETS),
-    "cut_off": (5, 25, TARGETS, ("survives", "fails")),
+    "kill": (3, 15, TARGETS),
+    "cut_off": (5, 22, TARGETS, ("survives", "fails")),
     "switch_versions": (2, 2),
     "weight_canary": (1, 2),
     "deploy": (5, 15, ("25%", "50%", "50%", "75%", "75%")),
-    "deploy_badly": (8, 28, ("broken", "fragile"), ("repeat", "repair")),
+    "deploy_badly": (8, 18, ("broken", "fragile"), ("repeat", "repair")),
     "interrupt_deploy": (3, 20, ("ctrl-c", "hangup")),
     "change_key": (3, 20),
     "change_key_badly": (6, 18, ("crash", "errors"), ("revert", "fix", "urgent")),
@@ -72,9 +72,10 @@ def can_overlap(first, second):
     return True
 
 
-def choose(generator, seed):
+def choose(generator, seed, preferred=()):
     names = [n for n in CHOICES if seed % 2 or n not in ROLLOUT_ACTIONS]
-    [name] = generator.choices(names, [CHOICES[name][0] for name in names])
+    weights = [CHOICES[name][0] * (4 if name in preferred else 1) for name in names]
+    [name] = generator.choices(names, weights)
     return (name, *map(generator.choice, CHOICES[name][2:]))
 
 
@@ -96,8 +97,10 @@ def generate(seed):
             if first[0] == "deploy" and generator.random() < 0.1:
                 step.append(("deploy_again", first[1]))
             elif generator.random() < 0.8:
-                second = choose(generator, seed)
-                step += [second] * can_overlap(first, second)
+                # These actions depend the most on the state of the cluster.
+                preferred = ("deploy", "change_key_badly", "restart_agents")
+                choices = (choose(generator, seed, preferred) for _ in range(3))
+                step += [c for c in choices if can_overlap(first, c)][:1]
             steps.append(step)
         if cost(steps) <= MAX_COST_S:
             return steps
