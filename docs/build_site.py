@@ -20,6 +20,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = "docs/README.md"
+DESIGN_INDEX = "docs/design/README.md"
 _LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:)([^)#\s]+)[^)\s]*\)")
 _CODE = re.compile(r"^ *```.*?^ *```$", re.M | re.S)
 
@@ -85,6 +86,8 @@ def navigation(root: Path) -> list[dict[str, Any]]:
     menu: list[dict[str, Any]] = [{"Home": "README.md"}, {"Contents": INDEX}]
     for title, text in zip(sections[::2], sections[1::2], strict=True):
         menu.append({title: [*entries(index, text)]})
+    if (root / DESIGN_INDEX).exists():
+        menu += entries(root / "README.md", f"[Design]({DESIGN_INDEX})")
     return menu
 
 

@@ -67,7 +67,7 @@ def _check_programs(targets: list[Architecture], formats: list[str]) -> None:
     if missing := sorted(name for name in needed if not shutil.which(name)):
         raise BuildError(
             f"install these programs first: {', '.join(missing)}. "
-            "docs/getting-started/platforms.md lists their Debian packages."
+            "docs/getting-started/install.md lists their Debian packages."
         )
 
 

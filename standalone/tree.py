@@ -30,7 +30,10 @@ _LINKED_FROM_MANUAL = (
     "CONTRIBUTING.md",
     "README.md",
     "SECURITY.md",
+    "UPGRADING.md",
     "contrib",
+    "tests/README.md",
+    "tests/bench/README.md",
 )
 
 

@@ -1,1 +1,1 @@
-"""Compare pyconsul with Consul on generated writes (``docs/design/testing.md``)."""
+"""Compare pyconsul with Consul on generated writes (``tests/README.md``)."""

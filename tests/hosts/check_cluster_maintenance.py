@@ -73,7 +73,7 @@ def test_roll_back_the_package_and_upgrade_again(dc, version):
     dc.use_package(images.package_of(version))
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
         if version == "0.5":
-            dc.run(code("operate/upgrade-older.md", "Roll back to 0.5")[0])
+            dc.run(code("../../UPGRADING.md", "Roll back to 0.5")[0])
         dc.run(loop)
     assert versions(dc) == {f"{version}.0"}
     dc.use_package()

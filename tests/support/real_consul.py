@@ -1,6 +1,6 @@
 """HashiCorp's ``consul``, as a process like those of ``running_agent.py``.
 
-``docs/design/testing.md`` says where to get it.
+``tests/README.md`` says where to get it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ os.environ["CHECKPOINT_DISABLE"] = "1"
 
 needs_consul = pytest.mark.skipif(
     shutil.which("consul") is None,
-    reason="consul is missing: docs/design/testing.md says where to get it",
+    reason="consul is missing: tests/README.md says where to get it",
 )
 
 

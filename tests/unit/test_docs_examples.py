@@ -15,6 +15,7 @@ import shlex
 import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from posixpath import normpath
 
 import click
 import pytest
@@ -39,6 +40,8 @@ PAGES = sorted(
     str(path.relative_to(ROOT))
     for path in (
         ROOT / "README.md",
+        ROOT / "UPGRADING.md",
+        ROOT / "tests/README.md",
         *(ROOT / "contrib").glob("*.md"),
         *(ROOT / "docs").rglob("*.md"),
     )
@@ -66,7 +69,7 @@ def sections_run_by(source: str) -> list[tuple[str, str]]:
     """
     found = re.findall(r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
     guides = re.findall(r'\b(?:procedure|code)\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
-    found += [(f"docs/how-to/{page}", section) for page, section in guides]
+    found += [(normpath(f"docs/how-to/{page}"), section) for page, section in guides]
     if page := re.search(r'^PAGE = "(.+)"$', source, re.M):
         found += [(page[1], name) for name in re.findall(r'steps\("([^"]+)"', source)]
     return found

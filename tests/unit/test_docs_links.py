@@ -11,6 +11,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 INDEX = ROOT / "docs/README.md"
 MANUAL = sorted((ROOT / "docs").rglob("*.md"))
+CONTRIBUTORS = [ROOT / "tests/README.md", ROOT / "tests/bench/README.md"]
+DESIGN_INDEX = ROOT / "docs/design/README.md"
 
 
 def prose(page: Path) -> str:
@@ -36,7 +38,7 @@ def anchors(page: Path) -> set[str]:
 
 @pytest.mark.parametrize(
     "page",
-    [*sorted(ROOT.glob("*.md")), *MANUAL],
+    [*sorted(ROOT.glob("*.md")), *MANUAL, *CONTRIBUTORS],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_relative_links_resolve(page: Path) -> None:
@@ -48,10 +50,25 @@ def test_relative_links_resolve(page: Path) -> None:
     assert broken == []
 
 
-def test_the_index_lists_every_page() -> None:
-    listed = {target for target, _ in links(INDEX)}
-    for index in (ROOT / "docs").glob("*/**/README.md"):
-        listed |= {
-            target for target, _ in links(index) if target.parent == index.parent
-        }
-    assert {page.resolve() for page in MANUAL if page != INDEX} - listed == set()
+def listed_pages(index: Path) -> set[Path]:
+    """Return the pages that an index lists, directly or in a section's index."""
+    listed = {target for target, _ in links(index)}
+    for page in sorted(listed):
+        if (
+            page.name == "README.md"
+            and page.is_relative_to(index.parent)
+            and page != index
+        ):
+            listed |= listed_pages(page)
+    return listed
+
+
+def test_every_page_is_in_the_users_or_the_contributors_index() -> None:
+    design = {page for page in MANUAL if "design" in (page.stem, page.parent.name)}
+    assert set(MANUAL) - design - listed_pages(INDEX) <= {INDEX}
+    assert design - listed_pages(DESIGN_INDEX) <= {DESIGN_INDEX}
+    assert design.isdisjoint(target for target, _ in links(INDEX))
+
+
+def test_the_index_is_short() -> None:
+    assert len(links(INDEX)) <= 50

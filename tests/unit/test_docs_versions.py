@@ -7,11 +7,11 @@ from typed_docs import ROOT
 
 from pyconsul import __version__
 
-HISTORY = {"CHANGES.md", "docs/how-to/operate/upgrade-older.md"}
+HISTORY = {"CHANGES.md", "UPGRADING.md"}
 PAGES = sorted(
     {
         path.relative_to(ROOT).as_posix()
-        for pattern in ("*.md", "docs/**/*.md", "contrib/**/*.md")
+        for pattern in ("*.md", "docs/**/*.md", "contrib/**/*.md", "tests/README.md")
         for path in ROOT.glob(pattern)
     }
     - HISTORY

@@ -37,7 +37,7 @@ def test_resume_hides_the_errors_of_a_starting_server():
 def test_every_until_loop_has_a_deadline():
     loops = [
         (page.name, loop)
-        for page in ROOT.glob("docs/**/*.md")
+        for page in (ROOT / "UPGRADING.md", *ROOT.glob("docs/**/*.md"))
         for loop in re.findall(
             r"(?m)^ *until .*; do(?s:.*?)done", page.read_text("utf-8")
         )

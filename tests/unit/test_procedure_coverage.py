@@ -10,7 +10,6 @@ EXEMPT = {
     "operate/monitoring.md": "configures the programs that read metrics and logs",
     "operate/timeline.md": "only reads",
     "operate/troubleshooting.md": "inspects and repairs what has already failed",
-    "operate/upgrade-older.md": "lists changes; check_package_upgrade.py rolls back",
     "operate/web-ui.md": "describes the pages",
     "operate/windows.md": "installs a new agent; make test-windows runs it",
     "secure/security-model.md": "has no commands",
@@ -29,6 +28,7 @@ def test_each_page_is_run_under_traffic_or_changes_no_running_cluster():
         path.relative_to(guides).as_posix()
         for group in ("operate", "secure")
         for path in (guides / group).rglob("*.md")
+        if path.name != "README.md"
     }
     assert pages - covered_pages() == EXEMPT.keys(), (
         "Run the page's blocks in `with dc.procedure(PAGE, SECTION)` in tests/hosts, "

@@ -27,9 +27,13 @@ START = "OperationStart"
 COMPLETE = "OperationComplete"
 
 AUDIT = obj(
-    enabled=B("Writes an [audit log](audit-log.md) of HTTP requests.", default="false"),
+    enabled=B(
+        "Writes an [audit log](../how-to/secure/audit-log.md) of HTTP requests.",
+        default="false",
+    ),
     filter=MapOf(obj(type=S, endpoints=LS, stages=LS, operations=LS))(
-        "Named [filters](audit-log.md#filters) that exclude events from the audit log."
+        "Named [filters](../how-to/secure/audit-log.md#filters) that "
+        "exclude events from the audit log."
     ),
     rpc_enabled=B("", no_effect("only HTTP requests are audited")),
     sink=MapOf(
@@ -44,7 +48,7 @@ AUDIT = obj(
             rotate_duration=DURATION,
             rotate_max_files=I,
         )
-    )("Named [destinations](audit-log.md#sinks) of the audit log."),
+    )("Named [destinations](../how-to/secure/audit-log.md#sinks) of the audit log."),
 )
 
 _SINK_CHOICES = {

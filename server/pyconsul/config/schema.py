@@ -685,7 +685,8 @@ SCHEMA = obj(
         ),
         enable_qname_minimisation=B(
             "Returns NODATA instead of NXDOMAIN for partial names such as "
-            "`service.consul`, as [QNAME minimisation](dns.md#qname-minimisation) "
+            "`service.consul`, as "
+            "[QNAME minimisation](../how-to/use/dns.md#qname-minimisation) "
             "requires."
         ),
         enable_truncate=B(
@@ -694,7 +695,7 @@ SCHEMA = obj(
         ),
         enable_weights=B(
             "Orders the A, AAAA and SRV records of a service or prepared query by the "
-            "[weights](dns.md#weighted-dns) of its instances."
+            "[weights](../how-to/use/dns.md#weighted-dns) of its instances."
         ),
         max_stale=DURATION(
             "Maximum time by which a server's result for a DNS query can lag behind "

@@ -1,4 +1,4 @@
 """Compare the tools with earlier releases and with the original programs.
 
-``docs/design/testing.md`` explains the method.
+``tests/README.md`` explains the method.
 """

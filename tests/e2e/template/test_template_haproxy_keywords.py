@@ -121,7 +121,7 @@ def tls_files(tls):
 
 @pytest.mark.parametrize("program", VERSIONS)
 def test_the_manual_lists_the_other_keywords(program, tmp_path):
-    page = Path(__file__).parents[3] / "docs/reference/template-haproxy-servers.md"
+    page = Path(__file__).parents[3] / "docs/reference/template-load-balancers.md"
     listed = set(
         re.findall(r"`(\S+)`", page.read_text().split("are:\n\n")[1].split("\n")[0])
     )

@@ -52,7 +52,8 @@ _REQUESTS = {
         "`acl.advice.max_names` or the limit `advice_pending_names` was reached."
     ),
     "audit.dropped": _gauge(
-        "Events that a sink of the [audit log](audit-log.md) has dropped since the "
+        "Events that a sink of the [audit log](../how-to/secure/audit-log.md) "
+        "has dropped since the "
         "agent started.",
         "sink",
     ),

@@ -94,7 +94,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("acl/auth-method", PUT=create_method, acl=ACL_WRITE)
     """
     PUT /v1/acl/auth-method
-    Creates an auth method and returns it. The [reference](reference/auth-methods.md)
+    Creates an auth method and returns it. The
+    [guide](how-to/secure/auth-methods.md#auth-method-settings)
     describes the `Config` of each `Type`.
     Shared: dc
     Body: _METHOD

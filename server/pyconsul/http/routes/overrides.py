@@ -65,7 +65,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("overrides", GET=list_rules, acl=BY_INSTANCE)
     """
     GET /v1/overrides
-    Lists the [overrides](reference/overrides.md), each with its `ModifyTime` and its
+    Lists the [overrides](how-to/use/overrides.md), each with its `ModifyTime` and its
     number of `Matches`.
     ?service: Selects the rules that name this service or match one of its instances.
     ?node: Does the same for a node.
