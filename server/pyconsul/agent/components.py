@@ -157,6 +157,8 @@ class Components:
         side.on_server.append(agent.sync.server_up)
         side.on_leader_change.append(self._on_leader_change)
         side.on_failure.append(self._on_failure)
+        if server is not None:
+            server.log.on_leader_known.append(self._on_leader_known)
         self._collectors = Collectors(agent.telemetry)
         self._collectors.add_pools(
             pools.named(), pools.segments.members, self._config.datacenter
@@ -374,6 +376,11 @@ class Components:
         return [Certificate("auto_encrypt", name, end, overdue)]
 
     # -- events ------------------------------------------------------------------
+
+    def _on_leader_known(self, address: str) -> None:
+        # This server might have been cut off, and removed from the catalog.
+        if address and not self._delegate.is_leader():
+            self._agent.sync.request_full_sync()
 
     def _on_leader_change(self, leads: bool) -> None:
         if leads:

@@ -71,6 +71,34 @@ def test_a_former_primary_returns_as_a_replica(outage):
         assert "unsynced" not in member(server, client)["Tags"]
 
 
+def test_a_server_returns_without_its_old_check_result():
+    settings = {"performance": {"rpc_hold_timeout": "100ms"}}
+    settings["autopilot"] = {"min_quorum": 3}
+    healthy = "/v1/health/service/db?passing"
+    with run_cluster(3, 0, settings=settings, process=True) as cluster:
+        returning, other, _ = cluster.agents
+        body = {"Name": "db", "Check": {"TTL": "1h", "Status": "passing"}}
+        returning.request("PUT", "/v1/agent/service/register", body)
+        other.wait_for(healthy, seconds=WAIT_S)
+        cluster.partition(returning)
+        other.wait_for(healthy, lambda rows: not rows, WAIT_S)
+        returning.request("PUT", "/v1/agent/check/fail/service:db")
+        returning.wait_for(
+            "/v1/agent/self", lambda me: "unsynced" in me["Member"]["Tags"], WAIT_S
+        )
+        cluster.heal()
+
+        def statuses(checks):
+            return {check["CheckID"]: check["Status"] for check in checks}
+
+        checks = other.wait_for(
+            f"/v1/health/node/{returning.name}",
+            lambda checks: statuses(checks)["serfHealth"] == "passing",
+            WAIT_S,
+        )
+        assert statuses(checks)["service:db"] == "critical"
+
+
 def test_an_agent_without_services_whose_sync_is_denied_still_returns():
     with run_cluster(1, 1, token="root") as cluster:
         server, client = cluster.agents

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import idle_time
 import msgspec
 import pytest
 from agent_fakes import CONFIG, Catalog, agent_of
@@ -526,6 +527,29 @@ def test_the_sync_task_pushes_what_changes() -> None:
         await asyncio.gather(task, return_exceptions=True)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_server", [False, True])
+def test_only_a_server_reports_a_stalled_check_and_avoids_stale_reads(is_server):
+    async def run() -> None:
+        state, catalog, reports = local_state(), Catalog(), []
+        clock = asyncio.get_running_loop().time
+        sync = AntiEntropy(state, catalog, Random(1), clock, is_server=is_server)
+        sync.on_synced = reports.append
+        task = asyncio.ensure_future(sync.run())
+        await asyncio.sleep(1)
+        assert catalog.calls[0][1].allow_stale is not is_server
+        catalog.refusal = NoLeaderError()
+        state.add_check(HealthCheck(check_id="c"), clock())
+        sync.trigger()
+        await asyncio.sleep(3)
+        assert reports == ([True, False] if is_server else [True])
+        catalog.refusal = None
+        await asyncio.sleep(30)
+        assert reports[-1] is True
+        task.cancel()
+
+    idle_time.run(run())
 
 
 def test_an_agent_that_has_left_registers_nothing() -> None:

@@ -130,7 +130,9 @@ class Registrations:
             ),
             self._random,
         )
-        self.sync = AntiEntropy(self.local, caller, self._random, clock)
+        self.sync = AntiEntropy(
+            self.local, caller, self._random, clock, is_server=config.server
+        )
         self.tokens.on_change.append(self.sync.request_full_sync)
         self._check_tags = CheckTags(self.local)
         self._freezes = FreezeWatch(self.sync.hold_unsynced)

@@ -5,6 +5,7 @@ catalog. It runs every minute, plus a random delay that grows with the cluster s
 keep the server load steady. A failed full sync is retried with jittered backoff from 1
 to 15 seconds, or soon after a server comes up. Re-registering an unchanged service also
 schedules a full sync, because the caller might have found it missing from the catalog.
+A server also runs a full sync whenever it learns of a leader.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ RETRY_S = 1.0
 RETRY_MAX_S = 15.0
 SERVER_UP_S = 3.0
 STALLED_S = 1.0
-"""The seconds without a reply after which a changed service counts as unsynced."""
+"""The seconds without a reply after which a change counts as unsynced."""
 RESYNC_MIN_S = 3.0
 """The minimum seconds between full syncs that re-registering a service can trigger."""
 SCALE_FROM = 128
@@ -80,7 +81,10 @@ class AntiEntropy:
         caller: Caller,
         random: Random,
         clock: Callable[[], float],
+        *,
+        is_server: bool = False,
     ) -> None:
+        self._is_server = is_server
         self._local = local
         self._caller = caller
         self._random = random
@@ -94,7 +98,7 @@ class AntiEntropy:
         """Returns the number of members in the LAN pool."""
         self.on_synced: Callable[[bool], None] = lambda is_synced: None
         """Called with ``True`` when a full sync has reached the servers, and with
-        ``False`` when a change of a service does not reach them.
+        ``False`` when a change does not reach them. Checks count only on a server.
         """
         self._is_synced = self._is_running = self._has_left = False
         self._listed: set[str] | None = None
@@ -121,7 +125,7 @@ class AntiEntropy:
     def request_full_sync(self) -> None:
         """Request an immediate full sync of the local state to the catalog.
 
-        This is needed, for example, when this server becomes the leader.
+        This is needed, for example, when this server learns of a new leader.
         """
         self._full_wanted = True
         self._wakeup.set()
@@ -262,8 +266,9 @@ class AntiEntropy:
             self._stall.start(STALLED_S, report)
 
     def _report_stall(self, earlier_replies: int) -> None:
-        # Checks do not count: in an outage, most agents would broadcast a tag.
-        if any(isinstance(entry, ServiceEntry) for entry in self._local.unsynced()):
+        # A client's checks do not count: in an outage, most would broadcast a tag.
+        kinds = (ServiceEntry, CheckEntry) if self._is_server else ServiceEntry
+        if any(isinstance(entry, kinds) for entry in self._local.unsynced()):
             if self._pusher.replies == earlier_replies:
                 self._set_synced(False)
                 self._wakeup.set()
@@ -282,7 +287,8 @@ class AntiEntropy:
             node=own.node,
             datacenter=own.datacenter,
             token=own.token_for(Identity.NODE, ""),
-            allow_stale=True,
+            # After a partition, a server's own state lacks the leader's deletions.
+            allow_stale=not self._is_server,
             max_stale_duration=MAX_STALENESS_NS,
         )
         services = await await_call(self._caller, "Catalog.NodeServices", args)
