@@ -145,6 +145,51 @@ def test_cluster_findings(agent, run, other, status, text):
     assert found[1].endswith("primary last: dc1, dc2")
 
 
+def serve_cluster(agent, members, about):
+    agent.answer("GET /v1/snapshot", archive_of())
+    agent.answer("GET /v1/agent/members", members)
+    agent.answer("GET /v1/agent/self", about)
+    agent.answer("GET /v1/catalog/datacenters", ["dc1"])
+
+
+@pytest.mark.parametrize(
+    ("use_tls", "queried", "settings", "status", "names"),
+    [
+        ("1", "a", {"CertFile": "a.pem"}, 2, "b (1.7.3), c (1.8.0)"),
+        ("", "a", {}, 0, ""),
+        ("1", "a", {"VerifyIncomingRPC": True}, 0, ""),
+        ("1", "a", {"TLS": {"InternalRPC": {"VerifyIncoming": True}}}, 0, ""),
+        ("1", "b", {"VerifyIncoming": True}, 2, "b (1.7.3), c (1.8.0)"),
+        ("1", "b", {"AutoEncryptTLS": True}, 0, "c (1.8.0)"),
+    ],
+)
+def test_old_clients_that_might_lack_a_certificate(
+    agent, run, use_tls, queried, settings, status, names
+):
+    builds = {"b": "1.7.3", "c": "1.8.0", "d": "1.8.1"}
+    members = [member(name, build, role="node") for name, build in builds.items()]
+    members.append(member("a", "1.7.3", use_tls=use_tls))
+    config = {"NodeName": queried, "Server": queried == "a"}
+    serve_cluster(agent, members, {"Config": config, "DebugConfig": settings})
+    found, text = check(run)
+    named = [row.split(": ")[-1] for row in text.splitlines() if "before 1.8.1" in row]
+    assert (found, named) == (status, [names] if names else [])
+
+
+@pytest.mark.parametrize(("node", "status"), [("b", 0), ("a", 2)])
+def test_the_server_that_starts_in_place_can_be_stopped(
+    agent, run, tmp_path, node, status
+):
+    serve_cluster(agent, [member("a", "1.20.0"), member("b", "1.20.0", status=4)], {})
+    config = tmp_path / "server.hcl"
+    config.write_text(
+        f'server = true\nnode_name = "{node}"\nbind_addr = "127.0.0.1"\n'
+        f'data_dir = "{tmp_path}"'
+    )
+    found, text = check(run, "-in-place", f"-config-file={config}")
+    assert (found, "failed servers first: b" in text) == (status, bool(status)), text
+
+
 def test_services_on_servers_are_reported_from_a_snapshot(run, tmp_path):
     placed = ("s1", "consul"), ("s1", "billing"), ("c1", "web")
     records = [

@@ -119,6 +119,7 @@ def _cluster_of_server(
             "cluster",
             _check_in_place(
                 flags,
+                config.node_name,
                 has_grpc_tls=config.ports.grpc_tls > 0,
                 has_range=bool(virtual_cidr(config)),
             ),
@@ -126,12 +127,12 @@ def _cluster_of_server(
 
 
 def _check_in_place(
-    flags: Flags, *, has_grpc_tls: bool, has_range: bool
+    flags: Flags, node: str, *, has_grpc_tls: bool, has_range: bool
 ) -> Iterator[Finding]:
     from pyconsul.cli.commands.migrate.data import for_server_in_place
 
     try:
-        findings = _check_cluster(AgentClient(flags))
+        findings = _check_cluster(AgentClient(flags), starting=node)
         yield from for_server_in_place(
             findings, has_grpc_tls=has_grpc_tls, has_range=has_range
         )
@@ -165,13 +166,17 @@ def _check_archive(archive: BinaryIO) -> Iterator[Finding]:
         raise CommandError(f"Error reading snapshot: {error}") from None
 
 
-def _check_cluster(client: AgentClient) -> Iterator[Finding]:
+def _check_cluster(client: AgentClient, starting: str = "") -> Iterator[Finding]:
+    """Check a running datacenter, in which the server ``starting`` can be stopped."""
     from pyconsul.cli.commands.migrate.datacenter import (
         PYCONSUL,
         absent_clients,
         read_members,
     )
-    from pyconsul.cli.commands.migrate.members import check_members
+    from pyconsul.cli.commands.migrate.members import (
+        check_client_certificates,
+        check_members,
+    )
     from pyconsul.cli.commands.migrate.restart import check_running_agent
 
     # The snapshot is first, because a token that can read it can also see all members.
@@ -183,11 +188,13 @@ def _check_cluster(client: AgentClient) -> Iterator[Finding]:
     failing = "Error querying the agent"
     members = read_members(client, {}, {})
     tags = {m.name: m.tags for m in members if m.status in ("alive", "failed")}
-    yield from check_members(tags, [m.name for m in members if m.status == "failed"])
+    failed = [m.name for m in members if m.status == "failed" and m.name != starting]
+    yield from check_members(tags, failed)
     if absent := absent_clients(members, PYCONSUL):
         text = f"These client agents have not returned: {listed(absent)}"
         yield Finding(Severity.NOTE, text)
     about = client.get("/v1/agent/self", failing=failing).record() or {}
+    yield from check_client_certificates(tags, about)
     yield from check_running_agent(about, members, PYCONSUL)
     datacenters = client.get("/v1/catalog/datacenters", failing=failing).strings()
     if len(datacenters) > 1:

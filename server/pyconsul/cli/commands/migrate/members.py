@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from pyconsul.cli.agent_client import Record
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
+from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.serf.consul import (
     ACLS_LEGACY,
     RAFT_VERSION,
@@ -22,6 +24,8 @@ _NEWEST_MIXED = (2, 1)
 _MIXED_RANGE = "Consul 1.7 to 2.1"
 """The versions that can share a cluster with pyconsul."""
 _TESTED = ((1, 7), (1, 10), (1, 20), (1, 22))
+_OPTIONAL_CERTIFICATE = (1, 8, 1)
+"""The first version whose agents can have no certificate when a server requests one."""
 OTHER_VIRTUAL_IPS = (
     "Consul 1.11 to 1.15 can assign other virtual IPs than pyconsul. If you use "
     "transparent proxies, migrate with a snapshot or first upgrade these servers"
@@ -67,6 +71,42 @@ def check_members(members: Mapping[str, Tags], failed: list[str]) -> Iterator[Fi
         yield Finding(
             Severity.WARNING,
             f"Repair or remove the failed servers first: {listed(names)}",
+        )
+
+
+def check_client_certificates(
+    members: Mapping[str, Tags], about: Record
+) -> Iterator[Finding]:
+    """Name the old Consul clients that might use TLS without a certificate.
+
+    Gossip does not show which agents have one. ``about`` is one agent's response to
+    ``/v1/agent/self``, which shows its own TLS settings.
+    """
+    config, running = as_map(about.get("Config")), as_map(about.get("DebugConfig"))
+    # Consul 1.12 has moved the settings, and split them by protocol.
+    tls = running | as_map(as_map(running.get("TLS")).get("InternalRPC"))
+    is_required = tls.get("VerifyIncoming") or tls.get("VerifyIncomingRPC")
+    uses_tls = any(tags.get("use_tls") == "1" for tags in members.values())
+    if not uses_tls or (config.get("Server") and is_required):
+        return
+    is_certified_client = not config.get("Server") and (
+        tls.get("CertFile") or tls.get("AutoEncryptTLS")
+    )
+    clients = {
+        name: tags
+        for name, tags in members.items()
+        if runs_consul(tags)
+        and tags.get("role") != ROLE_SERVER
+        and (build_version(tags.get("build", "")) or ()) < _OPTIONAL_CERTIFICATE
+        and not (is_certified_client and name == config.get("NodeName"))
+    }
+    if names := _versioned(clients, lambda _: True):
+        yield Finding(
+            Severity.NOTE if is_certified_client else Severity.WARNING,
+            "A Consul client before 1.8.1 that uses TLS without a certificate crashes "
+            "or hangs when it connects to a pyconsul server. Replace these clients "
+            "before the servers, unless they have cert_file or auto_encrypt: "
+            f"{listed(names)}",
         )
 
 
