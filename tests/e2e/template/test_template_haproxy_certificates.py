@@ -276,21 +276,22 @@ SERVER = "\nbackend b\n  server s 127.0.0.1:9 ssl verify required ca-file ca.crt
 
 
 @pytest.mark.parametrize(
-    ("source", "entries", "is_renewed", "is_uncertain"),
+    ("source", "entries", "is_renewed"),
     [
-        (f"crt d/a {SERVER} #", [], True, False),
-        ("crt d/a ca-file ca.crt #", [], True, False),
-        (f"crt d/a {SERVER} crt d/a #", [], True, True),
-        (f"crt d/a {OTHER}", [], True, True),
-        (LIST, ["a x.test"], True, True),
-        (LIST, ["a [verify none] !*", "a x.test"], True, True),
-        ("crt d/a", [], False, False),
-        (LIST, ["a [alpn http/1.1] !*"], False, False),
-        (f"{LIST} {OTHER}", ["a [verify required ca-file ca.crt] !*"], False, False),
+        (f"crt d/a {SERVER} #", [], True),
+        ("crt d/a ca-file ca.crt #", [], True),
+        (f"crt d/a {SERVER} crt d/a #", [], False),
+        (f"crt d/a {OTHER}", [], False),
+        (FILES, [], False),
+        (LIST, ["a x.test"], False),
+        (LIST, ["a [verify none] !*", "a x.test"], False),
+        ("crt d/a", [], False),
+        (LIST, ["a [alpn http/1.1] !*"], False),
+        (f"{LIST} {OTHER}", ["a [verify required ca-file ca.crt] !*"], False),
     ],
 )
-def test_with_an_unreadable_configuration_only_a_known_loss_stops_a_renewal(
-    site, source, entries, is_renewed, is_uncertain, caplog
+def test_with_an_unreadable_configuration_a_possible_loss_stops_a_renewal(
+    site, source, entries, is_renewed
 ):
     site.start(source, entries, a=[])
     (site.directory / "cfg").unlink()
@@ -304,4 +305,3 @@ def test_with_an_unreadable_configuration_only_a_known_loss_stops_a_renewal(
     is_affected = worker.version < (3, 2)
     is_new = site.visit(site.live, "known", None)[0] == ("a", 3)
     assert is_new == (is_renewed or not is_affected)
-    assert ("turns off client" in caplog.text) == (is_uncertain and is_affected)

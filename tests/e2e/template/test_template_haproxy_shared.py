@@ -675,6 +675,37 @@ def test_a_second_renewal_does_not_wait_for_another_ineffective_reload(site):
     site.until("the tool is healthy", lambda: site.health() == "")
 
 
+def test_a_renewal_that_might_drop_verify_fails_health_until_a_reload(site):
+    (site.directory / "ca.crt").write_text(CA.pem)
+    (site.directory / "twin.pem").write_text("".join(CA.issue()))
+    bind = f"bind {site.directory}/twin ssl crt {site.directory}/twin.pem"
+    site.edit(
+        "haproxy.cfg.j2",
+        "/front\n",
+        f"/front\n  {bind} verify optional ca-file ca.crt\n",
+    )
+    site.agent.put("/v1/kv/twin", (site.directory / "twin.pem").read_bytes())
+    site.files["c.hcl"] += (
+        '\ntemplate { contents = "{{ key(\'twin\') }}" destination = "twin.pem"'
+        f' notify = "haproxy-socket:{site.directory}/admin" }}'
+    )
+    site.start()
+    site.reload_by_hand()
+    site.agent.put("/v1/kv/twin", "".join(twin := CA.issue()).encode())
+
+    def is_renewed():
+        return presented(site.directory / "twin", "other.test") == twin[0]
+
+    site.until("it is decided", lambda: is_renewed() or "`verify`" in site.health())
+    if not is_renewed():  # HAProxy 3.2 keeps the option.
+        site.tool.process.send_signal(signal.SIGHUP)
+        site.register(2, "shop", "shop.test")
+        site.until("other updates continue", site.is_right)
+        assert is_renewed() or "reload HAProxy" in site.health()
+        site.reload_by_hand()
+    site.until("it is healthy", lambda: is_renewed() and site.health() == "")
+
+
 def test_certificates_are_renewed_if_the_child_is_not_haproxy(site):
     start_with_a_shared_name(site, "")
     child = 'command = ["sh", "-c", "touch ready; exec sleep 120"]'

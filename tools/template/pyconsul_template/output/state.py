@@ -47,6 +47,8 @@ class TemplateState(Struct):
     haproxy_reloads: dict[str, int] = {}
     """The number of changes that the runtime API could not apply, by reason."""
     haproxy_reload_reason: str = ""
+    unrenewed: dict[Path, tuple[str, str]] = {}
+    """The worker's PID and the reason for each certificate that waits for a reload."""
     is_ahead: bool = False
     """Whether the running HAProxy has, or might have, servers that the file lacks."""
     check_error: str = ""
@@ -68,7 +70,8 @@ class TemplateState(Struct):
         error = self.error or self.check_error
         if error and self.is_ahead:
             return f"{error}; the running HAProxy is ahead of its file"
-        return error or self.source_error
+        texts = (f"{why}; reload HAProxy" for _, why in self.unrenewed.values())
+        return error or self.source_error or next(texts, "")
 
     def visible_texts(self) -> dict[Path, bytes]:
         """Return the latest output of each file, for the ``/render`` endpoint.

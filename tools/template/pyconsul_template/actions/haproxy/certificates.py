@@ -129,23 +129,21 @@ async def _require_own_names(
     problem = loaded.missing_name(name, new) or loaded.shared_name(name, new)
     if not problem:
         return
-    # Without a reload, the old certificate would expire. Only the known loss of client
-    # verification is worse than that.
-    if can_reload or (loses := await _loses_verification(worker, name, loaded, new)):
+    if can_reload:
         raise ReloadRequiredError("certificate", problem)
-    if loses is None:
-        problem += (
-            "; if its listener has `verify`, this update turns off client verification"
-            " until the next reload, and HAProxy's configuration could not be checked"
-        )
+    # Without a reload, the old certificate would expire. Only the loss of client
+    # verification is worse than that.
+    if await _might_lose_verification(worker, name, loaded, new):
+        text = f"{problem}, and a runtime update might turn off `verify`"
+        raise ReloadRequiredError("certificate", text)
     text = "%s: %s; give its template a command that reloads HAProxy"
     log.warning(text, name, problem)
 
 
-async def _loses_verification(
+async def _might_lose_verification(
     worker: Worker, name: str, loaded: HostNames, new: set[str]
-) -> bool | None:
-    """Return whether the commit would remove ``verify``, if that is known."""
+) -> bool:
+    """Return ``False`` only if the commit is known to keep ``verify``."""
     uses = loaded.nameless_uses(name, new)
     if worker.version >= (3, 2) or not uses:  # It keeps the options (observed).
         return False
@@ -154,26 +152,14 @@ async def _loses_verification(
     sources = {name, *(entry.source for entry in loaded.entries if entry.file == name)}
     lines = _tls_lines(await all_files(worker) or b"", await environment(worker))
     verifies = await asyncio.to_thread(_verifies_clients, lines, sources, uses)
-    if verifies is not None:
-        return verifies
-    if not (is_used := await _uses_ca_file(worker)):
-        return is_used
-    # HAProxy does not show who uses the CA file, so every other user must be ruled out.
-    if loaded.names.keys() != {name} or any(
-        entry.source not in dict(uses) or "verify " in entry.options
-        for entry in loaded.entries
-    ):
-        return None
-    backends = await worker.servers([""])  # An empty name selects every backend.
-    has_tls = any(s.has_tls for servers in backends.values() for s in servers.values())
-    return None if has_tls else True
+    return await _might_use_ca_file(worker) if verifies is None else verifies
 
 
-async def _uses_ca_file(worker: Worker) -> bool | None:
-    """Return whether a listener or a server with ``crt`` verifies peers."""
+async def _might_use_ca_file(worker: Worker) -> bool:
+    """Return whether a listener or a server with ``crt`` might verify peers."""
     listing = await worker.send(["show ssl ca-file"])
     if listing.strip() and not listing.startswith("# "):  # The command came with 2.5.
-        return None
+        return True
     for file in re.findall(r"(?m)^(.*) - \d+ certificate\(s\)$", listing):
         reply = await worker.send([f"show ssl ca-file {escape(file)}:1"])
         if "\nStatus: Used\n" in reply:  # Other servers leave it unused (observed).

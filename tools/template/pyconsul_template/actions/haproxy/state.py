@@ -23,7 +23,6 @@ class ServerState(Struct, frozen=True):
     id: int
     is_down: bool
     """Whether the server has failed its checks, or is in maintenance mode."""
-    has_tls: bool = False
 
     @property
     def in_maintenance(self) -> bool:
@@ -71,7 +70,6 @@ def parse_state(text: str) -> dict[str, dict[str, ServerState]]:
                     int(row["srv_check_state"]),
                     int(row["srv_id"]),
                     row["srv_op_state"] == "0",
-                    row.get("srv_use_ssl") == "1",
                 )
             except KeyError:
                 raise ValueError(line[:200]) from None

@@ -227,6 +227,8 @@ class HeldFiles:
                 content = None if can_reload else await _running_part(update, missing)
             await self._apply(update, content, can_reload)
         except ReloadRequiredError as error:
+            if error.reason == "certificate" and not can_reload:
+                update.state.unrenewed[path] = await pid_at(plan.haproxy), str(error)
             reason = error.reason if can_reload else ""
             change = await self._preferred.track(update.change, reason)
             self._fallbacks[path] = update
@@ -235,6 +237,7 @@ class HeldFiles:
             self._scheduler.changed(change)
         else:
             self._preferred.forget(path)
+            update.state.unrenewed.pop(path, None)
             self._applied[path] = update
             if content is not None and content != update.new:
                 self._partial[path] = update.pid, content

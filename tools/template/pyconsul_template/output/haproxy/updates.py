@@ -77,6 +77,10 @@ class HaproxyUpdates:
     def inherit(self, last: HaproxyUpdates) -> None:
         """Keep track of the proxies that were ahead before a reload of the tool."""
         self._files.is_data_file = last._files.is_data_file
+        states = {(s.plan.haproxy, s.plan.destination): s for s in last._states}
+        for state in self._states:
+            if earlier := states.get((state.plan.haproxy, state.plan.destination)):
+                state.unrenewed = earlier.unrenewed
         for destination, early in self._early.items():
             old = last._early.get(destination)
             if old is not None and old.state.plan.haproxy == early.state.plan.haproxy:
@@ -177,6 +181,10 @@ class HaproxyUpdates:
     async def release(self, timers: Timers, now: float) -> None:
         """Update new workers and the files that are due, and start the checks."""
         new_workers, self._new_workers = self._new_workers, {}
+        for state in self._states:
+            if pid := new_workers.get(state.plan.haproxy):
+                items = state.unrenewed.items()
+                state.unrenewed = {path: why for path, why in items if why[0] == pid}
         for early in self._early.values():
             if (address := early.state.plan.haproxy) in new_workers:
                 try:
@@ -263,6 +271,8 @@ class HaproxyUpdates:
     def _watched(self) -> Iterator[tuple[str, str]]:
         """Yield the socket and the worker's PID of each recent update."""
         yield from self._files.watched()
+        for state in self._states:
+            yield from ((state.plan.haproxy, p) for p, _ in state.unrenewed.values())
         for early in self._early.values():
             if early.is_watched:
                 yield early.state.plan.haproxy, early.pid
