@@ -204,6 +204,12 @@ def test_a_new_state_directory_counts_as_a_container(start, configure, tmp_path)
     assert [tool.process.wait(60) for tool in runs] == [14, 14, 0, 14]
 
 
+def test_an_explicitly_fatal_command_fails_each_single_run(start, configure, tmp_path):
+    configure("false", on_command_error="exit")
+    runs = (start("-once", "-config=c.json", HOME=str(tmp_path / n)) for n in "abcd")
+    assert [tool.process.wait(60) for tool in runs] == [14] * 4
+
+
 def test_a_resumed_command_lets_the_child_start(container, configure):
     configure("test -e running && cp d/out live")
     flags = "-command-error-fatal", "-exec=touch running; exec sleep 99"

@@ -237,6 +237,8 @@ class Commands:
             raise RunError(f"command {'; '.join(failed)}")
 
     def _is_fatal(self, due: _ScheduledCommand) -> bool:
+        if self._once and due.is_fatal:
+            return True
         # The command might need a service that starts only after this run.
         return (due.is_fatal or self._once) and not due.was_retried
 
