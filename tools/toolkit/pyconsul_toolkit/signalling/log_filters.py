@@ -3,7 +3,7 @@
 A filter must finish, but an uploader must not store truncated input. The descriptors of
 the child are gone, so its text decides whether it has redirected its log. If the text
 also writes data to a process substitution, or there are more pipes than it explains,
-any reader could be the uploader. So could one that differs from a literal redirection.
+any reader could be the uploader. So could one that no redirection names literally.
 """
 
 from __future__ import annotations
@@ -16,13 +16,19 @@ from contextlib import suppress
 
 from pyconsul_support.platform.process_tree import Member
 
-from . import pipes, redirections
-from .redirections import LOG_PROGRAMS, log_fifos, log_pipes, writes_data
+from . import pipes
+from .redirections import (
+    LOG_PROGRAMS,
+    custom_filters,
+    log_fifos,
+    log_pipes,
+    writes_data,
+)
 
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
 _WORD = re.compile(r"[\w./+-]+")
-_FUNCTION = re.compile(r"\b(\w++) *+\(\)\s*+[{(]|\bfunction ++(\w++)")
+_FUNCTION = re.compile(r"\b(\w++) *+(?:\(\))?\s*+\{\s(?=((?s:.{0,2000}?))\s\})")
 _ANY_FILTER = LOG_PROGRAMS | {"", "env", "stdbuf"}  # These precede a filter's exec.
 
 
@@ -31,17 +37,16 @@ def log_filters(members: list[Member], command: list[str]) -> set[Member]:
     found, count = pipes.output_readers(members)
     if count > _log_pipes(texts := _job_texts(found, command)):
         return set()
-    functions = {"".join(each) for text in texts for each in _FUNCTION.findall(text)}
-    known = LOG_PROGRAMS - functions
-    filters = [f for text in texts for f in redirections.custom_filters(text, known)]
     fifos = {os.path.basename(path) for text in texts for path in log_fifos(text)}
-    names = _literal_names(filters, functions)
-    for reader in pipes.first_readers(found) if all(filters) else ():
-        if path := os.path.basename(reader.input_path):
-            is_log = path in fifos or not all(map(_WORD.fullmatch, fifos))
+    filters = _filter_text(texts)
+    for reader in pipes.first_readers(found):
+        path = os.path.basename(reader.input_path)
+        if path and (path in fifos or all(map(_WORD.fullmatch, fifos))):
+            is_log = path in fifos
         else:
-            commands = map(pipes.started_as, pipes.commands_of(reader, found))
-            is_log = not names or all(map(names.intersection, commands))
+            is_log = all(
+                _is_named(m, filters) for m in pipes.commands_of(reader, found)
+            )
         if not is_log and reader.is_alive:
             return set()
     return found
@@ -58,15 +63,24 @@ def _log_pipes(texts: set[str]) -> int:
     return 0 if any(map(writes_data, texts)) else sum(map(log_pipes, texts))
 
 
-def _literal_names(filters: list[str], functions: set[str]) -> set[str]:
-    """Return the names that the filters can have, or none if one might be computed."""
+def _filter_text(texts: set[str]) -> str:
+    """Return the log filters' commands, and the functions and scripts they name."""
+    functions = dict(each for text in texts for each in _FUNCTION.findall(text))
+    known = LOG_PROGRAMS.difference(functions)
+    filters = [each for text in texts for each in custom_filters(text, known)]
+    filters += [functions.get(word, "") for word in {*" ".join(filters).split()}]
     parts = (each.partition(">") for each in filters)  # The output file is no program.
     lines = [[head, *tail.lstrip(">").split()[1:]] for head, _, tail in parts]
-    words = {*" ".join(_texts(lines)).split()} - {"|", "exec"}
-    files = [w for w in words if not (w[0] == "-" and _WORD.fullmatch(w))]
-    is_literal = all(shutil.which(each) or os.path.isfile(each) for each in files)
-    names = {*_ANY_FILTER, *map(os.path.basename, files)}
-    return names if is_literal and functions.isdisjoint(files) else set()
+    return " ".join([*filters, *_texts(lines)])
+
+
+def _is_named(member: Member, text: str) -> bool:
+    """Return whether a process is a log program, or ``text`` has its literal name."""
+    return any(
+        name in _ANY_FILTER
+        or re.search(rf"(?<![\w.$-]){re.escape(name)}(?![\w.-])", text)
+        for name in pipes.started_as(member)
+    )
 
 
 def _job_texts(readers: set[Member], command: list[str]) -> set[str]:

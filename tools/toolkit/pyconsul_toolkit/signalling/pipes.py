@@ -75,11 +75,13 @@ def commands_of(reader: Member, members: set[Member]) -> list[Member]:
 
 
 def started_as(member: Member) -> list[str]:
-    """Return a process's program or script, and then any other script that it runs."""
+    """Return a process's program, script or inline code, and any other script."""
     program, *arguments = member.arguments or [""]
     script = next((each for each in arguments if each[:1] != "-"), program)
     if member.is_shell or os.path.basename(program).startswith(_INTERPRETERS):
         program = script
     # The kernel passes an executable script's path to the interpreter in its #! line.
     paths = [program, script] if "/" in script and shutil.which(script) else [program]
-    return [os.path.basename(p) for p in paths if " " not in p or os.path.isfile(p)]
+    return [
+        p if " " in p and not os.path.isfile(p) else os.path.basename(p) for p in paths
+    ]

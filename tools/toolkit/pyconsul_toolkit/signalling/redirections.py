@@ -53,10 +53,9 @@ def writes_data(text: str) -> bool:
 
 
 def custom_filters(text: str, known: frozenset[str]) -> list[str]:
-    """Return each reader except the ``known`` programs, with ``""`` for ``dup2``."""
+    """Return each reader in a log redirection, except for the ``known`` programs."""
     readers = _SUBSTITUTION.findall(text) if _REDIRECTION.search(text) else []
-    found = [r for r in readers if "`" in r or _programs(r.replace('"', "")) - known]
-    return [*found, ""] if _REDIRECTION.search(_SUBSTITUTION.sub("", text)) else found
+    return [r for r in readers if _programs(r.replace('"', "")) - known]
 
 
 def _statements(text: str) -> list[str]:
