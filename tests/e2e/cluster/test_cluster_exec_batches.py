@@ -163,6 +163,66 @@ def test_an_interrupted_node_stays_drained_until_the_printed_command(cluster, tm
     assert serving() == {"c1", "c2", "s1"}
 
 
+@pytest.mark.parametrize("flags", [(*WEB, "-batch=1"), ("-node=c2", "-wait=10s")])
+def test_a_dropped_terminal_lets_the_current_batch_finish(cluster, tmp_path, flags):
+    wait = "for i in $(seq 600); do [ -e go ] || sleep .1; done"
+    command = f"cd {tmp_path}; echo >> started; {wait}; echo done"
+    ours, theirs = pty.openpty()
+    with begin(cluster, "exec", *flags, command, stderr=theirs) as process:
+        os.close(theirs)
+        polling.until((tmp_path / "started").exists)
+        os.close(ours)
+        process.send_signal(signal.SIGHUP)
+        (tmp_path / "go").touch()
+        out = process.communicate(timeout=60)[0]
+    assert (process.returncode, (tmp_path / "started").read_text()) == (1, "\n")
+    assert "c2: done\n==> c2: finished with exit code 0\n" in out
+
+
+@pytest.mark.parametrize(
+    ("handler", "runs"), [(signal.SIG_IGN, 3), (signal.SIG_DFL, 1)]
+)
+def test_a_hangup_under_nohup_or_with_a_closed_pipe(cluster, tmp_path, handler, runs):
+    wait = "for i in $(seq 600); do [ -e go ] || sleep .1; done"
+    command = f"cd {tmp_path}; {wait.replace('do ', 'do touch started; ')}; echo >> ran"
+    before = signal.signal(signal.SIGHUP, handler)
+    try:
+        process = begin(cluster, "exec", *WEB, "-batch=1", command)
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    with process:
+        polling.until((tmp_path / "started").exists)
+        process.send_signal(signal.SIGHUP)
+        if runs == 1:
+            process.stdout.close()
+        (tmp_path / "go").touch()
+        assert process.wait(60) == (runs == 1)
+    assert (tmp_path / "ran").read_text() == "\n" * runs
+
+
+def test_a_person_can_cancel_a_drain_of_the_whole_service(cluster, tmp_path):
+    flags = (*WEB, "-drain=0s", "-healthy-for=100ms", f"touch {tmp_path}/ran")
+    ours, theirs = pty.openpty()
+    with (
+        open(ours, "rb") as terminal,
+        open(theirs, "wb") as stderr,
+        begin(cluster, "exec", *flags, stderr=stderr) as process,
+    ):
+        next(line for line in terminal if b"Press Ctrl+C" in line)
+        process.send_signal(signal.SIGINT)
+        assert "3 node(s): 3 skipped" in process.communicate(timeout=60)[0]
+    assert (process.returncode, list(tmp_path.iterdir())) == (1, [])
+    assert cluster.servers[0].get("/v1/overrides") == []
+
+
+def test_a_token_for_one_nodes_sessions_can_drain_without_a_warning(cluster):
+    rules = RULES.replace('session_prefix ""', 'session "c1"')
+    assert rules != RULES
+    flags = (*WEB, "-node=c2", "-drain=0s", "-healthy-for=100ms", "true")
+    status, _, err = run(cluster, *flags, token=new_token(cluster, "local", rules))
+    assert (status, "Warning" in err) == (0, False)
+
+
 def test_a_reload_applies_the_list_of_commands(cluster):
     node = cluster.clients[1]
     path = node.folder / "settings.json"

@@ -130,6 +130,17 @@ def test_any_other_job_is_rejected_with_a_reason(job, commands) -> None:
     assert b"remote_exec_commands" in keys["out/00000"]
 
 
+def test_a_listed_command_in_one_string_fails_with_advice(tmp_path: Path) -> None:
+    keys = answers(Store({"Command": "echo a"}), commands=[["echo a"]])
+    assert keys["exit"] == b"255"
+    assert b"each argument as a separate string" in keys["out/00000"]
+    program = tmp_path / "with space"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o700)
+    keys = answers(Store({"Command": str(program)}), commands=[[str(program)]])
+    assert keys["exit"] == b"0"
+
+
 def test_scripts_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_exec.tempfile, "tempdir", str(tmp_path))
     script = base64.b64encode(b'echo "$0"; ls -l "$0"').decode()

@@ -6,12 +6,14 @@ code. The network, gossip and the command itself are emulated.
 
 import asyncio
 import json
+from random import Random
 from urllib.parse import parse_qs, urlsplit
 
 from endpoints_fakes import Cluster
 from http_fakes import opened
 from jumping_time import now
 
+from pyconsul.agent.api import remote_exec
 from pyconsul.agent.api.events import matches_filters
 from pyconsul.agent.api.remote_exec import RemoteExec
 from pyconsul.http.app import HttpApp
@@ -19,10 +21,13 @@ from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.state import commands
 from pyconsul.types.errors import ConsulError, NoLeaderError
-from pyconsul.types.messages import RegisterRequest
+from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 from pyconsul_client import Client
 from pyconsul_client.http.responses import Response
+from pyconsul_support.formats.goregex import compile_regex
+from pyconsul_watch.remote_exec.batches import BatchRun
+from pyconsul_watch.remote_exec.plan import Plan
 
 OPTIONS = HttpOptions(node_name="n1", datacenter="dc1")
 ROUTES = build_routes(OPTIONS)
@@ -95,24 +100,40 @@ class Host:
         self.tags = []
         self.ended_at = None
         self.statuses = []
+        self.set_node_check("serfHealth", "passing")
         self.set_status("passing")
 
     def set_status(self, status):
         self.statuses.append((now(), status))
+        self.register("web", self.tags, status)
+
+    def register(self, instance, tags, status="passing"):
         check = HealthCheck(
             node=self.name,
-            check_id="up",
-            service_id="web",
+            check_id="up" if instance == "web" else instance,
+            service_id=instance,
             status=status,
             interval="2s",
         )
-        service = NodeService(id="web", service="web", tags=self.tags)
-        request = RegisterRequest(
-            node=self.name, address="127.0.0.1", service=service, check=check
-        )
+        service = NodeService(id=instance, service="web", tags=tags)
+        self._register(service=service, check=check)
+
+    def set_node_check(self, name, status):
+        self._register(check=HealthCheck(node=self.name, check_id=name, status=status))
+
+    def deregister(self, instance=""):
+        """Remove an instance, or else the whole node, from the catalog."""
+        request = DeregisterRequest(node=self.name, service_id=instance)
+        self._apply(commands.encode_deregister(request))
+
+    def _register(self, **parts):
+        request = RegisterRequest(node=self.name, address="127.0.0.1", **parts)
+        self._apply(commands.encode_register(request))
+
+    def _apply(self, command):
         log = self.world.log
         log.index = log.applied_index = log.index + 1
-        self.world.state.apply(log.index, commands.encode_register(request))
+        self.world.state.apply(log.index, command)
 
     def has_passed_for(self, seconds):
         """Return whether the check has passed that long after the command's end."""
@@ -205,6 +226,25 @@ class World(Servers):
         response = self.app.handle(opened(self.app, f"GET /v1/{path}?stale", b""))
         return json.loads(bytes(response.body))
 
+    def serving(self, tag=None):
+        """Return the hosts to which a load balancer sends traffic."""
+        return {
+            entry["Node"]["Node"]
+            for entry in self.read("health/service/web")
+            if all(check["Status"] == "passing" for check in entry["Checks"])
+            and tag in (None, *entry["Service"]["Tags"])
+        }
+
+    def on_commit(self, function):
+        """Call a function after each write of the callers and agents."""
+        apply = self.log._commit
+
+        def commit(*arguments):
+            apply(*arguments)
+            function()
+
+        self.log._commit = commit
+
     def drained(self):
         """Return the hosts that a load balancer sees in maintenance mode."""
         return {
@@ -213,3 +253,40 @@ class World(Servers):
             for check in entry["Checks"]
             if check["CheckID"].startswith("_service_maintenance")
         }
+
+
+ROLLING = {"drain": 5, "healthy_for": 10, "health_timeout": 30}
+
+
+class Scene:
+    """Runs callers in a world, and reads their reports."""
+
+    def __init__(self, monkeypatch, capsys):
+        self._monkeypatch, self._capsys = monkeypatch, capsys
+
+    async def world(self, count, seed=0):
+        world = self._world = World(Random(seed), count)
+        world.set_leader(True)
+        await world.node()
+        self._monkeypatch.setattr(remote_exec, "_execute", world.execute)
+        return world
+
+    async def call(self, **flags):
+        """Return the exit status and the nodes' states."""
+        patterns = {
+            name: compile_regex(flags.pop(name))
+            for name in ("node", "tag")
+            if name in flags
+        }
+        plan = Plan(service="web", format="json", patterns=patterns, **flags)
+        caller = self.caller = BatchRun(self._world.client, plan)
+        self.work = asyncio.create_task(caller.run({"Command": "restart"}))
+        status = await self.work
+        await caller.finish()
+        out, self.errors = self._capsys.readouterr()
+        self.report = json.loads(out)
+        return status, [node.get("State") for node in self.report["Nodes"]]
+
+
+def starts(world):
+    return [len(host.starts) for host in world.hosts.values()]

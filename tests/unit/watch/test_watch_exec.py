@@ -69,6 +69,8 @@ def asked(agent, method, path):
         ("-filter= a", "-filter must not be empty.\n"),
         ("-timeout=-1s a", "-timeout must not be negative.\n"),
         ("-service-name=w -drain=1s a", "-drain requires -service-name and -healthy"),
+        ("-allow-outage a", "-allow-outage requires -drain.\n"),
+        ("-drain=10 a", 'invalid value "10" for flag -drain: time: missing unit'),
         ("-health-timeout=1m a", "-health-timeout requires -healthy-for.\n"),
         ("-healthy-for=6m a", "-health-timeout must be longer than -healthy-for.\n"),
         ("-tag=a a", "Cannot provide tag filter without service filter.\n"),

@@ -1,55 +1,20 @@
 """The guarantees of ``exec`` in batches, judged by what happens on the hosts."""
 
 import asyncio
-import json
 from random import Random
 
 import pytest
-from exec_world import World, later
+from exec_world import ROLLING, Scene, later, starts
 from jumping_time import now, run
 from scale import scaled
 
-from pyconsul.agent.api import remote_exec
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import Session
-from pyconsul_watch.remote_exec.batches import BatchRun
-from pyconsul_watch.remote_exec.plan import Plan
-
-ROLLING = {"drain": 5, "healthy_for": 10, "health_timeout": 30}
-
-
-class Scene:
-    """Runs callers in a world, and reads their reports."""
-
-    def __init__(self, monkeypatch, capsys):
-        self._monkeypatch, self._capsys = monkeypatch, capsys
-
-    async def world(self, count, seed=0):
-        world = self._world = World(Random(seed), count)
-        world.set_leader(True)
-        await world.node()
-        self._monkeypatch.setattr(remote_exec, "_execute", world.execute)
-        return world
-
-    async def call(self, **flags):
-        """Return the exit status and the nodes' states."""
-        plan = Plan(service="web", format="json", **flags)
-        caller = BatchRun(self._world.client, plan)
-        self.work = asyncio.create_task(caller.run({"Command": "restart"}))
-        status = await self.work
-        await caller.finish()
-        out, self.errors = self._capsys.readouterr()
-        self.report = json.loads(out)
-        return status, [node.get("State") for node in self.report["Nodes"]]
 
 
 @pytest.fixture
 def scene(monkeypatch, capsys):
     return Scene(monkeypatch, capsys)
-
-
-def starts(world):
-    return [len(host.starts) for host in world.hosts.values()]
 
 
 def disturb(world):
@@ -89,7 +54,7 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
     async def main():
         world = await scene.world(random.randint(1, 6), seed)
         hosts = list(world.hosts.values())
-        drained_at, announced, harm = {}, {}, []
+        drained_at, announced, harm, unused = {}, {}, [], set()
 
         def observe(*_):
             drained = world.drained()
@@ -97,13 +62,24 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
                 drained_at.setdefault(name, now())
             for name in drained_at.keys() - drained:
                 del drained_at[name]
-                if world.hosts[name].code or not world.hosts[name].has_passed_for(10):
+                host = world.hosts[name]
+                if not host.starts:
+                    unused.add(name)
+                elif host.code or not host.has_passed_for(10):
                     harm.append(f"{name} was resumed too early")
 
         def on_start(host):
             if is_rolling and now() - drained_at.get(host.name, now()) < 4.99:
                 harm.append(f"{host.name} was restarted under traffic")
             earlier = hosts[: hosts.index(host) // size * size]
+            if is_rolling:
+                # The guard can change the order, so the drains identify the batches.
+                began = drained_at.get(host.name, now())
+                earlier = [
+                    one
+                    for one in hosts
+                    if one.name in unused or min(one.starts, default=began) < began
+                ]
             if any(one.starts and one.ended_at is None for one in earlier):
                 harm.append(f"{host.name} overlapped with an earlier batch")
             failures = sum(
@@ -117,13 +93,10 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
             announced[host.name] = now()
             return lossy(host)
 
-        def commit(*arguments):
-            apply(*arguments)
-            observe()
-
         disturb(world)
         lossy, world.delays, world.on_start = world.delays, delays, on_start
-        apply, world.log._commit = world.log._commit, commit
+        apply = world.log._commit
+        world.on_commit(observe)
         call = asyncio.create_task(
             scene.call(timeout=random.choice((None, 8)), **flags)
         )
@@ -145,22 +118,26 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
         else:
             check_report(world, scene.report, *call.result())
 
-        # A new caller runs on every host, and lifts none of the old drains.
-        left = world.read("overrides")
+        # After the repair, the same command succeeds and lifts all old drains.
         world.log._commit, world.on_start = apply, lambda host: None
         world.reply_loss, world.delays = 0, lambda host: [0.1]
+        await asyncio.sleep(500)
+        for host in hosts:
+            host.code, host.checks = 0, [(0.5, "critical"), (2, "passing")]
         before = starts(world)
-        await scene.call(**ROLLING)
+        assert await scene.call(batch=str(size), **ROLLING) == (0, ["ok"] * len(hosts))
         assert starts(world) == [count + 1 for count in before]
-        assert [rule for rule in left if rule not in world.read("overrides")] == []
+        assert world.read("overrides") == []
 
     run(main)
 
 
 def check_report(world, report, status, states):
-    assert (status == 1) == bool(report["Error"])
+    assert (status == 1) == bool(
+        report["Error"] and "No healthy" not in report["Error"]
+    )
     assert status == 1 or (status == 0) == (set(states) == {"ok"})
-    names = [node["Node"] for node in report["Nodes"]]
+    names = sorted(node["Node"] for node in report["Nodes"])
     assert names == list(world.hosts) or (status, names, any(starts(world))) == (
         1,
         [],
@@ -224,23 +201,18 @@ def test_more_silent_nodes_than_fit_in_a_transaction(scene):
         ({"execute": lambda results: asyncio.sleep(1e9)}, 1, "unknown skipped"),
     ],
 )
-def test_a_node_that_is_not_ok_stays_drained(scene, fault, tolerated, states):
+def test_a_node_that_might_have_changed_stays_drained(scene, fault, tolerated, states):
     async def main():
-        world = await scene.world(2)
+        world = await scene.world(3)
         vars(world.hosts["h0"]).update(fault)
-        flags = {"batch": "1", "max_failures": tolerated, "timeout": 150}
+        flags = {
+            "node": "h[01]",
+            "batch": "1",
+            "max_failures": tolerated,
+            "timeout": 150,
+        }
         assert await scene.call(**flags, **ROLLING) == (2, states.split())
-        assert world.drained() == {"h0"}
-
-    run(main)
-
-
-def test_a_node_with_an_earlier_drain_does_not_count_as_serving(scene):
-    async def main():
-        world = await scene.world(2)
-        await world.client.override.set("repair", node="h0", drain=True)
-        assert await scene.call(batch="1", **ROLLING) == (2, ["unhealthy", "skipped"])
-        assert scene.report["Nodes"][0]["Reason"] == "the override repair drains it"
+        assert world.drained() == (set() if "silent" in states else {"h0"})
 
     run(main)
 
@@ -283,7 +255,8 @@ def test_draining_the_last_instance_warns(scene, is_dry_run, batch, tags, status
         world.hosts["h0"].tags = tags
         world.hosts["h0"].set_status("passing")
         world.hosts["h1"].set_status(status)
-        assert (await scene.call(batch=batch, is_dry_run=is_dry_run, **ROLLING))[0] == 0
+        flags = {"batch": batch, "is_dry_run": is_dry_run, "allows_outage": True}
+        assert (await scene.call(**flags, **ROLLING))[0] == 0
         ends = [" while batch 1 is drained."] + ["."] * (not is_dry_run)
         assert [line for line in scene.errors.splitlines() if "No healthy" in line] == [
             f"Warning: No healthy instance of {lost} remains{end}"
@@ -298,9 +271,12 @@ def test_the_resume_command_lifts_the_drains_of_all_runs(scene):
     async def main():
         world = await scene.world(2)
         await world.client.override.set("repair", node="h0", drain=True)
-        world.delays = lambda host: []
+        for host in world.hosts.values():
+            host.code = 1
         for _ in range(3):
             await scene.call(**ROLLING)
+        world.delays = lambda host: []
+        assert await scene.call(**ROLLING) == (2, ["silent"] * 2)
         assert "agent might be down or paused" in scene.errors
         for node in scene.report["Nodes"]:
             assert f"To resume it: {node['Resume']}\n" in scene.errors

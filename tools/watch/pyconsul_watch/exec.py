@@ -32,6 +32,7 @@ from pyconsul_support.platform.signals import add_handler, remove_handler
 from .messages import fail, fail_to_connect
 from .remote_exec.batches import BatchRun
 from .remote_exec.broadcast import Broadcast
+from .remote_exec.hangup import surviving_hangup
 from .remote_exec.job import make_job
 from .remote_exec.plan import BATCH_FLAGS, Plan, plan_of
 
@@ -94,12 +95,18 @@ async def _execute(
         # Signals cancel only the work, so a second Ctrl-C leaves no keys behind.
         for number in _STOP_SIGNALS:
             add_handler(work.get_loop(), number, work.cancel)
-        try:
-            return await work
-        finally:
-            await run.finish()
-            for number in _STOP_SIGNALS:
-                remove_handler(work.get_loop(), number)
+
+        def on_hangup() -> None:
+            if not run.hang_up():
+                work.cancel()
+
+        with surviving_hangup(on_hangup):
+            try:
+                return await work
+            finally:
+                await run.finish()
+                for number in _STOP_SIGNALS:
+                    remove_handler(work.get_loop(), number)
 
 
 _FLAGS = (

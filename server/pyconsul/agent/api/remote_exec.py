@@ -22,6 +22,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Sequence
@@ -192,6 +193,15 @@ class RemoteExec:
             log.warning("remote exec rejected: %s: session=%s", reason, session)
             await results.output(f"Rejected: {reason}.\n".encode())
             return NOT_ALLOWED
+        program = allowed.args[0] if allowed is not job and allowed.args else ""
+        if " " in program and not await asyncio.to_thread(shutil.which, program):
+            reason = (
+                f'the program "{program}" was not found. In remote_exec_commands, '
+                "write each argument as a separate string"
+            )
+            log.error("failed to start remote exec: %s", reason)
+            await results.output(f"Failed to start: {reason}.\n".encode())
+            return NOT_STARTED
         log.info("remote exec: session=%s", session)
         return await _execute(allowed, results, lambda: self.is_leaving)
 

@@ -20,6 +20,7 @@ from pyconsul_support.system.terminal import hint
 
 from ..messages import fail, fail_to_query, fail_with_advice, print_stderr
 from .collector import Collector
+from .hangup import HUNG_UP
 from .job import EVENT, Session
 from .nodes import LocalAgent, any_server, local_agent, matching_nodes
 from .report import NODE_FAILED, print_response
@@ -43,15 +44,23 @@ class Broadcast:
         self._began = time.monotonic()
         self._permission = ""
         """The ACL permission that the current step needs."""
+        self._has_fired = False
+        self._is_hung_up = False
 
     async def run(self, job: dict[str, object]) -> int:
         """Run the job on the matching nodes and return the exit status."""
         try:
-            return await self._run(job)
+            status = await self._run(job)
+            return fail(HUNG_UP) if self._is_hung_up else status
         except ClientError as error:
             return fail_with_advice(str(error), error, self._permission)
         except asyncio.CancelledError:
             return fail("Interrupted")
+
+    def hang_up(self) -> bool:
+        """Record a hangup, and return whether commands must get the time to finish."""
+        self._is_hung_up = True
+        return self._has_fired
 
     async def finish(self) -> None:
         """Remove the job's session and KV keys."""
@@ -88,6 +97,7 @@ class Broadcast:
         await asyncio.sleep(max(self._flags.seconds("wait-repl"), 0.0))
         self._permission = f'event:write on "{EVENT}"'
         filters = {name: self._flags.text(name) for name in self._patterns}
+        self._has_fired = True
         try:
             event = await session.fire(filters)
         except ClientError as error:

@@ -9,32 +9,23 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.override_names import rule_name
 
-from .job import with_leader
-from .report import NodeResult
-from .selection import Target
-
-
-def exec_rules(target: Target) -> list[str]:
-    """Return the overrides of any run that drain a node's selected instances."""
-    rules = {rule for check in target.checks for rule in check.overrides}
-    return sorted(rule for rule in rules if rule.startswith("exec:"))
-
-
-def outage(service: str, tag: str) -> str:
-    """Say that a service, or its ``tag``, loses its last healthy instance."""
-    tagged = f' with the tag "{tag}"' if tag else ""
-    return f'No healthy instance of "{service}"{tagged} remains'
+from .guard import outage
+from .job import with_leader, with_reconnect
+from .report import NodeResult, State
+from .selection import lacks_overrides
 
 
 class Drains:
     """The overrides of one run. Its methods raise ClientError.
 
-    Their names are unique to the run, so it cannot replace or lift an earlier drain.
+    Their names are unique to the run, so no run replaces or lifts one by accident.
     """
 
     def __init__(self, client: Client, service: str) -> None:
         self._client = client
         self._run_id = secrets.token_hex(4)
+        self._drained: list[NodeResult] = []
+        """The nodes whose drains the servers have confirmed."""
         # The rule has no instance ID, because a restart might register a new one.
         self._set = partial(
             client.override.set, service=service, drain=True, reason="pyconsul exec"
@@ -46,7 +37,7 @@ class Drains:
         try:
             await with_leader(lambda: self._set(name, node=node, dry_run=True))
         except ApiError as error:
-            if error.status == 404 or "can't find" in error.text:
+            if lacks_overrides(error):
                 raise ClientError(
                     "this agent or its servers do not support overrides. Upgrade them, "
                     "or omit -drain."
@@ -57,14 +48,29 @@ class Drains:
         """Take a node's instances out of service, and describe resulting outages."""
         # The name is recorded first, because a failed write might have been applied.
         result.override = self._name(result.node)
-        done = await with_leader(lambda: self._set(result.override, node=result.node))
+        write = partial(self._set, result.override, node=result.node)
+        done = await with_reconnect(write)
+        self._drained.append(result)
         return [outage(lost.service, lost.tag) for lost in done.unavailable or ()]
 
     async def resume(self, result: NodeResult) -> None:
-        """Lift this run's drain of a node, if it has one."""
+        """If this run has drained a node, lift that drain and those of earlier runs."""
+        delete = self._client.override.delete
         if result.override:
-            await with_leader(lambda: self._client.override.delete(result.override))
+            while result.earlier_overrides:
+                await with_reconnect(partial(delete, result.earlier_overrides[-1]))
+                result.earlier_overrides.pop()
+            await with_reconnect(partial(delete, result.override))
             result.override = ""
+
+    async def undo_unused(self) -> None:
+        """Lift this run's drains of the nodes that have not started the command."""
+        for result in self._drained:
+            if result.override and result.state in (State.SKIPPED, State.SILENT):
+                await with_leader(
+                    partial(self._client.override.delete, result.override)
+                )
+                result.override = ""
 
     def _name(self, node: str) -> str:
         return rule_name("exec", node, self._run_id)

@@ -9,12 +9,14 @@ from dataclasses import dataclass
 from pyconsul_client.caller import Read
 from pyconsul_client.errors import ClientError
 from pyconsul_support.formats.durations import parse_seconds
+from pyconsul_support.system.terminal import printable
 
+from .checks import MISSING, Check, problem_of
 from .collector import HELD_S
 from .job import RETRY_S
 from .plan import Plan
 from .report import NodeResult
-from .selection import Check, Selection, Target
+from .selection import Selection, Target
 
 _BLOCK_S = 1.0
 _PAUSE_S = 0.02
@@ -22,40 +24,32 @@ _SYNC_S = 1.0
 """Seconds that an agent gets to send a changed result to the catalog."""
 
 
-def problem_of(target: Target, own_override: str = "") -> str:
-    """Return why a node is not healthy apart from this run's drain, or ``""``."""
-    problems: set[str] = set()
-    for check in target.checks:
-        if rules := check.overrides:
-            others = (rule for rule in rules if rule.lower() != own_override.lower())
-            problems.update(f"the override {rule} drains it" for rule in others)
-        elif check.status != "passing":
-            problems.add(f"the check {check.check_id} is {check.status}")
-    return ", ".join(sorted(problems))
-
-
-def review(targets: Mapping[str, Target], healthy_for: float) -> Iterator[str]:
-    """Yield warnings; raise ClientError if a check might not run in ``healthy_for``."""
+def review(targets: Mapping[str, Target], plan: Plan) -> Iterator[str]:
+    """Yield messages; raise ClientError if ``-healthy-for`` might miss a check."""
     checks = [check for target in targets.values() for check in target.checks]
     slowest = max(checks, key=_period, default=Check())
-    if healthy_for < _period(slowest):
+    if (plan.healthy_for or 0.0) < _period(slowest):
         raise ClientError(
             f"-healthy-for must be at least {_period(slowest):g}s, the interval plus "
             f"the timeout of the check {slowest.check_id} on {slowest.node}. Otherwise "
             "a result from before the command could count."
         )
-    if _period(slowest):
-        yield (
-            "-healthy-for must also cover failures_before_critical and default check "
-            "timeouts, which the catalog does not show."
-        )
-    if ttl := next((check for check in checks if check.type == "ttl"), None):
-        yield f"-healthy-for must exceed the TTL of checks such as {ttl.check_id}."
-    if not any(check.service_id for check in checks):
-        yield "No selected instance has a check, so only node checks count."
+    # No value of the flag could silence these notes, so they are not warnings.
+    if plan.is_verbose or plan.is_dry_run:
+        if _period(slowest):
+            yield (
+                "Note: -healthy-for must also cover failures_before_critical and "
+                "default check timeouts, which the catalog does not show."
+            )
+        if ttl := next((check for check in checks if check.type == "ttl"), None):
+            name = printable(ttl.check_id)
+            yield f"Note: -healthy-for must exceed the TTL of checks such as {name}."
+    if checks and not any(check.service_id for check in checks):
+        yield "Warning: No selected instance has a check, so only node checks count."
     for node in sorted(targets):
-        if problem := problem_of(targets[node]):
-            yield f"{node} is already unhealthy: {problem}."
+        others = (check for check in targets[node].checks if not check.is_exec_drain)
+        if problem := problem_of(others):
+            yield f"Warning: {node} is already unhealthy: {problem}."
 
 
 def _period(check: Check) -> float:
@@ -76,8 +70,15 @@ class _Passing:
     """When its agent is probed or, once that has responded, the node is healthy."""
     check_s: float
     """The time that its checks need to replace an outdated result."""
+    check_id: str
+    """Its slowest check."""
     has_responded: bool = False
     has_missed_probe: bool = False
+
+    @property
+    def end(self) -> float:
+        """When the node is expected to count as healthy."""
+        return self.due_at + (0.0 if self.has_responded else self.check_s)
 
 
 class HealthWait:
@@ -93,7 +94,9 @@ class HealthWait:
         selection: Selection,
         plan: Plan,
         probe: Callable[[list[str]], Awaitable[set[str]]],
+        progress: Callable[[float, str], None],
     ) -> None:
+        self._progress = progress
         self._selection = selection
         self._probe = probe
         self._now = asyncio.get_running_loop().time
@@ -117,11 +120,22 @@ class HealthWait:
                     del self._passing[node]
                     await on_healthy(waiting.pop(node))
                 self._start_probe()
+                self._show_progress(waiting)
                 await asyncio.sleep(_PAUSE_S)
         finally:
             if self._probing:
                 self._probing.cancel()
                 await asyncio.gather(self._probing, return_exceptions=True)
+
+    def _show_progress(self, waiting: Mapping[str, NodeResult]) -> None:
+        """Name a check that fails, or else the one that must pass for the longest."""
+        if failing := next((one for one in waiting.values() if one.reason), None):
+            left = self._deadline - self._now()
+            self._progress(left, f"{failing.node}: {failing.reason}")
+        elif self._passing:
+            node, last = max(self._passing.items(), key=lambda item: item[1].end)
+            what = f"the check {last.check_id}" if last.check_id else "its checks"
+            self._progress(last.end - self._now(), f"{node}: {what} must keep passing")
 
     def _is_confirming(self) -> bool:
         periods = self._passing.values()
@@ -154,14 +168,20 @@ class HealthWait:
         for node, result in waiting.items():
             target = found.value.get(node)
             if target is None or target.instances < selection.targets[node].instances:
-                result.reason = "a registration is missing from the catalog"
+                result.reason = MISSING
             else:
-                result.reason = problem_of(target, result.override)
+                drains = [result.override, *result.earlier_overrides]
+                result.reason = problem_of(target.checks, result.baseline, drains)
             if target is None or result.reason:
                 passing.pop(node, None)
             elif node not in passing:
-                check_s = max(map(_period, target.checks), default=0.0) + _SYNC_S
-                passing[node] = _Passing(now() + self._healthy_for, check_s)
+                slowest = max(
+                    (check for check in target.checks if not check.is_maintenance),
+                    key=lambda check: (_period(check), bool(check.service_id)),
+                    default=Check(),
+                )
+                due_at, check_s = now() + self._healthy_for, _period(slowest) + _SYNC_S
+                passing[node] = _Passing(due_at, check_s, slowest.check_id)
             elif passing[node].has_missed_probe and not passing[node].has_responded:
                 result.reason = "its agent does not respond"
 

@@ -7,8 +7,9 @@ import json
 import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO, TypeVar, cast
 
+from pyconsul_client.advice import is_invalid_session
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_support.limits import Limit
@@ -45,6 +46,13 @@ def make_job(words: Sequence[str], shell: bool, stdin: BinaryIO) -> dict[str, ob
     if shell:
         return {"Command": " ".join(words)}
     return {"Args": list(words)}
+
+
+def job_arguments(job: Mapping[str, object]) -> list[str]:
+    """Return the command-line arguments from which ``make_job`` builds a job."""
+    if "Args" in job:
+        return ["-shell=false", *cast("list[str]", job["Args"])]
+    return [str(job.get("Command", "-"))]
 
 
 def encode_job(job: dict[str, object], wait_s: float) -> bytes:
@@ -132,5 +140,20 @@ async def with_leader(request: Callable[[], Awaitable[T]]) -> T:
             return await request()
         except ApiError as error:
             if not is_election(error) or loop.time() > deadline:
+                raise
+        await asyncio.sleep(RETRY_S)
+
+
+async def with_reconnect(request: Callable[[], Awaitable[T]]) -> T:
+    """Like ``with_leader``, but also retry while the called agent restarts."""
+    loop = asyncio.get_running_loop()
+    deadline = None
+    while True:
+        try:
+            return await request()
+        except ClientError as error:
+            deadline = deadline or loop.time() + ELECTION_S
+            is_final = not error.retryable or is_invalid_session(error)
+            if is_final or loop.time() > deadline:
                 raise
         await asyncio.sleep(RETRY_S)

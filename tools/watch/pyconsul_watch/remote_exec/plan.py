@@ -15,6 +15,7 @@ from pyconsul_client.commandline import (
     Flag,
     Flags,
     Kind,
+    explained,
     one_of,
 )
 from pyconsul_support.formats.goregex import Regex
@@ -28,9 +29,11 @@ class Plan:
     filter: str = ""
     patterns: Mapping[str, Regex] = field(default_factory=dict[str, Regex])
     batch: str = "100%"
+    is_batch_given: bool = False
     max_failures: int = 0
     timeout: float | None = None
     drain: float | None = None
+    allows_outage: bool = False
     healthy_for: float | None = None
     health_timeout: float = 300.0
     format: str = "text"
@@ -40,13 +43,37 @@ class Plan:
     wait: float = 2.0
     wait_repl: float = 0.0
 
+    @property
+    def filters_instances(self) -> bool:
+        """Whether a flag other than ``-node`` narrows the selection."""
+        return bool(self.filter or self.patterns.keys() - {"node"})
+
+    def batch_size(self, count: int) -> int:
+        """Return how many of ``count`` nodes run at once."""
+        size = int(self.batch.removesuffix("%"))
+        return max(count * size // 100, 1) if self.batch.endswith("%") else size
+
     def batches(self, nodes: Iterable[str], own_node: str) -> list[list[str]]:
         """Split the nodes. The caller's is last, as a command can stop its agent."""
         names = sorted(nodes, key=lambda name: (name == own_node, name))
-        size = int(self.batch.removesuffix("%"))
-        if self.batch.endswith("%"):
-            size = max(len(names) * size // 100, 1)
+        size = self.batch_size(len(names))
         return [names[at : at + size] for at in range(0, len(names), size)]
+
+    def repeated_flags(self) -> list[str]:
+        """Return the flags that give a run on other nodes the same steps and limits."""
+        values = {
+            "prefix": (self.prefix, Plan.prefix),
+            "wait": (self.wait, Plan.wait),
+            "timeout": (self.timeout, None),
+            "drain": (self.drain, None),
+            "healthy-for": (self.healthy_for, None),
+            "health-timeout": (self.health_timeout, Plan.health_timeout),
+        }
+        return [
+            f"-{name}={value}" if isinstance(value, str) else f"-{name}={value:g}s"
+            for name, (value, default) in values.items()
+            if value != default
+        ]
 
 
 def _batch_size(text: str) -> str:
@@ -56,6 +83,7 @@ def _batch_size(text: str) -> str:
 
 
 _flag = partial(Flag, group="Batch Options")
+_DURATION = explained(DURATION)
 BATCH_FLAGS = (
     _flag(
         "service-name",
@@ -85,23 +113,31 @@ BATCH_FLAGS = (
         "timeout",
         "Time limit for a batch's commands, from its last acknowledgement. By "
         "default, there is none.",
-        DURATION,
+        _DURATION,
     ),
     _flag(
         "drain",
         "Drain the service on a batch's nodes, and wait this long before the command "
-        "starts. Requires -service-name and -healthy-for.",
-        DURATION,
+        "starts. Requires -service-name and -healthy-for. Runs with this flag take "
+        "turns for each service.",
+        _DURATION,
+    ),
+    _flag(
+        "allow-outage",
+        "Let -drain take the service's last healthy instance. Without this flag, "
+        "only a batch that selects every instance can do so.",
+        BOOL,
     ),
     _flag(
         "healthy-for",
-        "After the command, a node's checks must pass this long without interruption.",
-        DURATION,
+        "After the command, a node's checks must pass this long without interruption. "
+        "Finished nodes are checked again before each batch and at the end.",
+        _DURATION,
     ),
     _flag(
         "health-timeout",
         "Time limit for a batch to satisfy -healthy-for.",
-        DURATION,
+        _DURATION,
         Plan.health_timeout,
     ),
     _flag(
@@ -128,9 +164,11 @@ def plan_of(flags: Flags, patterns: Mapping[str, Regex]) -> Plan | None:
         filter=flags.text("filter"),
         patterns=patterns,
         batch=flags.text("batch"),
+        is_batch_given="batch" in flags.given,
         max_failures=flags.number("max-failures"),
         timeout=seconds("timeout") or None,
         drain=seconds("drain"),
+        allows_outage=flags.switch("allow-outage"),
         healthy_for=seconds("healthy-for"),
         health_timeout=flags.seconds("health-timeout"),
         format=flags.text("format"),
@@ -153,6 +191,8 @@ def _validate(flags: Flags) -> None:
             raise ValueError(f"-{name} must not be negative.")
     if "drain" in flags.given and not flags.given >= {"service-name", "healthy-for"}:
         raise ValueError("-drain requires -service-name and -healthy-for.")
+    if flags.switch("allow-outage") and "drain" not in flags.given:
+        raise ValueError("-allow-outage requires -drain.")
     if "health-timeout" in flags.given and "healthy-for" not in flags.given:
         raise ValueError("-health-timeout requires -healthy-for.")
     if flags.seconds("health-timeout") <= flags.seconds("healthy-for"):

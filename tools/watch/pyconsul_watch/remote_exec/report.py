@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import shlex
 import shutil
 import sys
@@ -15,9 +16,12 @@ from enum import StrEnum, auto
 from typing import cast
 
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.terminal import write
+from pyconsul_support.system.terminal import printable, write
 
 from ..messages import print_stderr
+from .checks import Baseline
+from .job import job_arguments
+from .node_filters import exact_filter
 from .plan import Plan
 from .results import NodeResponse
 
@@ -26,6 +30,8 @@ MAX_OUTPUT = Limit(1024 * 1024, "exec_output_bytes")
 """Bytes of one node's output in the JSON and grouped formats of `pyconsul exec`; the
 start is dropped, and the result is marked as truncated.
 """
+_FULL_CHUNK = 4096
+"""Bytes after which an agent ends a chunk of output, even within a line."""
 
 
 class State(StrEnum):
@@ -54,6 +60,7 @@ class NodeResult:
 
     node: str
     batch: int
+    """The number of its batch, or 0 if the run could not select it."""
     state: State = State.SKIPPED
     code: int | None = None
     output: bytearray = field(default_factory=bytearray)
@@ -63,6 +70,7 @@ class NodeResult:
     """The name of this run's override while it drains the node."""
     earlier_overrides: list[str] = field(default_factory=list[str])
     """The overrides of other runs that drained the node when this run began."""
+    baseline: Baseline = field(default_factory=Baseline)
 
     def add_output(self, data: bytes) -> None:
         """Append a chunk, and keep only the end of a long output."""
@@ -84,18 +92,30 @@ class Report:
 
     def __init__(self, plan: Plan, datacenter: str) -> None:
         self.results: dict[str, NodeResult] = {}
+        self.is_terminal = sys.stderr.isatty()
         self._plan = plan
         self._datacenter = datacenter
-        self._is_terminal = sys.stderr.isatty()
-        self._step = ""
+        self._title = self._step = self._detail = ""
         self._finished = 0
+        self._partial_lines: dict[str, bytes] = {}
 
-    def step(self, text: str) -> None:
+    def step(self, title: str, action: str = "") -> None:
         """Name the current step in the progress line."""
-        self._step = text
-        if self._plan.is_verbose and text:
-            self.note(text)
-        self._draw(text)
+        self._title, self._detail = title, action
+        self._step = f"{title}: {action}" if action else title
+        if self._plan.is_verbose and title:
+            self.note(self._step)
+        self._draw(self._step)
+
+    def progress(self, seconds: float, detail: str = "") -> None:
+        """Show how long the current step can still take, and what it waits for."""
+        is_new = detail not in ("", self._detail)
+        self._detail = detail or self._detail
+        left = f"{max(math.ceil(seconds), 0)}s left"
+        self._step = printable(f"{self._title} ({left}): {self._detail}")
+        if is_new and self._plan.is_verbose:
+            self.note(self._step)
+        self._draw(self._step)
 
     def note(self, text: str) -> None:
         """Print a message on standard error."""
@@ -109,18 +129,29 @@ class Report:
         is_text = self._plan.format == "text"
         if not is_text:
             self.results[response.node].add_output(response.data)
-        if is_text or self._is_terminal:
+        if is_text or self.is_terminal:
             # A reader that pauses the output must not stop the session's renewals.
             await asyncio.to_thread(self._print, response)
 
     def _print(self, response: NodeResponse) -> None:
         if self._plan.format == "text":
             self._draw("")
-            print_response(response, verbose=self._plan.is_verbose)
+            self._print_whole_lines(response)
         self._draw(self._step)
 
+    def _print_whole_lines(self, response: NodeResponse) -> None:
+        node, verbose = response.node, self._plan.is_verbose
+        data = self._partial_lines.pop(node, b"") + response.data
+        lines, newline, rest = data.rpartition(b"\n")
+        if len(response.data) >= _FULL_CHUNK and len(rest) < MAX_OUTPUT:
+            data, self._partial_lines[node] = lines + newline, rest
+        if data:
+            print_response(NodeResponse(node, "out", data), verbose=verbose)
+        if not response.data:
+            print_response(response, verbose=verbose)
+
     def _draw(self, step: str) -> None:
-        if self._is_terminal:
+        if self.is_terminal:
             line = step and f"{step} ({self._finished}/{len(self.results)} finished)"
             width = shutil.get_terminal_size().columns - 1
             sys.stderr.buffer.write(f"\r\x1b[K{line[:width]}".encode())
@@ -128,17 +159,26 @@ class Report:
 
     def resume_command(self, result: NodeResult) -> str:
         """Return the shell command that resumes a node that this run left drained."""
-        rules = [*result.earlier_overrides, result.override] if result.override else []
+        rules = filter(None, [*result.earlier_overrides, result.override])
         return " && ".join(map(self.delete_command, rules))
 
     def delete_command(self, override: str) -> str:
         """Return the command that deletes one override."""
+        return self._command(["override", "delete"], [override])
+
+    def repair_command(self, node: str, job: Mapping[str, object]) -> str:
+        """Return the command that repeats this run on one node."""
+        flags = [f"-service-name={self._plan.service}", f"-node={exact_filter(node)}"]
+        flags += self._plan.repeated_flags()
+        return self._command(["exec"], [*flags, *job_arguments(job)])
+
+    def _command(self, name: list[str], arguments: list[str]) -> str:
         flags = [f"-datacenter={self._datacenter}"] if self._datacenter else []
-        return shlex.join(["pyconsul", "override", "delete", *flags, override])
+        return shlex.join(["pyconsul", *name, *flags, *arguments])
 
     def preview(self, job: Mapping[str, object], problems: Mapping[str, str]) -> None:
         """Print what a run would do. ``problems`` has each node's failing checks."""
-        plan, results = self._plan, self.results.values()
+        plan, results = self._plan, [one for one in self._ordered() if one.batch]
         words = cast("list[str]", job.get("Args", []))
         command = "-" if "Script" in job else job.get("Command") or shlex.join(words)
         health = {node: problem or "passing" for node, problem in problems.items()}
@@ -163,7 +203,9 @@ class Report:
     def summarize(self, error: str) -> None:
         """Print every node's state, and how to resume the nodes that stay drained."""
         self.step("")
-        results = self.results.values()
+        for node, data in self._partial_lines.items():
+            print_response(NodeResponse(node, "out", data), verbose=False)
+        results = self._ordered()
         if self._plan.format == "json":
             _print_json({"Nodes": list(map(self._record, results)), "Error": error})
         elif results:
@@ -181,9 +223,12 @@ class Report:
             if command := self.resume_command(result):
                 print_stderr(f"{result.node} stays drained. To resume it: {command}")
 
+    def _ordered(self) -> list[NodeResult]:
+        return sorted(self.results.values(), key=lambda one: one.batch or math.inf)
+
     def _print_groups(self) -> None:
         groups = defaultdict[tuple[State, str, bytes], list[str]](list)
-        for one in self.results.values():
+        for one in self._ordered():
             output = b"[truncated]\n" * one.is_truncated + one.output
             groups[one.state, one.explanation, output].append(one.node)
         for (state, reason, output), nodes in groups.items():
