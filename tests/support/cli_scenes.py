@@ -483,7 +483,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
             "-skip=quorum,members,suspicion,tokens,acls,tls,gossip-encryption "
             "-skip=anti-entropy,backup,limits,lost-servers,gossip,rpc,clocks "
             "-skip=agent-tokens,dns,peerings,wan-gateways,wan-join,openssl "
-            "-skip=connections,elections,server-errors,replication,restore-ids "
+            "-skip=connections,elections,server-errors,replication,restore-ids,leases "
             "-skip=operations,mesh-guards,mesh-settings,rollouts,crash-loop,overrides",
             out=("OK: 2 ok", "[ok] versions", "[ok] certificates"),
         ),

@@ -214,6 +214,7 @@ class Diagnostics:
             applied_index=int(raft.get("applied_index", 0)),
             openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]) if config.server else "",
             lacks_wan_join=self._pools.lacks_wan_join(),
+            keep_leases=config.server and config.keep_leases,
             has_stalled=self._agent.telemetry.has_stalled(),
             time=int(self._system_time()),
             clock_jump=self._clock_jump(),

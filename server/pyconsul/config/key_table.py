@@ -93,7 +93,7 @@ _TOPICS = {
     ),
     "Rate limiting, size limits and timeouts": "limits",
     "Sessions, watches and remote execution": (
-        "disable_remote_exec remote_exec_commands session_ttl_min watches"
+        "disable_remote_exec keep_leases remote_exec_commands session_ttl_min watches"
     ),
     "Web UI": "ui*",
     "Logging and debugging": "enable_debug enable_syslog log_* syslog_facility",

@@ -215,6 +215,7 @@ class AgentConfig:
     default_query_time: int = 300 * SECOND
     max_query_time: int = 600 * SECOND
     session_ttl_min: int = 10 * SECOND
+    keep_leases: bool = False
     federation_state_anti_entropy_sync_interval: int = 5 * SECOND
     server_rejoin_age_max: int = 168 * HOUR
     """Maximum time that a server can be offline. After a longer time, it refuses to

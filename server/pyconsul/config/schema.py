@@ -784,6 +784,10 @@ SCHEMA = obj(
         read_timeout=_HTTP_TIMEOUT,
         write_timeout=_HTTP_TIMEOUT,
     ),
+    keep_leases=B(
+        "Lets a session with a TTL and no checks run until it expires, even if its "
+        "agent leaves or autopilot removes its server. Set it on all servers."
+    ),
     key_file=_KEY_FILE,
     leave_on_terminate=B(
         "Leaves the cluster gracefully on SIGTERM.",

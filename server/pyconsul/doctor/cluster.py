@@ -168,6 +168,10 @@ class Session(_Record, frozen=True):
     """A session, whose name shows whether it belongs to a rollout."""
 
     name: str = ""
+    node: str = ""
+    ttl: str = msgspec.field(name="TTL", default="")
+    node_checks: list[str] | None = None
+    service_checks: list[dict[str, Any]] | None = None
 
 
 class Identity(_Record, frozen=True):

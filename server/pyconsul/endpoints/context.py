@@ -246,6 +246,8 @@ class ServerOptions:
     connect: ConnectOptions = ConnectOptions()
     auto_config: AutoConfigOptions = field(default_factory=AutoConfigOptions)
     session_ttl_min_s: float = 10.0
+    keep_leases: bool = False
+    """Whether sessions with a TTL and no checks outlive their agent."""
     federation_sync_s: float = 0.0
     """The minimum time between two writes of the federation state."""
     default_query_time_s: float = 300.0

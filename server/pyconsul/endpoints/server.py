@@ -737,6 +737,7 @@ class Server:
 
     def _on_session_invalidated(self, invalidated: Any, keys: Any) -> None:
         self.session_timers.cancel(invalidated.id)
+        self.cluster.kept_nodes.on_session_ended(invalidated)
         self.lock_delays.add(invalidated, keys)
         self.kv_history.wake()
 

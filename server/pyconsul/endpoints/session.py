@@ -73,6 +73,12 @@ def apply(
     session = _validated(server, args.session)
     if not RecordWrites(authz, server.pending).create_session(session.node):
         raise PermissionDeniedError
+    if server.cluster.kept_nodes.is_kept(session.node):
+        # The message begins like the one for a deleted node, which clients match.
+        raise ConsulError(
+            f"{_APPLY_ERROR_PREFIX}Missing node registration: the agent of node "
+            f"{session.node!r} has left or was removed; start it, or use another node"
+        )
     # The leader generates the ID, because applying a command must be deterministic.
     session = replace(session, id=str(uuid.uuid4()))
     command = commands.encode_session(replace(args, session=session))
@@ -123,13 +129,16 @@ def _destroy(
 def renew(server: Server, args: SessionSpecificRequest, authz: Authorizer) -> Reply:
     """``Session.Renew``: restart a session's TTL and return the session in a list.
 
-    The list is empty if the session is unknown or has expired.
+    The list is empty if the session is unknown or has expired. It is also empty if
+    the session's node has been kept for too long, and the TTL then continues to run.
     """
     sessions: list[Session] = server.state.session_get(args.session_id).value
     for session in sessions:
         if not authz.session_write(session.node):
             raise PermissionDeniedError
         if server.session_timers.is_expiring(session.id):
+            return Reply([])
+        if server.cluster.kept_nodes.is_overdue(session.node):
             return Reply([])
         server.session_timers.arm(session)
     return Reply(sessions)

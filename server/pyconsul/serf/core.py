@@ -430,7 +430,7 @@ class Serf:
 
     def _prune(self, member: Member) -> None:
         if member.status is not Status.LEAVING:
-            self._table.forget(member.name)
+            self._table.forget(member.name, is_pruned=True)
             return
         delay = (
             self.settings.broadcast_timeout_s + self.settings.leave_propagate_delay_s

@@ -106,6 +106,8 @@ class AgentReport(
     """The TLS library of a server, such as ``OpenSSL 3.0.17``."""
     lacks_wan_join: bool = msgspec.field(name="LacksWANJoin", default=False)
     """Whether a server of a federated primary datacenter has no ``retry_join_wan``."""
+    keep_leases: bool = False
+    """Whether a server has the setting ``keep_leases``."""
     has_stalled: bool = False
     """Whether the event loop has recently run a timer much too late."""
     time: int = 0

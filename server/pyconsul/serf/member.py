@@ -43,6 +43,8 @@ class MemberEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: str
     members: list[Member]
+    is_pruned: bool = False
+    """Whether ``force-leave -prune`` caused a reap, as opposed to a timeout."""
 
 
 class UserEvent(msgspec.Struct, frozen=True, kw_only=True):

@@ -237,7 +237,7 @@ class MemberTable:
             if now - member.left_at > self._settings.tombstone_timeout_s:
                 yield name
 
-    def forget(self, name: str) -> None:
+    def forget(self, name: str, *, is_pruned: bool = False) -> None:
         """Remove a member from the table and emit a ``reap`` event."""
         state = self.states.pop(name, None)
         if state is None:
@@ -249,13 +249,15 @@ class MemberTable:
             self._names[state.position] = last
             self.states[last].position = state.position
         self._on_forgotten(name)
-        self._emit(MemberEvent(kind="reap", members=[state.member]))
+        self._emit(
+            MemberEvent(kind="reap", members=[state.member], is_pruned=is_pruned)
+        )
 
     def forget_unless_alive(self, name: str) -> None:
         """Remove a member for ``force-leave -prune``, unless it is alive again."""
         state = self.states.get(name)
         if state is not None and state.member.status is not Status.ALIVE:
-            self.forget(name)
+            self.forget(name, is_pruned=True)
 
     def _mark_departed(self, state: MemberState, status: Status, at: float) -> None:
         state.member = replace(state.member, status=status, left_at=at)

@@ -249,6 +249,7 @@ class ServerDelegate:
                 acl=acl_options(config),
                 connect=connect_options(config),
                 auto_config=auto_config_options(config, pools),
+                keep_leases=config.keep_leases,
                 session_ttl_min_s=config.session_ttl_min / SECOND,
                 federation_sync_s=(
                     config.federation_state_anti_entropy_sync_interval / SECOND

@@ -19,6 +19,7 @@ from pyconsul.endpoints.leader import intention_format
 from pyconsul.endpoints.leader.autopilot_plan import Plan, plan
 from pyconsul.endpoints.leader.autopilot_report import report
 from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, ServerMember, server_of
+from pyconsul.endpoints.leader.kept_nodes import KeptNodes
 from pyconsul.endpoints.leader.lost_servers import record_failures
 from pyconsul.endpoints.leader.raft_membership import RaftChanges
 from pyconsul.endpoints.leader.session_check_rules import select_session_rules
@@ -90,6 +91,7 @@ class Autopilot:
         self.remote = remote
         self.wan: Pool | None = None
         self.changes = RaftChanges(server)
+        self.kept_nodes = KeptNodes(server)
         self._clock_ns: Callable[[], int] = server.clock.now_ns
         self._timers: dict[str, TimerHandle] = {}
         self._tasks = Tasks()
@@ -677,12 +679,33 @@ class Autopilot:
                 "removing Raft peer that is not a gossip member: id=%s", server_id
             )
             self._drop(server_id)
-        for name in removals.failed:
-            _log.info("Attempting removal of failed server node: name=%s", name)
-            self._force_leave(self.pool, name)
-            if self.wan is not None:
-                datacenter = self._server.options.datacenter
-                self._force_leave(self.wan, f"{name}.{datacenter}")
+        for member in members.values():
+            if member.status == Status.FAILED and member.name in removals.failed:
+                # Gossip cannot tell this removal from an operator's force-leave, which
+                # ends leases. The catalog must therefore record the difference first.
+                marking = self.kept_nodes.keep(member.name, member.id)
+                if marking is None:
+                    self._remove_failed(member.name)
+                else:
+                    marking.add_done_callback(
+                        partial(self._on_kept, self._generation, member)
+                    )
+
+    def _on_kept(self, term: int, server: ServerMember, _: Future[object]) -> None:
+        current = self.servers().get(server.id)
+        if (
+            term == self._generation
+            and self.kept_nodes.is_kept(server.name)
+            and current is not None
+            and current.status == Status.FAILED
+        ):
+            self._remove_failed(server.name)
+
+    def _remove_failed(self, name: str) -> None:
+        _log.info("Attempting removal of failed server node: name=%s", name)
+        self._force_leave(self.pool, name)
+        if self.wan is not None:
+            self._force_leave(self.wan, f"{name}.{self._server.options.datacenter}")
 
     def _force_leave(self, pool: Pool, name: str) -> None:
         try:

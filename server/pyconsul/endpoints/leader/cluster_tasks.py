@@ -42,6 +42,7 @@ class ClusterTasks:
         """Calls the members of the WAN pools. The agent assigns it."""
         self.autopilot = Autopilot(server, self.lan, pools.remote)
         self.autopilot.wan = self.wan
+        self.kept_nodes = self.autopilot.kept_nodes
         self.members = MemberReconciler(server, self.segments, self.autopilot)
 
     def start(self) -> None:
@@ -52,6 +53,7 @@ class ClusterTasks:
             self.broadcast_event(NEW_LEADER_EVENT, name.encode())
         except ConsulError as error:
             _log.warning('failed to announce the leader: error="%s"', error)
+        self.kept_nodes.start()
         self.autopilot.start()
         self.members.start()
 
@@ -59,6 +61,7 @@ class ClusterTasks:
         """Stop member reconciliation and autopilot."""
         self.members.stop()
         self.autopilot.stop()
+        self.kept_nodes.stop()
 
     def wan_pools(self) -> dict[str, Pool]:
         """Return the WAN gossip pool and the gossip pools of the network areas.

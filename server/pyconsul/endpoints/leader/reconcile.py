@@ -19,6 +19,14 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.autopilot import Autopilot
 from pyconsul.endpoints.leader.gossip_pools import SegmentPools, ServerMember, server_of
 from pyconsul.endpoints.leader.returning_nodes import ReturningNodes
+from pyconsul.endpoints.leader.serf_health import (
+    ALIVE_OUTPUT,
+    FAILED_OUTPUT,
+    SERF_CHECK_ID,
+    critical_output,
+    critical_registration,
+    serf_check,
+)
 from pyconsul.lib.futures import log_failure
 from pyconsul.lib.tasks import Timer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
@@ -27,15 +35,11 @@ from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.catalog_keys import node_key
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
-from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
+from pyconsul.types.records import Node, NodeService, Weights
 from pyconsul_support.meters import UNRECORDED
 
 _log = logging.getLogger("server")
 RECONCILE_S = 60.0
-SERF_CHECK_ID = "serfHealth"
-SERF_CHECK_NAME = "Serf Health Status"
-ALIVE_OUTPUT = "Agent alive and reachable"
-FAILED_OUTPUT = "Agent not live or unreachable"
 SERVICE = "consul"
 
 
@@ -48,6 +52,7 @@ class MemberReconciler:
         self._server = server
         self.pool = pool
         self._autopilot = autopilot
+        self._kept = autopilot.kept_nodes
         self._timer = Timer()
         self._returning = ReturningNodes()
         self._queue: OrderedDict[tuple[str, str], Callable[[], None]] = OrderedDict()
@@ -90,7 +95,8 @@ class MemberReconciler:
     def handle(self, event: MemberEvent) -> None:
         """Reconcile the members in a gossip event if this server is the leader."""
         if self._server.log.is_leader:
-            self._reconcile_all(event.members, event.kind)
+            kind = "prune" if event.is_pruned else event.kind
+            self._reconcile_all(event.members, kind)
 
     def _reconcile_all(self, members: Sequence[Member], kind: str) -> None:
         self._alive_ids = None
@@ -135,14 +141,19 @@ class MemberReconciler:
             return
         if tags.get("role") not in (ROLE_CLIENT, ROLE_SERVER):
             return
-        if kind == "reap":
-            self._deregister(member.name, tags.get("id", ""), "reaped")
+        if kind in ("reap", "prune"):
+            is_forced = kind == "prune"
+            self._deregister(member.name, tags.get("id", ""), "reaped", is_forced)
         elif member.status == Status.ALIVE:
             self._alive(member)
         elif member.status == Status.FAILED:
             self._failed(member)
         elif member.status == Status.LEFT:
-            self._deregister(member.name, tags.get("id", ""), "left")
+            # A failed member leaves only by force. Autopilot also uses force, but it
+            # replaces the output first if the node has leases.
+            output = critical_output(self._server.state, member.name)
+            is_forced = output == FAILED_OUTPUT and not self._kept.is_kept(member.name)
+            self._deregister(member.name, tags.get("id", ""), "left", is_forced)
 
     # -- alive
 
@@ -155,8 +166,11 @@ class MemberReconciler:
             service = _service(member, info)
             self._join(info)
         tags = member.tags
-        mark_alive = partial(self._mark_alive, member, service)
-        is_critical = self._is_critical(member.name)
+        # A kept node has no old services or check results, so it need not sync first.
+        was_kept = self._kept.is_kept(member.name)
+        is_critical = self._is_critical(member.name) and not was_kept
+        self._kept.release(member.name)
+        mark_alive = partial(self._mark_alive, member, service, was_kept)
         if is_critical and UNSYNCED_TAG in tags:
             return  # Its old tags and check results would count again.
         pool = self.pool.pools.get(tags.get("segment", ""))
@@ -170,12 +184,15 @@ class MemberReconciler:
 
         self._returning.confirm(pool, member, revive)
 
-    def _mark_alive(self, member: Member, service: NodeService | None) -> None:
+    def _mark_alive(
+        self, member: Member, service: NodeService | None, was_kept: bool
+    ) -> None:
         state = self._server.state
         node = state.get_node(node_key(member.name))
         node_id = member.tags.get("id", "")
         keep = node is not None and _same_node(node, node_id, member.host)
-        if keep and self._catalog_matches(member.name, service):
+        # The write that marks a node as kept might not have been applied yet.
+        if keep and not was_kept and self._catalog_matches(member.name, service):
             return
         if node is not None and node.id.lower() != node_id.lower():
             self._retire(node)
@@ -191,7 +208,7 @@ class MemberReconciler:
                 node_meta=node.meta if node else None,
                 locality=node.locality if node else None,
                 service=service,
-                check=_check(member.name, "passing", ALIVE_OUTPUT),
+                check=serf_check(member.name, "passing", ALIVE_OUTPUT),
                 # The agent may have registered itself since the state was read, so
                 # a new node is created only if none exists.
                 skip_node_update=keep or node is None,
@@ -274,28 +291,24 @@ class MemberReconciler:
         node_id = member.tags.get("id", "")
         if node.id and node_id and node.id.lower() != node_id.lower():
             return  # Another node now has this name.
-        if self._is_critical(member.name):
+        if self._is_critical(member.name) or self._kept.is_kept(member.name):
             return
         _log.info("member failed, marking health critical: member=%s", member.name)
         self._mark_critical(member.name, node_id, member.host)
 
     def _is_critical(self, name: str) -> bool:
-        check = self._server.state.get_check(node_key(name), SERF_CHECK_ID)
-        return check is not None and check.status == "critical"
+        return critical_output(self._server.state, name) is not None
 
     def _mark_critical(self, name: str, node_id: str, address: str) -> None:
+        datacenter = self._server.options.datacenter
         self._register(
-            RegisterRequest(
-                datacenter=self._server.options.datacenter,
-                id=node_id,
-                node=name,
-                address=address,
-                check=_check(name, "critical", FAILED_OUTPUT),
-                skip_node_update=True,
-            )
+            critical_registration(datacenter, name, node_id, address, FAILED_OUTPUT)
         )
 
-    def _deregister(self, name: str, node_id: str, reason: str) -> None:
+    def _deregister(
+        self, name: str, node_id: str, reason: str, is_forced: bool = False
+    ) -> None:
+        """Remove a departed member. An operator's force also ends its leases."""
         options = self._server.options
         if node_key(name) == node_key(options.node_name):
             _log.warning("deregistering self should be done by follower: name=%s", name)
@@ -309,6 +322,14 @@ class MemberReconciler:
             return
         if node.id and node_id and node.id.lower() != node_id.lower():
             return  # Another node now has this name.
+        if (
+            options.keep_leases
+            and not is_forced
+            and not (node_id and self._is_alive(node_id))  # A rename ends all sessions.
+            and self._kept.keep(name, node_id) is not None
+        ):
+            return
+        self._kept.release(name)
         _log.info("deregistering member: member=%s reason=%s", name, reason)
         request = DeregisterRequest(datacenter=options.datacenter, node=name)
         proposal = propose_deregister(self._server, request, ALLOW_ALL)
@@ -330,16 +351,6 @@ class MemberReconciler:
 
 def _same_node(node: Node, node_id: str, host: str) -> bool:
     return node.id.lower() == node_id.lower() and node.address == host
-
-
-def _check(node: str, status: str, output: str) -> HealthCheck:
-    return HealthCheck(
-        node=node,
-        check_id=SERF_CHECK_ID,
-        name=SERF_CHECK_NAME,
-        status=status,
-        output=output,
-    )
 
 
 def _service(member: Member, info: ServerMember) -> NodeService:

@@ -12,7 +12,7 @@ from asyncio import Future, TimerHandle
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.operations import Operation
 from pyconsul.state import commands
-from pyconsul.types.durations import DurationError, parse_duration
+from pyconsul.types.leases import ttl_seconds
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import Session
 from pyconsul_client.backoff import backoff_delay
@@ -41,10 +41,7 @@ class SessionTimers:
 
     def arm(self, session: Session) -> None:
         """Start or restart a session's TTL timer."""
-        try:
-            ttl_s = parse_duration(session.ttl or "0") / 1e9
-        except DurationError:
-            ttl_s = 0.0  # A restored record can hold any string.
+        ttl_s = ttl_seconds(session.ttl)
         self.cancel(session.id)
         if ttl_s > 0:
             self._start(session.id, ttl_s * TTL_FACTOR, 0)
