@@ -229,6 +229,7 @@ def test_force_leave_and_prune() -> None:
         assert kinds(pool, name, "c") == ["join", "failed", "leave"]
         assert kinds(pool, name, "d") == ["join", "failed", "leave", "reap"]
         assert pool.status(name, "d") is Status.NONE
+        assert [e.kind for e in pool.of(name, MemberEvent) if e.is_pruned] == ["reap"]
 
 
 def test_force_leave_of_a_live_node_is_refuted() -> None:
@@ -259,6 +260,7 @@ def test_failed_and_left_members_are_reaped() -> None:
     pool.run(100.0)
     assert pool.status("a", "d") is Status.NONE
     assert pool.status("a", "c") is Status.FAILED  # its own tag says an hour
+    assert not any(event.is_pruned for event in pool.of("a", MemberEvent))
 
 
 def test_tags_change_everywhere() -> None:
