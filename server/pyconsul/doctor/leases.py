@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul.serf.consul import PYCONSUL_TAG, ROLE_SERVER
-from pyconsul.types.leases import is_lease
+from pyconsul_support.leases import is_lease
 
 
 def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
@@ -22,8 +22,13 @@ def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:
             if is_lease(session.ttl, session.node_checks, session.service_checks)
         }
         servers = _servers_without_setting(cluster) if holders else []
-    except UnavailableError:
+    except UnavailableError as error:
+        yield Finding("ok", f"Not checked: {error}")
         return
+    if not holders and cluster.hides_sessions:
+        yield Finding(
+            "ok", "ACLs hide sessions from the token, and with them any leases."
+        )
     if servers:
         yield Finding(
             "ok",

@@ -173,6 +173,7 @@ def test_missing_permissions_are_reported(secured):
     assert output["Checks"].pop("replication")["Status"] == "ok"  # It needs no token.
     assert finding(output, "overrides", "service:read can list") == ("ok", [])
     del output["Checks"]["overrides"]
+    assert output["Checks"].pop("leases")["Status"] == "ok"  # It only has notes.
     assert {one["Status"] for one in output["Checks"].values()} == {"unknown"}
     assert finding(output, "quorum", "needs operator:read")
     assert finding(output, "tokens", "needs acl:read")

@@ -57,4 +57,5 @@ def test_other_sessions_cause_no_note(change):
 
 @pytest.mark.parametrize("path", ["session/list", "operator/diagnostics"])
 def test_a_failed_request_does_not_make_the_result_unknown(path):
-    assert notes(**{path: None}) == []
+    (note,) = notes(**{path: None})
+    assert (note.severity, note.message[:11]) == ("ok", "Not checked")

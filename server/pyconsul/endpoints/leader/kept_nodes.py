@@ -26,10 +26,9 @@ from pyconsul.endpoints.leader.serf_health import (
 from pyconsul.lib.futures import log_failure
 from pyconsul.state import commands
 from pyconsul.types.catalog_keys import NodeKey, node_key
-from pyconsul.types.leases import is_lease
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest, SessionRequest
 from pyconsul.types.records import Node, Session
-from pyconsul_support.leases import KEPT_OUTPUT
+from pyconsul_support.leases import KEPT_OUTPUT, is_lease
 
 _log = logging.getLogger("server")
 RENEWABLE_S = 600.0

@@ -12,10 +12,10 @@ from asyncio import Future, TimerHandle
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.operations import Operation
 from pyconsul.state import commands
-from pyconsul.types.leases import ttl_seconds
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import Session
 from pyconsul_client.backoff import backoff_delay
+from pyconsul_support.leases import ttl_seconds
 
 TTL_FACTOR = 2
 DESTROY_RETRY_S = 0.25
