@@ -29,7 +29,10 @@ TESTS = {
     "docs/how-to/use/alerts.md": ["e2e/watch/test_alerts.py"],
     "docs/how-to/use/exec.md": [TOOLS] * 2,
     "docs/how-to/use/external-services.md": ["e2e/cli/test_cli_external_checks.py"],
-    "docs/how-to/use/integrations.md": ["interop/test_vault_storage.py"],
+    "docs/how-to/use/integrations.md": [
+        "interop/test_vault_storage.py",
+        "interop/real_patroni.py",
+    ],
     "docs/how-to/use/locks.md": ["deployment/manual.py"],
     "docs/how-to/use/nomad.md": ["interop/test_nomad.py"],
     "docs/how-to/use/python.md": ["e2e/docs/test_docs_python.py"],
