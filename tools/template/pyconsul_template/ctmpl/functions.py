@@ -271,6 +271,7 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "tree": (lookups.go_tree, "s"),
         "safeTree": (lookups.go_safe_tree, "s"),
         "service": (lookups.service, "ss*"),
+        "safeService": (lookups.go_safe_service, "ss*"),
         "connect": (lookups.connect, "ss*"),
         "services": (lookups.go_services, "s?"),
         "node": (lookups.go_node, "ss??"),

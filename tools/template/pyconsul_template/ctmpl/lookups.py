@@ -50,6 +50,13 @@ class GoLookups(AllLookups):
         """
         return self.tree(prefix, raw=True, safe=True)
 
+    def go_safe_service(self, name: str, *filters: str) -> Any:
+        """Return the instances of a service, for ``safeService`` in Go templates.
+
+        The template is not written until at least one instance matches.
+        """
+        return self.service(name, *filters, min=1)
+
     def go_node(self, name: str = "", dc: str = "") -> Any:
         """Return a catalog node with its services.
 

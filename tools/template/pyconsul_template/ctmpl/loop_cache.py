@@ -31,7 +31,7 @@ from pyconsul_template.data.pending import PENDING, joined
 from pyconsul_template.functions import balancers
 
 LIST_LOOKUPS = frozenset(
-    ("service", "connect", "services", "nodes", "tree", "safeTree")
+    ("service", "safeService", "connect", "services", "nodes", "tree", "safeTree")
 )
 """Lookups that return the same list object while their data is unchanged."""
 PURE_FUNCTIONS = frozenset(

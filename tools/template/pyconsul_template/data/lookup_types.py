@@ -82,6 +82,7 @@ RETURN_TYPES: Mapping[str, RecordType] = {
     **dict.fromkeys(("ls", "tree", "safe_ls", "safe_tree"), RecordType(Pair)),
     **dict.fromkeys(("safeLs", "safeTree"), RecordType(Pair)),
     **dict.fromkeys(("checks", "health_state", "healthState"), RecordType(HealthCheck)),
+    "safeService": RecordType(Instance),
     "services": RecordType(ServiceName),
     **dict.fromkeys(("nomad_services", "nomadServices"), RecordType(ServiceName)),
     **dict.fromkeys(("nomad_service", "nomadService"), RecordType(NomadService)),

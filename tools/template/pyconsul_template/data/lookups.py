@@ -2,9 +2,9 @@
 
 Each Consul lookup records the query that it used. If the data has not arrived yet, the
 lookup returns the placeholder ``PENDING`` and the render's output is discarded. A
-missing key has the same effect, unless the template supplies a default. A lookup with
-an empty name, for example from an unset variable, returns an empty result without
-querying Consul.
+missing key has the same effect, unless the template supplies a default, and so does a
+service with fewer than ``min`` instances. A lookup with an empty name, for example from
+an unset variable, returns an empty result without querying Consul.
 """
 
 from __future__ import annotations
@@ -115,6 +115,7 @@ class QueryTracker:
         """A warning for each unusable instance that the render has left out."""
         self._waiting: set[Entry] = set()
         self._missing: set[Entry] = set()
+        self._shortfalls: dict[Entry, str] = {}
         self.files: frozenset[Path] = frozenset()
         """The files that the render read."""
         self.key_timeouts: dict[Entry, float] = {}
@@ -133,6 +134,7 @@ class QueryTracker:
             used=frozenset(self.used),
             waiting=frozenset(self._waiting),
             missing=frozenset(self._missing),
+            shortfalls=dict(self._shortfalls),
             failed=failed,
             has_secrets=self.reads_secrets,
             skipped=frozenset(self.skipped),
@@ -330,6 +332,7 @@ class Lookups(QueryTracker):
         status: str = "",
         filter: str = "",
         peer: str = "",
+        min: object = 0,
     ) -> Any:
         """Return the instances of a service. By default, only passing ones are
         included.
@@ -338,8 +341,14 @@ class Lookups(QueryTracker):
         argument is given, even as an empty string, ``name`` is taken literally and can
         contain dots. If ``tag.name`` matches no instance but a service has that full
         name, that service is used. ``status`` is ``any`` or a comma-separated list of
-        ``passing``, ``warning``, ``critical`` and ``maintenance``.
+        ``passing``, ``warning``, ``critical`` and ``maintenance``. The template is not
+        written while fewer than ``min`` instances match.
         """
+        if type(min) is not int or min < 0:
+            raise BadLookupError(
+                "service: min must be an integer of at least 0; convert a string "
+                "with | int"
+            )
         status = status or ",".join(filters)
         if peer:
             name = f"{name}?peer={peer}"
@@ -347,6 +356,8 @@ class Lookups(QueryTracker):
         use = self._services.get(call_args)
         if use is None or not use.entry.is_live:
             if is_nameless(name):
+                if min:
+                    raise BadLookupError("service: the name is empty")
                 return []
             if len(self._services) >= USES_MAX:
                 self._services.clear()
@@ -354,7 +365,17 @@ class Lookups(QueryTracker):
         entry = use.entry
         if use.data is entry.view.data is not None:
             self.used.append(entry)
-            return use.found
+            found: Any = use.found
+        else:
+            found = self._matching(use, filter)
+        if min and found is not PENDING and len(found) < min:
+            self._shortfalls[entry] = f"{len(found)} of {min} required instances"
+            return self._absent(entry)
+        return found
+
+    def _matching(self, use: _ServiceCall, filter: str) -> Any:
+        """Return the instances that match a ``service`` call, and cache them."""
+        entry = use.entry
         matching = self._read(entry, use.convert)
         if matching is PENDING:
             return matching

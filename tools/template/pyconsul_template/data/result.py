@@ -51,13 +51,15 @@ class Outcome(Struct, Generic[Q], frozen=True):
     waiting: frozenset[Q]
     """Queries that have no result yet."""
     missing: frozenset[Q]
-    """Required queries whose result is empty, such as a key that does not exist."""
+    """Queries that lack required data, such as a key that does not exist."""
     failed: bool = False
     """Whether the render raised an error."""
     has_secrets: bool = False
     """Whether the template reads secrets, so that its output must not be shown."""
     skipped: frozenset[str] = frozenset()
     """A warning for each unusable instance that the output leaves out."""
+    shortfalls: Mapping[Q, str] = {}
+    """For each service in ``missing``, how many of its required instances exist."""
 
     @property
     def complete(self) -> bool:

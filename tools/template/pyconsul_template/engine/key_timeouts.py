@@ -10,11 +10,18 @@ NAMES_MAX = 20
 """Maximum number of missing queries to list in one message."""
 
 
-def describe_entries(entries: Iterable[Entry]) -> str:
+def describe_entries(entries: Iterable[Entry], details: Mapping[Entry, str]) -> str:
     """Return up to ``NAMES_MAX`` query descriptions, sorted and comma-separated."""
-    names = sorted(describe(entry.query) for entry in entries)
+    names = sorted(
+        with_detail(describe(entry.query), details.get(entry, "")) for entry in entries
+    )
     more = len(names) - NAMES_MAX
     return ", ".join(names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def with_detail(name: str, detail: str) -> str:
+    """Return the description of a query, followed by what it lacks, if known."""
+    return f"{name}: {detail}" if detail else name
 
 
 class KeyTimeouts:

@@ -404,6 +404,7 @@ class Runner:
         if state.rendered_at:
             self._rest_s += (anyio.current_time() - now) * REST_SHARE
         state.has_secrets |= outcome.has_secrets
+        state.shortfalls = outcome.shortfalls
         sources = template.source_files() if self.settings.watch_templates else ()
         self._files.add(template.files().union(sources))
         self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
@@ -458,8 +459,7 @@ class Runner:
         if self._fatal_error is not None:
             raise RunError(self._fatal_error)
         for index, needs in self.engine.reports(now).items():
-            name = self.settings.templates[index].name
-            log.warning("%s waits for %s", name, describe_entries(needs))
+            log.warning("%s%s", self._describe_wait(index, needs), self._wait_advice())
         changed, self._changed_files = self._changed_files, set()
         if changed or now >= self._checks_at:
             self._scan_directories()
@@ -538,8 +538,16 @@ class Runner:
 
     def _describe_blocked(self) -> str:
         """Describe the data that each blocked template is waiting for."""
-        parts = [
-            f"{self.settings.templates[index].name} waits for {describe_entries(needs)}"
-            for index, needs in self.engine.missing().items()
-        ]
-        return "; ".join(parts)
+        blocked = self.engine.missing().items()
+        return "; ".join(self._describe_wait(index, needs) for index, needs in blocked)
+
+    def _describe_wait(self, index: int, needs: Iterable[Entry]) -> str:
+        state = self.states[index]
+        names = describe_entries(needs, state.shortfalls)
+        return f"{state.plan.name} waits for {names}"
+
+    def _wait_advice(self) -> str:
+        settings = self.settings
+        if settings.once and not (settings.once_timeout or settings.missing_timeout):
+            return "; set -once-timeout to limit this wait"
+        return ""

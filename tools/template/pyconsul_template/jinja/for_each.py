@@ -203,6 +203,7 @@ def _merge_outcomes(outcomes: list[Outcome[Entry]]) -> Outcome[Entry]:
         used=frozenset(entry for outcome in outcomes for entry in outcome.used),
         waiting=frozenset(entry for outcome in outcomes for entry in outcome.waiting),
         missing=frozenset(entry for outcome in outcomes for entry in outcome.missing),
+        shortfalls={e: text for own in outcomes for e, text in own.shortfalls.items()},
         failed=any(outcome.failed for outcome in outcomes),
         skipped=frozenset(text for outcome in outcomes for text in outcome.skipped),
         has_secrets=any(outcome.has_secrets for outcome in outcomes),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 import anyio
@@ -55,6 +56,8 @@ class TemplateState(Struct):
     """Why the last background check or write of ``servers_before_check`` failed."""
     skipped: frozenset[str] = frozenset()
     """A warning for each unusable instance that the last render left out."""
+    shortfalls: Mapping[Entry, str] = {}
+    """How many required instances each service has that blocked the last render."""
     source_error: str = ""
     """The error that prevented reloading the template's source."""
     texts: dict[Path, bytes] = field(default_factory=dict[Path, bytes])

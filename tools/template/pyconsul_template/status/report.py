@@ -14,6 +14,7 @@ from pyconsul_support.system.terminal import printable
 from pyconsul_template.actions.child import Child
 from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import acl_warning, describe, describe_error
+from pyconsul_template.engine.key_timeouts import with_detail
 from pyconsul_template.engine.runner import Runner
 from pyconsul_toolkit.rollout.status import RolloutStatus, rollout_metrics
 from pyconsul_toolkit.vault.status import VaultStatus, vault_metrics
@@ -69,6 +70,8 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A warning for each unusable instance that the output leaves out."""
     missing: list[str]
     """The dependencies that the template is waiting for."""
+    shortfalls: dict[str, str] = {}
+    """For each service in ``missing``, how many of its required instances exist."""
     error: str
     """Why the last render, check or write failed; empty when it did not."""
     command: str
@@ -197,6 +200,7 @@ def status_of(
             haproxy_reload_reason=state.haproxy_reload_reason,
             skipped_instances=sorted(state.skipped),
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
+            shortfalls={describe(e.query): n for e, n in state.shortfalls.items()},
             error=state.problem,
             command=str(plan.command or ""),
             command_error=runner.delivery.command_error(plan)
@@ -320,7 +324,9 @@ def explanation(status: Status) -> str:
     lines: list[str] = []
     for template in status.templates:
         if template.missing:
-            lines.append(f"{template.source} waits for {', '.join(template.missing)}")
+            details = template.shortfalls
+            names = (with_detail(n, details.get(n, "")) for n in template.missing)
+            lines.append(f"{template.source} waits for {', '.join(names)}")
         elif template.error:
             lines.append(f"{template.source}: {template.error}")
         if template.command_error:
