@@ -21,6 +21,11 @@ DENIED = "denied"
 """The token cannot read the named prefix or service, and all its items are hidden."""
 UNREADABLE = "unreadable"
 """The token cannot read the named prefix or service, which has no items."""
+ANONYMOUS_DENIED = "anonymous denied"
+"""A request without a token cannot read the named prefix or service.
+
+The agent does not report whether it has hidden any items.
+"""
 WARNINGS_MAX = 5
 """The maximum number of API paths for which a warning about missing results is logged.
 
@@ -243,7 +248,7 @@ def describe_omission(kind: str, path: str) -> str:
     permission = read_permission(path)
     if kind == UNREADABLE:
         return f"the result is empty, and the token lacks {permission}"
-    if kind != ANONYMOUS:
+    if kind not in (ANONYMOUS, ANONYMOUS_DENIED):
         return f"ACLs filtered the results; the token probably lacks {permission}"
     return (
         "the result is empty and no ACL token is set; ACLs hide results unless the "
@@ -268,7 +273,7 @@ class OmissionWarnings:
         warning. If ``label`` is given, the warning shows it in place of the path.
         """
         # A missing token is one problem, however many paths it affects.
-        cause = ANONYMOUS if kind == ANONYMOUS else path
+        cause = ANONYMOUS if kind in (ANONYMOUS, ANONYMOUS_DENIED) else path
         if kind and cause not in self._causes and len(self._causes) < WARNINGS_MAX:
             self._causes.add(cause)
             self._warn(f"{label or path}: {describe_omission(kind, path)}")

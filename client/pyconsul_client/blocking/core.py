@@ -87,6 +87,10 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a list that the token cannot read is an ``error``, an error only if there
     are earlier items to ``keep``, or an empty result to ``accept``.
     """
+    on_denied_without_token: Literal["error", "keep", "accept"] = "accept"
+    """Replaces ``on_denied`` for a list that has always been empty and is read without
+    a token. The agent does not report filtering for such a read.
+    """
 
 
 class Mode(enum.Enum):
@@ -167,6 +171,7 @@ class ViewCore:
         "data",
         "index",
         "inherited",
+        "is_anonymous",
         "is_denied",
         "monotonic",
         "ready",
@@ -197,6 +202,8 @@ class ViewCore:
         self._last_item: Any = None
         self.is_denied = False
         """Whether ``data`` is an empty list that the token cannot read."""
+        self.is_anonymous = False
+        """Whether ``on_denied_without_token`` applied to the last empty list."""
         self._probes: list[Request] = []
         self._readable: dict[Request, bool] = {}
         """The results of the probes for the response that is being evaluated."""
@@ -266,7 +273,9 @@ class ViewCore:
         status, headers, body = response.status, response.headers, response.body
         if self._probes:
             probe = self._probes.pop()
-            self._readable[probe] = probe_passes(status, headers, body)
+            self._readable[probe] = probe_passes(
+                status, headers, body, has_token=not self.is_anonymous
+            )
             # The list is read again, because the token might have changed since.
             return self._discard(self._mode)
         if status != 200 and not (status == 404 and query.missing_is_data):
@@ -280,8 +289,12 @@ class ViewCore:
         old = self.data if self.ready else self.inherited
         is_denied = False
         if (digest != self._digest or self.is_denied) and is_empty(query.path, body):
-            is_denied = not self._is_really_empty(query, response, trust)
-            if is_denied and (old or self.rules.on_denied == "error"):
+            self.is_anonymous = trust is Trust.PARTIAL and self._last_item is None
+            mode = self.rules.on_denied
+            if self.is_anonymous:
+                mode = "accept" if old else self.rules.on_denied_without_token
+            is_denied = not self._is_really_empty(query, response, trust, mode)
+            if is_denied and (old or mode == "error"):
                 raise HiddenError
             if self._probes:
                 return self._discard(Mode.CONSISTENT if self.data else self._mode)
@@ -308,16 +321,17 @@ class ViewCore:
         self.remember(visible if merges else self.data)
         return verdict
 
-    def _is_really_empty(self, query: Query, response: Response, trust: Trust) -> bool:
+    def _is_really_empty(
+        self, query: Query, response: Response, trust: Trust, mode: str
+    ) -> bool:
         """Return whether the token can read an empty list, as far as probes show."""
-        request, mode = (query.path, query.params), self.rules.on_denied
+        request = query.path, query.params
         if trust is Trust.COMPLETE:
             # Otherwise, a service at zero would make any token look right.
             denies = response.headers.get("x-consul-default-acl-policy") == "deny"
             is_unproven = mode == "keep" and denies and self._last_item is None
             return not is_unproven or self._can_read(probes_for(request)[:1])
-        # Without a token, filtering is not reported, so only a loss is suspicious.
-        if mode == "accept" or (trust is Trust.PARTIAL and self._last_item is None):
+        if mode == "accept":
             return True
         if self._can_read(probes_for(request, self._last_item)):
             return True

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Generic
 import anyio
 
 from ..advice import (
+    ANONYMOUS_DENIED,
     CLIENT_SETTINGS,
     DENIED,
     UNREADABLE,
@@ -100,6 +101,7 @@ class View(Generic[Data]):
 
         The value is ``advice.FILTERED`` or ``advice.ANONYMOUS``. With
         ``on_denied="keep"``, it can also be ``advice.DENIED`` or ``advice.UNREADABLE``.
+        With ``on_denied_without_token="keep"``, it can be ``advice.ANONYMOUS_DENIED``.
         """
         self._on_omission = on_omission
         self._options = options
@@ -291,7 +293,9 @@ class View(Generic[Data]):
         kind = omission(
             response.headers, response.body, has_token=has_token, is_key=is_key
         )
-        if self.core.is_denied:
+        if self.core.is_denied and self.core.is_anonymous:
+            kind = ANONYMOUS_DENIED
+        elif self.core.is_denied:
             kind = DENIED if kind else UNREADABLE
         if kind != self.omission:
             self.omission = kind

@@ -102,13 +102,17 @@ def probes_for(request: Request, item: Any = None) -> Sequence[Request]:
     return [(probe, scope) for probe in paths]
 
 
-def probe_passes(status: int, headers: Mapping[str, str], body: bytes) -> bool:
+def probe_passes(
+    status: int, headers: Mapping[str, str], body: bytes, *, has_token: bool = True
+) -> bool:
     """Return whether a probe shows read access; raise ApiError if it shows nothing."""
     if status not in (200, 404):
         error = ApiError(status, body[:4096].decode(errors="replace").strip())
         if status == 403 and not is_unknown_token(error):
             return False
         raise error
+    if not has_token and body.strip() == b"[]":
+        return False  # Filtering is not reported, but every catalog has a node.
     return trust_of("", headers, body) is not Trust.UNKNOWN
 
 

@@ -269,7 +269,7 @@ def test_an_empty_result_without_a_token_is_reported(secured):
         secured.render(BACKEND, "-once", env=secured.local),
         secured.run("envconsul", "-once", "-prefix=app", "true", env=secured.local),
     ):
-        assert done.returncode == 0
+        assert done.returncode == 14
         assert done.stderr.count("no ACL token is set") == 1
 
 

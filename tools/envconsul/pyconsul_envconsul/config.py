@@ -265,6 +265,11 @@ class Config(Settings):
         self._check_rollout()
 
     @property
+    def needs_readable_source(self) -> bool:
+        """Whether it is an error if there is no token and no source is readable."""
+        return self.keep_hidden and not self.secrets
+
+    @property
     def early_stops(self) -> set[int]:
         """The signals that end envconsul before its child has started."""
         return {int(signal.SIGINT), int(signal.SIGTERM), self.kill_signal} - {0}

@@ -10,8 +10,14 @@ import json
 import time
 from binascii import a2b_base64
 
-from pyconsul_client.advice import explained, is_denied, is_single_key, omission
-from pyconsul_client.blocking.trust import first_probes, probe_passes
+from pyconsul_client.advice import (
+    ANONYMOUS,
+    explained,
+    is_denied,
+    is_single_key,
+    omission,
+)
+from pyconsul_client.blocking.trust import first_probes, probe_passes, probes_for
 from pyconsul_client.errors import (
     ApiError,
     ClientError,
@@ -27,7 +33,7 @@ from .sources import KeyValues
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
     from pyconsul_client.advice import OmissionWarnings
@@ -80,32 +86,58 @@ async def fetch_all(
     """
     results: dict[SourceQuery, QueryResult] = {}
     retries = config.consul.retry.retries(backoff)
-    for source in config.sources:
-        question = source.query
-        while question not in results:
-            try:
-                results[question] = await fetch_one(question, config, io, omissions)
+    questions = dict.fromkeys(source.query for source in config.sources)
+    anonymous = 0
+    while question := next((q for q in questions if q not in results), None):
+        try:
+            results[question], kind = await fetch_one(question, config, io)
+            omissions.note(kind, question[0])
+            anonymous += kind == ANONYMOUS
+            if kind != ANONYMOUS:
                 retries.reset()
-            except OptionsError as error:
-                raise ToolError(
-                    exits.BAD_CONFIG, explained(error, question[0])
-                ) from error
-            except ClientError as error:
-                delay = retries.failed(error)
-                text = f"{question[0]}: {explained(error, question[0])}"
-                if retries.exhausted or (once and is_denied(error)):
-                    raise ToolError(exits.FAILED, text) from error
-                if delay is not None:
-                    config.logger.warn(f"{text} (retry in {delay:.3g}s)")
-                    waits()
-                await io.sleep(retries.pause())
+            elif anonymous == len(questions) and config.needs_readable_source:
+                # After an error, every list is read again, because ACLs can change.
+                empty, results, anonymous = results, {}, 0
+                await _require_readable(questions, config, io)
+                return empty
+        except OptionsError as error:
+            raise ToolError(exits.BAD_CONFIG, explained(error, question[0])) from error
+        except ClientError as error:
+            delay = retries.failed(error)
+            text = f"{question[0]}: {explained(error, question[0])}"
+            if retries.exhausted or (once and is_denied(error)):
+                raise ToolError(exits.FAILED, text) from error
+            if delay is not None:
+                config.logger.warn(f"{text} (retry in {delay:.3g}s)")
+                waits()
+            await io.sleep(retries.pause())
     return results
 
 
+async def _require_readable(
+    questions: Iterable[SourceQuery], config: Config, io: Blocking
+) -> None:
+    """Raise HiddenError unless a request without a token can read one of the lists."""
+    for question in questions:
+        if await _probes_pass(probes_for(question), config, io, has_token=False):
+            return
+    raise HiddenError
+
+
+async def _probes_pass(
+    probes: Iterable[SourceQuery], config: Config, io: Blocking, *, has_token: bool
+) -> bool:
+    for probe in probes:
+        reply = await io.get(target(probe, stale=config.max_stale > 0))
+        if not probe_passes(*reply, has_token=has_token):
+            return False
+    return True
+
+
 async def fetch_one(
-    question: SourceQuery, config: Config, io: Blocking, omissions: OmissionWarnings
-) -> QueryResult:
-    """Fetch the result of the query ``question`` from Consul; raises ClientError.
+    question: SourceQuery, config: Config, io: Blocking
+) -> tuple[QueryResult, str]:
+    """Return a query's result and its ``omission`` code; raises ClientError.
 
     A stale result older than ``max_stale`` is fetched again from the leader. A prefix
     or service that the token cannot read raises HiddenError.
@@ -115,24 +147,23 @@ async def fetch_one(
     if max_stale > 0 and not _fresh(headers, max_stale):
         status, headers, body = await io.get(target(question, stale=False))
     probes = first_probes(question, (status, headers, body))
-    for probe in probes if config.keep_hidden else ():
-        if not probe_passes(*await io.get(target(probe, stale=max_stale > 0))):
-            raise HiddenError
+    if config.keep_hidden and not await _probes_pass(
+        probes, config, io, has_token=True
+    ):
+        raise HiddenError
     is_key = question[0].startswith("/v1/kv/")
-    if status in (200, 404):
-        has_token, is_single = bool(options.token), is_single_key(*question)
-        kind = omission(headers, body, has_token=has_token, is_key=is_single)
-        omissions.note(kind, question[0])
+    has_token, is_single = bool(options.token), is_single_key(*question)
+    kind = omission(headers, body, has_token=has_token, is_key=is_single)
     rows = _rows(status, body, is_key=is_key)
     if not is_key:
-        return rows
+        return rows, kind
     try:
         keys = KeyValues((row["Key"], a2b_base64(row["Value"] or "")) for row in rows)
         keys.indexes = [row.get("ModifyIndex", 0) for row in rows]
         keys.read_index = int(headers.get("x-consul-index", 0))
     except (ValueError, KeyError, TypeError) as error:
         raise ProtocolError(f"unexpected response: {error}") from error
-    return keys
+    return keys, kind
 
 
 def _rows(status: int, body: bytes, *, is_key: bool) -> list[dict[str, Any]]:

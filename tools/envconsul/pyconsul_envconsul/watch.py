@@ -11,8 +11,9 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from pyconsul_client.advice import explained
+from pyconsul_client.advice import ANONYMOUS_DENIED, explained
 from pyconsul_client.client import Client
+from pyconsul_client.errors import HiddenError
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
 from pyconsul_client.transport import HttpTransport
@@ -69,7 +70,15 @@ class Watch:
         for view in map(self._views.get, self._queries) if self._views else ():
             if view.error is not None:
                 return f"{view.query.path}: {explained(view.error, view.query.path)}"
-        return ""
+        return self._denial()
+
+    def _denial(self) -> str:
+        """Return an error if there is no token and no source is readable, or ``""``."""
+        views = [*map(self._views.get, self._queries)] if self._views else []
+        if not views or any(view.omission != ANONYMOUS_DENIED for view in views):
+            return ""
+        path = views[0].query.path
+        return f"{path}: {explained(HiddenError(), path)}"
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -88,6 +97,9 @@ class Watch:
         rules = Rules(
             keep_hidden=config.keep_hidden,
             on_denied="error" if config.keep_hidden else "accept",
+            on_denied_without_token="keep"
+            if config.needs_readable_source
+            else "accept",
             wait=config.block_query_wait or 60.0,
             stale=config.max_stale > 0,
             max_stale=config.max_stale or math.inf,
@@ -112,7 +124,9 @@ class Watch:
         if self._views is None or self._config is not self._state.config:
             return  # A reload has replaced this watch.
         views = [*map(self._views.get, self._queries)]
-        if all(view.ready for view in views):
+        if denial := self._denial():
+            self._state.warn_once(denial)
+        elif all(view.ready for view in views):
             self._on_results(
                 {
                     self._queries[view.query]: result_of(

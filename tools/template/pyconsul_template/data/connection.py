@@ -65,9 +65,11 @@ def _lanes(settings: Settings) -> int | None:
 def view_rules(settings: Settings) -> Rules:
     """Return the timeout, retry and consistency settings for blocking queries."""
     on_denied = "keep" if settings.keep_hidden else "accept"
+    on_denied = "error" if settings.error_on_denied_lookup else on_denied
     return Rules(
         keep_hidden=settings.keep_hidden,
-        on_denied="error" if settings.error_on_denied_lookup else on_denied,
+        on_denied=on_denied,
+        on_denied_without_token=on_denied,
         poll_interval=ONCE_POLL_S if renders_once(settings) else POLL_S,
         wait=settings.block_query_wait,
         stale=settings.max_stale > 0,

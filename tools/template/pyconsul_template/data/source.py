@@ -14,7 +14,14 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.advice import DENIED, UNREADABLE, describe_omission, explained
+from pyconsul_client.advice import (
+    ANONYMOUS,
+    ANONYMOUS_DENIED,
+    DENIED,
+    UNREADABLE,
+    describe_omission,
+    explained,
+)
 from pyconsul_client.blocking.trust import is_named
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
@@ -403,6 +410,29 @@ def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
                 return frozenset()
             denied.append(entry)
     return frozenset(entry for entry in denied if entry.omission == DENIED)
+
+
+def denied_without_token(used: Iterable[Entry]) -> frozenset[Entry]:
+    """Return a render's unreadable lists if it has no token and no readable source.
+
+    The agent does not report whether it has hidden items from such a request, so the
+    rule is narrower than ``wholly_denied``: a result from any other lookup ends it.
+    """
+    denied: list[Entry] = []
+    for entry in used:
+        query, omission = entry.query, entry.omission
+        if not is_consul(query):
+            return frozenset()
+        if omission == ANONYMOUS_DENIED:
+            denied.append(entry)
+        elif entry.view.ready:
+            # No probe exists for a list such as ``nodes``, so it proves nothing.
+            is_unproven = omission == ANONYMOUS and not is_named(
+                (query.path, query.params)
+            )
+            if not is_unproven:
+                return frozenset()
+    return frozenset(denied)
 
 
 class ViewsLike(Reader, Protocol):

@@ -28,6 +28,7 @@ from pyconsul_template.data.source import (
     Entry,
     Source,
     ViewsLike,
+    denied_without_token,
     describe,
     describe_error,
     is_consul,
@@ -408,7 +409,10 @@ class Runner:
         sources = template.source_files() if self.settings.watch_templates else ()
         self._files.add(template.files().union(sources))
         self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
-        if denied := wholly_denied(outcome.used):
+        denied = wholly_denied(outcome.used)
+        if not (denied or template.files()):
+            denied = denied_without_token(outcome.used)
+        if denied:
             outcome = replace(outcome, missing=outcome.missing | denied)
         state.causes = self.engine.rendered(index, outcome, now)
         for entry in outcome.waiting:
