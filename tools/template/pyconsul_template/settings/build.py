@@ -28,6 +28,7 @@ from pyconsul_template.settings.commands import (
     exec_command,
     groups,
     health,
+    names_new_file,
     parse_check,
 )
 from pyconsul_template.settings.directories import expand, is_directory
@@ -36,6 +37,7 @@ from pyconsul_template.settings.output_checks import OutputRules, check_encoding
 from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
     SYNTAXES,
+    Command,
     DirectoryPlan,
     Settings,
     Target,
@@ -45,10 +47,12 @@ from pyconsul_template.settings.plans import (
     fixed_directory,
 )
 from pyconsul_template.settings.schema import (
+    AtomicDirBlock,
     DecimalMode,
     ExecBlock,
     FileConfig,
     TemplateBlock,
+    is_plausible_mode,
 )
 from pyconsul_template.settings.sets_and_variables import (
     atomic_dir_plans,
@@ -60,6 +64,9 @@ from pyconsul_toolkit import common
 
 if TYPE_CHECKING:
     from pyconsul_support.settings.schema import Values
+
+    _Located = Sequence[tuple[str, TemplateBlock | AtomicDirBlock]]
+    """Blocks with their locations in the configuration, for messages."""
 
 
 def build(
@@ -108,21 +115,48 @@ def build(
     address = settings.status_addr
     settings.status_addr = normalize_address(address)
     settings.render_visibility = render_visibility(address, settings.status_render)
+    sets = ((f"atomic_dir {name!r}", own) for name, own in settings.atomic_dir.items())
+    located = [*blocks, *sets]
     settings.warnings = (
         *common.warnings_of(values),
         *(
             f'{key}: {time:g} is taken as seconds; write "{time:g}s"'
             for key, time in schema.bare_numbers(values)
         ),
-        *(
-            f"{where}: perms = {perms:d} is a decimal number, which is "
-            f'{perms:04o} in octal; write "0{perms:d}"'
-            for where, block in blocks
-            if isinstance(perms := block.perms, DecimalMode)
-        ),
+        *_decimal_modes(located),
+        *_blind_checks(located),
         *_shared_files(blocks, plans),
     )
     return settings
+
+
+def _decimal_modes(blocks: _Located) -> Iterator[str]:
+    """Yield a warning for each ``perms`` that is read as a decimal number."""
+    for where, perms in dict.fromkeys(
+        (where, block.perms)
+        for where, block in blocks
+        if isinstance(block.perms, DecimalMode)
+    ):
+        digits = f"{perms:d}"
+        quoted = f"0{digits}" if is_plausible_mode(digits) else f"{perms:04o}"
+        yield (
+            f"{where}: perms = {digits} is a decimal number, which is "
+            f'{perms:04o} in octal; write "{quoted}"'
+        )
+
+
+def _blind_checks(blocks: _Located) -> Iterator[str]:
+    """Yield a warning for each distinct ``check`` that does not name the new file."""
+    seen: set[Command] = set()
+    for where, block in blocks:
+        check = parse_check(block.check, DEFAULT_TIMEOUT_S)
+        if check is not None and check not in seen and not names_new_file(check):
+            seen.add(check)
+            yield (
+                f"{where}: check does not name the new file, and runs while the old "
+                "file is still installed; pass {{ path }} or $CHECK_FILE to it, or "
+                'move the test to command and set on_command_error = "rollback"'
+            )
 
 
 def _shared_files(

@@ -173,6 +173,12 @@ def parse_check(value: str | list[str], timeout_s: float) -> Command | None:
     )
 
 
+def names_new_file(check: Command) -> bool:
+    """Return whether a parsed ``check`` command refers to a staged file."""
+    names = CHECK_FILE, "CHECK_FILE", "CHECK_EXTRA_FILES"
+    return any(name in word for word in check.argv for name in names)
+
+
 CHECK_FILE = "{{ path }}"
 """The placeholder for the new file's path in a check command's arguments."""
 _MARKS = ("{{tmp}}", "{{ tmp }}", "{{path}}", "{{ path }}")

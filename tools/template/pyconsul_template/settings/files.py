@@ -16,7 +16,7 @@ from pyconsul_support.settings import config_files as directories
 from pyconsul_support.settings import schema
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings import vault_agent
-from pyconsul_template.settings.schema import Decimal, FileConfig
+from pyconsul_template.settings.schema import Decimal, FileConfig, is_plausible_mode
 from pyconsul_toolkit import deprecated_keys
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ SUFFIXES = (*directories.SUFFIXES, ".conf", ".cfg")
 """Suffixes of the files that must be valid if they are in a directory."""
 _DEPRECATED = {"consul": ("consul.address",)}
 """consul-template 0.42 accepts only this one of its early keys (observed)."""
-_DECIMAL = re.compile(r"\bperms\s*[=:]\s*([1-9]\d*)\b")
+_DECIMAL = re.compile(r"""\bperms["']?\s*[=:]\s*([1-9]\d*)\b""")
 
 
 def all_files(
@@ -74,13 +74,13 @@ def normalize_values(
     """Convert the parsed values of a configuration file to the form of the schema.
 
     Named ``exec "name"`` blocks are moved to the key ``execs``. Numeric ``perms``
-    values are converted back to octal digits, because HCL and YAML parse ``0644`` as
+    values are converted back to octal digits, because the parsers read ``0644`` as
     the number 420. ``warn`` gets a message for each deprecated key.
     """
     values = vault_agent.translate(values, name)
     values = deprecated_keys.upgraded(values, name, warn, _DEPRECATED)
-    if not (text.lstrip().startswith("{") or name.lower().endswith(".toml")):
-        _write_octal(values, set(_DECIMAL.findall(text)))
+    reads_digits = text.lstrip().startswith("{") or name.lower().endswith(".toml")
+    _write_octal(values, set(_DECIMAL.findall(text)), reads_digits=reads_digits)
     parts = _blocks(values.get("exec"))
     named = [
         part
@@ -104,12 +104,13 @@ def _blocks(value: object) -> list[Values]:
     return items if all(isinstance(item, dict) for item in items) else []
 
 
-def _write_octal(values: Values, decimals: set[str]) -> None:
+def _write_octal(values: Values, decimals: set[str], *, reads_digits: bool) -> None:
     """Replace each numeric ``perms`` value in ``values`` with a string of octal digits.
 
     For example, 420 becomes ``"644"``. ``decimals`` holds the numbers that the file
     wrote without a leading zero. Their strings get the type ``Decimal``, so that the
-    tool can warn about them.
+    tool can warn about them. With ``reads_digits``, such a number is kept if its digits
+    are a plausible mode, because JSON has no way to write an octal number.
     """
     sets = _blocks(values.get("atomic_dir"))
     named = [
@@ -121,5 +122,7 @@ def _write_octal(values: Values, decimals: set[str]) -> None:
     for block in (*_blocks(values.get("template")), *named):
         perms = block.get("perms")
         if isinstance(perms, int) and not isinstance(perms, bool):
-            kind = Decimal if str(perms) in decimals else str
-            block["perms"] = kind(f"{perms:o}")
+            if str(perms) not in decimals:
+                block["perms"] = f"{perms:o}"
+            elif not (reads_digits and is_plausible_mode(str(perms))):
+                block["perms"] = Decimal(f"{perms:o}")

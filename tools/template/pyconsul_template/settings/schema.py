@@ -63,6 +63,14 @@ def mode(value: object) -> int:
     return (DecimalMode if isinstance(value, Decimal) else int)(digits, 8)
 
 
+def is_plausible_mode(digits: str) -> bool:
+    """Return whether digits are an octal mode that gives nobody more than the owner."""
+    if not re.fullmatch("[0-7]{1,4}", digits):
+        return False
+    owner, group, others = map(int, digits.zfill(3)[-3:])
+    return not (group | others) & ~owner
+
+
 def user_id(value: object) -> int | None:
     """Convert a user name or number to a user ID; an empty value gives ``None``."""
     return _id_of("user", value, permissions.user_id)
