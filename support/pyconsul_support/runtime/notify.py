@@ -19,6 +19,8 @@ They are meant for this process and not for its child.
 STATUS_S = 5.0
 """Maximum interval in seconds between status notifications."""
 
+_hidden_socket: dict[str, str] = {}
+
 
 class Notifier:
     """Sends status notifications to systemd if ``NOTIFY_SOCKET`` is set.
@@ -112,6 +114,13 @@ def for_this_process() -> Notifier:
     The systemd variables are then hidden from child processes.
     """
     notifier = Notifier(os.environ)
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        _hidden_socket["NOTIFY_SOCKET"] = address
     for name in NAMES:
         os.environ.pop(os.fsdecode(name), None)
     return notifier
+
+
+def socket_variable() -> Mapping[str, str]:
+    """Return the hidden ``NOTIFY_SOCKET``, for a command that runs systemd-notify."""
+    return _hidden_socket

@@ -77,7 +77,9 @@ def _callers(settings: Settings, *calls: re.Pattern[str]) -> list[TemplatePlan]:
 def _text_of(plan: TemplatePlan) -> str:
     source = plan.source
     try:
-        text = source.path.read_text("utf-8", "replace") if source.path else ""
+        text = (
+            source.read(source.path).decode("utf-8", "replace") if source.path else ""
+        )
     except OSError:
         return ""
     return text or source.contents

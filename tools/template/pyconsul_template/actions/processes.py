@@ -13,6 +13,7 @@ import os
 from collections.abc import Mapping
 
 from pyconsul_support.platform.signals import name_of
+from pyconsul_support.runtime.notify import socket_variable
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import Command
 
@@ -24,7 +25,7 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
     """
     from pyconsul_client.process import Child, StartError
 
-    whole = command.environment({**os.environ, **environment})
+    whole = command.environment({**os.environ, **socket_variable(), **environment})
     try:
         child = Child(command.argv, env=whole, pristine=True)
     except StartError as error:

@@ -38,6 +38,7 @@ from pyconsul_template.data.records import (
     Pair,
     Row,
     ServiceName,
+    Weights,
     did_you_mean,
     spellings,
 )
@@ -178,6 +179,7 @@ _TYPES: dict[type, str] = {
     list: "[]interface {}",
     dict: "map[string]interface {}",
     NullMap: "map[string]interface {}",
+    Weights: "map[string]interface {}",
     Row: "dependency.ServiceTags",
     tuple: "dependency.ServiceTags",
     Strings: "[]string",

@@ -54,6 +54,22 @@ class Row(tuple[Any, ...]):
         return Row(item) if isinstance(index, slice) else item
 
 
+class Weights(dict[str, int]):
+    """An instance's weights, whose keys are also attributes in snake case."""
+
+    __slots__ = ()
+
+    @property
+    def passing(self) -> int:
+        """The weight while every check passes."""
+        return self["Passing"]
+
+    @property
+    def warning(self) -> int:
+        """The weight while a check warns."""
+        return self["Warning"]
+
+
 NO_MAP: Mapping[str, Any] = {}
 """Stands for a map that Consul returns as null. It is empty, and Go's JSON encodes it
 as null.

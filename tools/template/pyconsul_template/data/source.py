@@ -40,6 +40,7 @@ from pyconsul_template.data.records import (
     Pair,
     Row,
     ServiceName,
+    Weights,
 )
 
 T = TypeVar("T")
@@ -262,10 +263,10 @@ def _instance(entry: ServiceEntry) -> Instance:
         port=service.port,
         tags=sorted_tags(service.tags),
         meta=_map(service.meta),
-        weights={
-            "Passing": weights.passing if weights else 1,
-            "Warning": weights.warning if weights else 1,
-        },
+        weights=Weights(
+            Passing=weights.passing if weights else 1,
+            Warning=weights.warning if weights else 1,
+        ),
         checks=tuple(entry.checks or ()),
         status=entry.status,
     )

@@ -93,12 +93,8 @@ class _Loader(BaseLoader):
         candidates = (Path(directory, *pieces) for directory in self._directories)
         path = next(filter(self._source.has_file, candidates), None)
         if path is None:
-            own = self._source.path
-            is_own = own is not None and own.name == template
-            reason = "a template must be a regular file, not a pipe"
-            if not is_own:
-                searched = ", ".join(map(str, self._directories)) or "template_path"
-                reason = f"cannot find the template {template!r} in {searched}"
+            searched = ", ".join(map(str, self._directories)) or "template_path"
+            reason = f"cannot find the template {template!r} in {searched}"
             raise TemplateNotFound(template, reason)
         stamp = _stamp(path)
         text = decoded(self._source.read(path))

@@ -29,6 +29,9 @@ DEFAULT_TIMEOUT_S = 30.0
 NONE, RELOAD, RESTART = "none", "reload", "restart"
 """The actions that a file change can require of the supervised children."""
 
+_piped_texts: dict[Path, bytes] = {}
+"""The templates from pipes and terminals, which can be read only once."""
+
 
 def strongest(actions: Collection[str]) -> str:
     """Return the most disruptive of the actions that a child process needs.
@@ -93,12 +96,16 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
 
     def read(self, path: Path) -> bytes:
         """Return the content of the template's file or of one that it includes."""
-        held = dict(self.held_texts).get(str(path))
-        return path.read_bytes() if held is None else held
+        if (held := dict(self.held_texts).get(str(path))) is not None:
+            return held
+        if path not in _piped_texts and (path.is_fifo() or path.is_char_device()):
+            _piped_texts[path] = path.read_bytes()
+        return _piped_texts[path] if path in _piped_texts else path.read_bytes()
 
     def has_file(self, path: Path) -> bool:
         """Return whether ``read`` can find ``path``."""
-        return str(path) in dict(self.held_texts) or path.is_file()
+        is_read = str(path) in dict(self.held_texts) or path in _piped_texts
+        return is_read or path.is_file()
 
     @property
     def is_for_each(self) -> bool:
