@@ -1,1 +1,5 @@
 """The ``pyconsul`` command."""
+
+from pyconsul_support.runtime.import_path import prefer_own_libraries
+
+prefer_own_libraries()
