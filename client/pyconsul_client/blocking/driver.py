@@ -49,6 +49,13 @@ OnError = Callable[[Query, ClientError, float], object]
 OnOmission = Callable[[Query, str], object]
 
 
+def _add_address(error: ClientError, options: Options) -> None:
+    """Add the agent's address to the message of a failed connection attempt."""
+    text, address = str(error), options.socket_path or options.authority
+    if text.startswith("cannot connect: ") and not text.endswith(f" ({address})"):
+        error.args = (f"{text} ({address})",)
+
+
 class View(Generic[Data]):
     """The result of one query, kept up to date while the owning ``Views`` is open."""
 
@@ -316,6 +323,8 @@ class View(Generic[Data]):
         if not self._retry.failed(is_outage=is_outage(error)):
             self.core.failed(anyio.current_time(), counts=False)
             return
+        if self._options is not None:
+            _add_address(error, self._options)
         previous, self.error = self.error, error
         self._wake()
         delay = self.core.failed(

@@ -14,6 +14,7 @@ from pyconsul_toolkit.environ import inherited_environment
 from pyconsul_toolkit.supervised_child import ChildProcess
 
 from .environment import collect, drop_oversized, encoded, filtered
+from .naming import sanitized
 
 if TYPE_CHECKING:
     from .config import CommandLine, Config
@@ -127,8 +128,23 @@ class State:
 
     def set_results(self, results: Results) -> None:
         """Record Consul's results, which take effect with ``merge``."""
+        is_first = self._results_origin is None
         self.results, self._results_origin = results, self._origin()
         self.from_consul = self.collect(self.config.sources, results)
+        if is_first:
+            self._warn_of_likely_mistakes()
+
+    def _warn_of_likely_mistakes(self) -> None:
+        """Warn about empty sources, and about names that a shell does not accept."""
+        if empty := [query[0] for query, result in self.results.items() if not result]:
+            self.warn_once(f"no data at {', '.join(empty)}; check the spelling")
+        names = (os.fsdecode(name) for name in self.from_consul)
+        invalid = next((name for name in names if sanitized(name) != name), "")
+        if invalid and not self.line.prints:
+            self.warn_once(
+                f"a shell cannot read a variable named {invalid!r}; -sanitize replaces "
+                "invalid characters with underscores"
+            )
 
     def last_result(self, query: SourceQuery) -> QueryResult | None:
         """Return a query's result, unless it came from another agent or datacenter."""

@@ -22,7 +22,7 @@ from pyconsul_client.advice import (
     read_permission,
 )
 from pyconsul_client.blocking.trust import first_probes, probe_passes
-from pyconsul_client.commandline import Command, Flags, WrongUsageError
+from pyconsul_client.commandline import Command, Flags, WrongUsageError, did_you_mean
 from pyconsul_client.errors import (
     ApiError,
     ClientError,
@@ -83,6 +83,8 @@ def _run(flags: Flags) -> int:
     except ClientError as error:
         status = fail(str(error))
         if type and type not in TYPES:
+            if close := did_you_mean(type, {name: name for name in TYPES}, 0.8):
+                print_stderr(close.removeprefix(". "))
             hint(f"The types are {', '.join(TYPES)}.")
         return status
     if type == "event" and flags.text("datacenter"):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 import msgspec
 
+from pyconsul_client.advice import CLI_SETTINGS, advice_for, read_permission
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_support.platform import signals
@@ -74,6 +75,7 @@ class _StderrReporter:
 
     def __init__(self, plan: WatchPlan, named: bool, say: Say) -> None:
         self._say = say
+        self._path, self._advice = plan.path, ""
         self._name = f"type={plan.type}"
         if named:
             words = [
@@ -90,6 +92,10 @@ class _StderrReporter:
 
     def failed(self, error: ClientError, delay: float) -> None:
         self._say(format_watch_error(self._name, error, delay))
+        advice = advice_for(error, read_permission(self._path), CLI_SETTINGS)
+        if advice and advice != self._advice:
+            self._advice = advice
+            self.wrong(f"Hint: {advice}")
 
     def wrong(self, text: str) -> None:
         self._say(f"{self._label}{text}")

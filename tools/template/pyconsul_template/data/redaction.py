@@ -7,6 +7,8 @@ import re
 from pyconsul_template.errors import SourceError
 
 HIDDEN = "the message is hidden because it might contain a secret"
+EMPTY_SEQUENCE = r"No (first|last) item, sequence was empty\."
+"""Matches Jinja2's error for an item of an empty list, such as a service at zero."""
 
 _WITHOUT_VALUES = re.compile(
     r"(error calling \w+: )?("
@@ -17,6 +19,7 @@ _WITHOUT_VALUES = re.compile(
     r"|incompatible types for comparison: [\w*.\[\]{} ]+"
     r"|wrong number of args for \w+: [\w ]+"
     r"|'\w+' is undefined(; [\w ,.|'(){}%=]+)?"
+    rf"|{EMPTY_SEQUENCE}"
     r"|\w+ is denied by function_denylist"
     r"|writeToFile: \S+ is outside sandbox_path or destination_root .+"
     r"|writeToFile: \S+ is a symbolic link"

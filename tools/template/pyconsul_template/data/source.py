@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar
 
@@ -399,6 +399,18 @@ def acl_warning(entry: Entry) -> str:
     """Return a warning if ACLs hide results of a query, or otherwise ``""``."""
     kind = entry.omission
     return describe_omission(kind, entry.query.path) if kind else ""
+
+
+def empty_services(used: Collection[Entry]) -> list[Entry]:
+    """Return a render's service lookups that have no instances and might be misspelt.
+
+    A template that lists the catalog's services has none, because names from that list
+    exist.
+    """
+    if any(entry.query.kind is Kind.SERVICES for entry in used):
+        return []
+    services = (entry for entry in used if entry.query.kind is Kind.SERVICE)
+    return [entry for entry in services if not (entry.view.data or entry.omission)]
 
 
 def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:

@@ -31,6 +31,7 @@ from pyconsul_template.data.source import (
     denied_without_token,
     describe,
     describe_error,
+    empty_services,
     is_consul,
     wholly_denied,
 )
@@ -64,6 +65,15 @@ def _is_rejected(query: Query, error: Exception | None) -> bool:
     Retries cannot succeed until the token or the TLS files are corrected.
     """
     return is_consul(query) and (is_denied(error) or isinstance(error, OptionsError))
+
+
+def _warn_of_empty_services(plan: TemplatePlan, used: frozenset[Entry]) -> None:
+    if empty := empty_services(used):
+        log.warning(
+            "%s: no instance matches %s; check the name, tags and health checks",
+            plan.name,
+            describe_entries(empty, {}),
+        )
 
 
 class Runner:
@@ -431,6 +441,8 @@ class Runner:
             if not (is_live and all(is_live(each.query) for each in outcome.used)):
                 return
         if outcome.complete:
+            if not (state.rendered_at or self.has_previous_output):
+                _warn_of_empty_services(plan, outcome.used)
             state.rendered_at = time.time()
         elif isinstance(made, Rendered):
             log.debug("%s: incomplete", plan.name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator
 from types import BuiltinMethodType
 from typing import Any, cast
@@ -27,6 +28,7 @@ from pyconsul_template.data.lookups import QueryTracker
 from pyconsul_template.data.modifications import Modifications
 from pyconsul_template.data.pending import PENDING, NotReady, Pending, joined
 from pyconsul_template.data.records import Row, spellings
+from pyconsul_template.functions.helpers import to_json
 from pyconsul_template.jinja import builtins, header
 from pyconsul_template.jinja.compiler import FIELDS, RECORDS, TemplateCompiler
 from pyconsul_template.jinja.effects import MODIFYING_METHODS, walk
@@ -91,6 +93,14 @@ def _add(left: Any, right: Any) -> Any:
     if {left.__class__, right.__class__} in ({list, tuple}, {list, Row}):
         return [*left, *right]
     return left + right
+
+
+def _fields(value: object) -> Any:
+    """Convert a record for Jinja2's ``tojson``, with the field names of ``to_json``."""
+    if not isinstance(value, Struct):
+        kind = type(value).__name__
+        raise TypeError(f"Object of type {kind} is not JSON serializable")
+    return json.loads(to_json(value))
 
 
 class _MemoryBytecodeCache(BytecodeCache):
@@ -163,6 +173,7 @@ class TemplateEnvironment(SandboxedEnvironment):
         self.filters.update(builtins.FILTERS)
         self.tests.update(builtins.TESTS)
         self.binop_table["+"] = _add
+        self.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": _fields}
         self._tracker = tracker
         self._modifies_outer_values = modifies_outer_values
         self.modifications = modifications

@@ -33,6 +33,7 @@ from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.lookups import LOOKUP_FILTERS
 from pyconsul_template.data.pending import propagate_pending
+from pyconsul_template.data.records import did_you_mean
 from pyconsul_template.data.result import (
     Write,
 )
@@ -68,6 +69,10 @@ _WRITE = "write_to_file"
 _BOUND = by_spelling([*AllLookups.names(), _WRITE])
 """The functions that use the state of one template."""
 _UNKNOWN = re.compile(r"(?:No (?:filter|test) named|Encountered unknown tag) '(.+?)'")
+
+_MISSPELT = re.compile(
+    r"(?:No (?P<kind>filter|test) named )?'(?P<name>\w+)'(?: is undefined| found)?\.?"
+)
 
 
 class _Loader(BaseLoader):
@@ -221,9 +226,8 @@ class Template(CompiledTemplate):
     def _template_error(self, error: Exception) -> TemplateError:
         if isinstance(error, TemplateSyntaxError):
             path = error.filename or self._label
-            return TemplateError(
-                path, error.lineno, _hinted(error.message or "syntax error")
-            )
+            text = _hinted(error.message or "syntax error")
+            return self._with_suggestion(TemplateError(path, error.lineno, text))
         path, line = _template_line(error.__traceback__) or (self._label, None)
         if path == "<template>":
             path = self._label
@@ -233,7 +237,20 @@ class Template(CompiledTemplate):
         text = str(reason) or type(reason).__name__
         if not isinstance(reason, JinjaError):
             text = f"{type(reason).__name__}: {text}"
-        return self._lookups.error(error, path, line, _hinted(text))
+        failure = self._lookups.error(error, path, line, _hinted(text))
+        return self._with_suggestion(failure)
+
+    def _with_suggestion(self, error: TemplateError) -> TemplateError:
+        """Add the closest known name to an error about an unknown one."""
+        match = _MISSPELT.fullmatch(error.text)
+        if match is None:
+            return error
+        environment = self._environment
+        tables = {"filter": environment.filters, "test": environment.tests}
+        known = tables.get(match["kind"]) or environment.functions.names()
+        if not (hint := did_you_mean(match["name"], known)):
+            return error
+        return TemplateError(error.path, error.line, error.text.rstrip(".") + hint)
 
 
 def _hinted(message: str) -> str:

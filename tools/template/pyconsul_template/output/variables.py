@@ -7,11 +7,13 @@ dry runs. This module does no I/O.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 
 from pyconsul_support.limits import Limit
 from pyconsul_template.actions.quiescence import Quiescence, Timers
 from pyconsul_template.data.lookups import BadLookupError
+from pyconsul_template.data.redaction import EMPTY_SEQUENCE
 from pyconsul_template.data.result import Output, Rendered
 from pyconsul_template.errors import (
     CallError,
@@ -132,7 +134,7 @@ def without_values(error: TemplateError) -> TemplateError:
         return error
     while isinstance(cause, CallError) and cause.__cause__ is not None:
         cause = cause.__cause__
-    if isinstance(cause, SourceError):
+    if isinstance(cause, SourceError) or re.fullmatch(EMPTY_SEQUENCE, str(cause)):
         return error
     kind = type(cause).__name__
     text = f"{kind}; the message is hidden because it might contain part of the value"
