@@ -360,7 +360,7 @@ def templates_digest(settings: Settings) -> str:
     for plan in settings.templates:
         source = plan.source
         try:
-            text = source.path.read_bytes() if source.path else source.contents.encode()
+            text = source.read(source.path) if source.path else source.contents.encode()
         except OSError:
             text = str(source.path).encode()
         for part in (
