@@ -1,7 +1,5 @@
 """The guide to remote execution restarts the application under traffic."""
 
-import re
-
 import polling
 
 from .manual import adapted, code
@@ -9,13 +7,12 @@ from .manual import adapted, code
 PAGE = "use/exec.md"
 
 
-def invocations(dc):
-    show = "systemctl show -P InvocationID envconsul@web"
-    return [host.run(show) for host in dc.clients]
+def invocations(dc, unit="envconsul@web"):
+    return [host.run(f"systemctl show -P InvocationID {unit}") for host in dc.clients]
 
 
-def restarted(dc, before):
-    return [old != new for old, new in zip(before, invocations(dc), strict=True)]
+def restarted(dc, before, unit="envconsul@web"):
+    return [old != new for old, new in zip(before, invocations(dc, unit), strict=True)]
 
 
 def test_exec_restarts_a_service_without_failed_requests(dc):
@@ -31,8 +28,22 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
 
     before = invocations(dc)
     with dc.procedure(PAGE, "Rolling restart") as (rolling,):
-        assert "2 node(s): 2 ok" in dc.run(rolling)
+        output = dc.run(rolling)
+        assert ("2 node(s): 2 ok" in output, "Warning" in output) == (True, False)
     assert restarted(dc, before) == [True, True]
+
+    before = invocations(dc)
+    with dc.procedure(PAGE, "Deploy a version from a pipeline") as (install, step):
+        dc.run(install)
+        # The release is missing, so the first node fails and stays drained.
+        output = dc.run(f"({step}) 2>&1 || echo status $?")
+        assert "Version 1.4.2 is not installed." in output
+        assert output.endswith("status 2\n")
+        for host in dc.clients:
+            host.run("mkdir -p /opt/web/1.4.2")
+        assert "2 node(s): 2 ok" in dc.run(step)
+    assert restarted(dc, before) == [True, True]
+    assert {host.run("readlink /opt/web/current") for host in dc.clients} == {"1.4.2\n"}
 
     before = invocations(dc)
     with dc.procedure(PAGE, "Recover from a broken release") as (repair,):
@@ -46,15 +57,21 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
         assert restarted(dc, before) == [True, False]
         for host in dc.clients:
             host.run("mv /etc/web.cfg.good /etc/web.cfg")
-        dc.run(repair + re.search("To resume it: (.*)", output)[1])
+        assert "c1: healthy and resumed" in dc.run(repair)
+        assert "exec:" not in dc.run("pyconsul override list")
         dc.traffic.settle()
+
+    before = invocations(dc, "pyconsul")
+    with dc.procedure(PAGE, "Restart the agents") as (agents,):
+        assert "2 node(s): 2 ok" in dc.run(agents)
+    assert restarted(dc, before, "pyconsul") == [True, True]
 
     before = invocations(dc)
     with dc.procedure(PAGE, "Deploy by event") as (deploy,):
         dc.run(deploy)
         journal = "journalctl -u pyconsul-watch@deploy"
         polling.until(
-            lambda: "node(s):" in dc.hosts["c2"].run(journal), seconds=240, pause=2
+            lambda: "node(s):" in dc.hosts["c2"].run(journal), seconds=300, pause=2
         )
         assert "2 node(s): 2 ok" in dc.hosts["c2"].run(journal)
     assert restarted(dc, before) == [True, True]

@@ -195,7 +195,7 @@ def test_watch_with_its_documented_policy(secured):
 
 
 def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
-    agents, caller = policies("docs/how-to/use/exec.md")
+    agents, caller = policies("docs/how-to/use/exec.md")[:2]
     env = secured.local | secured.token(caller)
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)
