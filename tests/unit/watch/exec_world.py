@@ -16,6 +16,7 @@ from jumping_time import now
 from pyconsul.agent.api import remote_exec
 from pyconsul.agent.api.events import matches_filters
 from pyconsul.agent.api.remote_exec import RemoteExec
+from pyconsul.endpoints.leader.reconcile import MemberReconciler
 from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
@@ -265,6 +266,8 @@ class Scene:
         self._monkeypatch, self._capsys = monkeypatch, capsys
 
     async def world(self, count, seed=0):
+        # The hosts have a `serfHealth` check, but there is no gossip that knows them.
+        self._monkeypatch.setattr(MemberReconciler, "_reap_orphans", lambda _: None)
         world = self._world = World(Random(seed), count)
         world.set_leader(True)
         await world.node()

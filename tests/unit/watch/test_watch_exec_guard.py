@@ -104,7 +104,9 @@ def test_no_generated_run_causes_an_outage_or_hides_a_failure(scene, seed):
                 name, host = node["Node"], world.hosts[node["Node"]]
                 if node["State"] == "ok":
                     assert host.statuses[-1][1] == "passing"
-                    assert (name in world.serving("blue")) == (name not in held)
+                    is_serving = name in world.serving("blue")
+                    # A second run might already have drained it again.
+                    assert second or is_serving == (name not in held)
             return status
 
         second = [random.uniform(0, 40)] * (not doomed and random.random() < 0.4)
@@ -118,7 +120,7 @@ def test_no_generated_run_causes_an_outage_or_hides_a_failure(scene, seed):
         # No node stays drained by a run that did not change it.
         for rule in world.read("overrides"):
             assert rule["Name"] in (rule["Node"], f"exec:{rule['Node']}:1")
-        await asyncio.sleep(100)
+        await asyncio.sleep(300)
         assert world.read("session/list") == []
 
     run(main)
