@@ -49,7 +49,7 @@ def test_a_refused_connection_names_the_address(start, tmp_path):
     [
         (["-prefix=ap"], "no data at /v1/kv/ap/"),
         (["-prefix=app"], "named 'db/host'; -sanitize"),
-        (["-prefix=app", "-sanitize"], ""),
+        (["-prefix=app", "-prefix=overrides", "-sanitize"], ""),
     ],
 )
 def test_envconsul_names_a_mistake(flags, hint, agent, start):

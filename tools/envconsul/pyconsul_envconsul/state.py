@@ -137,7 +137,9 @@ class State:
     def _warn_of_likely_mistakes(self) -> None:
         """Warn about empty sources, and about names that a shell does not accept."""
         if empty := [query[0] for query, result in self.results.items() if not result]:
-            self.warn_once(f"no data at {', '.join(empty)}; check the spelling")
+            # One of several prefixes often holds optional overrides.
+            level = "warn" if len(empty) == len(self.results) else "info"
+            self.log_at(level, f"no data at {', '.join(empty)}; check the spelling")
         names = (os.fsdecode(name) for name in self.from_consul)
         invalid = next((name for name in names if sanitized(name) != name), "")
         if invalid and not self.line.prints:
