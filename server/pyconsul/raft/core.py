@@ -33,6 +33,7 @@ from pyconsul.raft.messages import (
     SnapshotRequest,
     SoftState,
     TimeoutNow,
+    TimeoutNowResponse,
     VoteRequest,
     VoteResponse,
 )
@@ -265,6 +266,7 @@ class Raft(Node):
             raise ConfigurationError("there is no other voter")
         chosen = target or max(others, key=lambda v: (lead.followers[v].match, v))
         lead.transfer_target, lead.is_target_notified = chosen, False
+        lead.is_any_target = not target
         lead.transfer_deadline = self.now + self.settings.election_timeout
         self._maybe_timeout_now()
         return chosen
@@ -568,6 +570,14 @@ class Raft(Node):
             self.reads.extend(lead.confirmed_reads())
             if index := lead.awaited_snapshots().get(message.sender):
                 self._pad_log(index)
+        elif isinstance(message, TimeoutNowResponse) and not message.accepted:
+            if progress := lead.followers.get(message.sender):
+                progress.is_departing = True
+            if message.sender == lead.transfer_target:
+                successors = lead.successors() if lead.is_any_target else ()
+                lead.transfer_target = successors[0] if successors else ""
+                lead.is_target_notified = False
+                self._maybe_timeout_now()
 
     def _pad_log(self, index: int) -> None:
         """Append no-ops, so that a snapshot can reach ``index`` without any writes."""

@@ -146,10 +146,15 @@ def on_timeout_now(node: Node, message: TimeoutNow) -> None:
     """Start an election immediately, as requested by a leadership transfer."""
     # This message has no term on the wire, so check that the leader sent it.
     trusted = not message.sender or node.leader_id in ("", message.sender)
-    if trusted and node.is_voter() and node.role is not Role.LEADER:
+    accepted = not node.is_departing
+    if accepted and trusted and node.is_voter() and node.role is not Role.LEADER:
         campaign(node, pre=False, transfer=True)
     node.messages.append(
         TimeoutNowResponse(
-            sender=node.id, target=message.sender, term=node.term, tag=message.tag
+            sender=node.id,
+            target=message.sender,
+            term=node.term,
+            tag=message.tag,
+            accepted=accepted,
         )
     )

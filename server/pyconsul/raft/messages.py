@@ -179,7 +179,9 @@ class TimeoutNow(Message, frozen=True, kw_only=True):
 
 
 class TimeoutNowResponse(Message, frozen=True, kw_only=True):
-    """Acknowledges a ``TimeoutNow`` request."""
+    """Acknowledges a ``TimeoutNow`` request, or rejects it."""
+
+    accepted: bool = True
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):

@@ -84,6 +84,8 @@ class Node:
         a leader, it is true from a call to ``hold`` until the driver clears it. While
         it is true, ``ready`` returns no entries to persist or apply.
         """
+        self.is_departing = False
+        """Whether this server is stopping or leaving, and so avoids the leadership."""
         self.election_due = 0.0
         # Before a restart, this server may have confirmed a leader's lease.
         self.promised_until = now + self.settings.lease_timeout if state.term else now
@@ -186,6 +188,17 @@ class Node:
         """Restart the election timer with a new random timeout."""
         timeout = self.settings.election_timeout
         self.election_due = self.now + timeout * (1 + self._rng.random())
+        if self.is_departing:
+            self.election_due += timeout
+
+    def depart(self) -> None:
+        """Reject leadership transfers, and campaign only after all other voters.
+
+        The server still campaigns, because it might have the only log that can win.
+        """
+        if not self.is_departing:
+            self.is_departing = True
+            self.election_due += self.settings.election_timeout
 
     def adopt(self, index: int, configuration: Configuration) -> None:
         """Switch to the membership in a newly appended configuration entry."""

@@ -63,6 +63,8 @@ class Leadership:
         """When to send the commit index to followers if no append has carried it."""
         self.transfer_target = ""
         self.transfer_deadline = 0.0
+        self.is_any_target = False
+        """Whether another voter can replace a target that rejects the transfer."""
         self.is_target_notified = False
         self.timeout_now_sent = False
         """Whether a ``TimeoutNow`` was sent, which voids the lease for this term."""
@@ -104,12 +106,14 @@ class Leadership:
         return progress.match if progress else 0
 
     def successors(self) -> list[str]:
-        """Return the voters that receive new entries, the most complete log first."""
+        """Return the voters that can take over, the most complete log first."""
         return sorted(
             (
                 peer
                 for peer, progress in self.followers.items()
-                if peer in self.voters and progress.flow is ReplicationMode.REPLICATE
+                if peer in self.voters
+                and progress.flow is ReplicationMode.REPLICATE
+                and not progress.is_departing
             ),
             key=self._match,
             reverse=True,

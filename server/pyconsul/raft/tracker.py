@@ -32,6 +32,7 @@ class Progress:
         "epoch",
         "flow",
         "inflight",
+        "is_departing",
         "is_end_current",
         "known_commit",
         "lowest_rejected",
@@ -65,6 +66,8 @@ class Progress:
         """The end of the follower's log, according to its latest rejection."""
         self.is_end_current = False
         """Whether the follower cannot have stored anything since that rejection."""
+        self.is_departing = False
+        """Whether the follower has rejected the leadership, and not restarted since."""
 
     def paused(self) -> bool:
         """Return whether the leader must await a response to send more entries."""
@@ -133,6 +136,7 @@ class Progress:
         if self.flow is ReplicationMode.REPLICATE:
             self.begin_probe(self.match)
         self.probe_sent = not retry
+        self.is_departing = False
 
     def await_snapshot(self, now: float) -> None:
         """Wait for a snapshot that reaches the end of the follower's log.

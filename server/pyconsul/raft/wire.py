@@ -262,6 +262,8 @@ class Encoder:
             )
         fields: dict[str, Any] = {"ProtocolVersion": PROTOCOL_VERSION}
         if isinstance(message, TimeoutNowResponse):
+            if not message.accepted:
+                return self.error("the server is stopping or leaving")
             fields["ProtocolVersion"] = 0
         else:
             fields["Term"] = message.term
@@ -370,6 +372,13 @@ def implicit_pre_vote_grant(context: RequestContext) -> VoteResponse:
         term=context.term,
         granted=True,
         pre=True,
+    )
+
+
+def rejected_transfer(context: RequestContext) -> TimeoutNowResponse:
+    """Return the response for a ``TimeoutNow`` request that failed with an error."""
+    return TimeoutNowResponse(
+        sender=context.peer, target=context.me, term=context.term, accepted=False
     )
 
 

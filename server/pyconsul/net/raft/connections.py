@@ -174,6 +174,8 @@ class OutboundConnection:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
             if context.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
                 self.owner.deliver(wire.implicit_pre_vote_grant(context), self.address)
+            elif context.kind == wire.TIMEOUT_NOW:
+                self.owner.deliver(wire.rejected_transfer(context), self.address)
             if self.kind == "append":
                 self._report_lost(retry=False)
             return

@@ -161,6 +161,14 @@ class RaftPump:
         return self._address_of(core, core.leader_id)
 
     @property
+    def was_transferred(self) -> bool:
+        """Whether the current term began with a leadership transfer.
+
+        Only voters learn that.
+        """
+        return self.core is not None and self.core.term == self.core.transfer_term
+
+    @property
     def is_stalled(self) -> bool:
         """Whether log writes wait for disk space or file descriptors."""
         return self._stalled is not None
