@@ -42,6 +42,7 @@ class MemoryLog:
         self.transfers: list[str] = []
         self.on_leader_known: list[Callable[[str], None]] = []
         self.has_leader_contact = True
+        self.was_transferred = False
         self.is_lagging = False
         self.on_lag_change: list[Callable[[], None]] = []
         self.lag_ms = 40

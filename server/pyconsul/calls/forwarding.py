@@ -7,18 +7,21 @@ only delays the call.
 
 A write whose connection broke after it was sent is never retried, because it may have
 been applied. Reads are retried, including reads that are still blocked on a former
-leader.
+leader, and reads whose connection broke behind a relaying server.
+
+A blocking query can outlive many outages, so each outage has its own hold timeout. An
+outage ends when a server learns of a new leader, or a client agent receives a reply.
 
 A server that takes over a blocking query might have another history, because the
 cluster was restored or rebuilt. The query's index could then be far in the future. With
-``ForwardedCalls.verifies_index``, such a query is first sent without blocking.
+``ForwardedCalls.verifies_index``, a failed query is first sent without blocking.
 """
 
 from __future__ import annotations
 
 import asyncio
 from asyncio import Future, TimerHandle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cached_property
 from random import Random
 from typing import Any, Protocol
@@ -51,7 +54,8 @@ HOLD_FRACTION = 16
 GRACE_S = 1.0
 """Seconds to keep waiting for a write's reply from a server that was abandoned.
 
-A server is abandoned when it leaves the cluster or loses leadership.
+A server is abandoned when it leaves the cluster or loses leadership. After a leadership
+transfer, the former leader is known to work, so the hold timeout applies instead.
 """
 
 LEADERSHIP_LOST = "leadership lost while committing log"
@@ -59,6 +63,16 @@ LEADERSHIP_LOST = "leadership lost while committing log"
 
 _CONNECTION_ERRORS = ("EOF", "keepalive timeout", "i/o deadline reached")
 _NO_CLIENT = "rpc error getting client"
+_BROKEN_ERRORS = ("EOF", "stream closed", "connection reset by peer", "broken pipe")
+"""The ends of the error texts for a connection that the peer has closed."""
+_SHUTDOWN_ERRORS = (
+    "connection is shut down",
+    "session shutdown",
+    "rpc error: shutdown",
+    "raft is already shutdown",
+    "raft is shutting down",
+)
+"""The ends of the error texts from a server that is closing its connections or Raft."""
 _NOT_APPLIED_ERRORS = (
     "No cluster leader",
     "Not ready to serve consistent reads",
@@ -141,6 +155,7 @@ class ForwardedCall(EagerFuture):
         "_attempt",
         "_error",
         "_hold_until",
+        "_is_verifying",
         "_lost_address",
         "_min_index",
         "_owner",
@@ -174,6 +189,8 @@ class ForwardedCall(EagerFuture):
         self._hold_until = now + owner.hold_s
         self._lost_address = ""
         """The server that a blocking query has lost, until its index is verified."""
+        self._is_verifying = False
+        """Whether a blocking query must get a reply before it blocks again."""
         self._min_index: int = getattr(args, "min_query_index", 0)
         if self._min_index:
             # A blocking query's hold timeout starts at its first failure.
@@ -215,20 +232,20 @@ class ForwardedCall(EagerFuture):
         self._owner.in_flight[self] = None
         when_done(attempt, self._on_attempt)
 
-    def abandon(self, error: ConsulError) -> None:
+    def abandon(self, error: ConsulError, grace_s: float = GRACE_S) -> None:
         """Stop waiting for the server that the call was sent to.
 
-        A call that is safe to retry is sent again. Any other call waits ``GRACE_S`` for
+        A call that is safe to retry is sent again. Any other call waits ``grace_s`` for
         a reply that might be in transit, and then fails with ``error``.
         """
         if not self.retryable:
-            self.get_loop().call_later(GRACE_S, self._expire, self._attempt, error)
+            self.get_loop().call_later(grace_s, self._expire, self._attempt, error)
             return
         attempt, self._attempt = self._attempt, None
         self._owner.in_flight.pop(self, None)
         if attempt is not None:
             attempt.cancel()
-        self._on_server_lost()
+        self._verify_next(self.address)
         self.tries += 1
         self.send_attempt()
 
@@ -237,9 +254,15 @@ class ForwardedCall(EagerFuture):
         if self._wait_deadline:
             self._wait_deadline = self._now()
 
-    def _on_server_lost(self) -> None:
+    def renew_hold(self) -> None:
+        """Let a blocking query's next failure start a new hold timeout."""
+        if self._wait_deadline:
+            self._hold_until, self._error = 0.0, None
+            self.tries = min(self.tries, 1)
+
+    def _verify_next(self, lost_address: str) -> None:
         if self._wait_deadline and self._owner.verifies_index:
-            self._lost_address = self.address
+            self._is_verifying, self._lost_address = True, lost_address
 
     def _expire(self, attempt: Future[Reply] | None, error: ConsulError) -> None:
         if self._attempt is attempt:
@@ -289,7 +312,7 @@ class ForwardedCall(EagerFuture):
         self.args = msgspec.structs.replace(
             self.args,
             min_query_index=self._min_index
-            if left > 0 and not self._lost_address
+            if left > 0 and not self._is_verifying
             else 0,
             max_query_time=max(int(left * SECOND), 1),
         )
@@ -313,24 +336,25 @@ class ForwardedCall(EagerFuture):
     def _on_reply(self, reply: Reply) -> None:
         if not reply.known_leader and getattr(self.args, "allow_stale", False):
             self._owner.on_no_leader()
-        if self._lost_address and self._is_same_history(reply):
-            self._lost_address = ""
+        if self._is_verifying and self._can_wait_again(reply):
+            self._is_verifying, self._lost_address = False, ""
+            self.renew_hold()
             self._sent_at = self._now()
             self.send_attempt()
         else:
             self.set_result(reply)
 
-    def _is_same_history(self, reply: Reply) -> bool:
-        """Return whether a blocking query that has lost its server can wait again.
+    def _can_wait_again(self, reply: Reply) -> bool:
+        """Return whether a failed blocking query can wait again after ``reply``.
 
-        An equal index is trusted only if another server has taken over. If the same
-        server responds, it might have been restarted with other data.
+        If it has lost its server, an equal index is trusted only if another server has
+        taken over. The same server might have been restarted with other data.
         """
-        return (
-            bool(self._wait_deadline)
-            and reply.index == self._min_index
-            and self.address != self._lost_address
-        )
+        if not self._wait_deadline or self.address == self._lost_address:
+            return False
+        if self._lost_address:
+            return reply.index == self._min_index
+        return reply.index <= self._min_index
 
     def _failed(self, error: BaseException) -> None:
         if str(NoLeaderError()) in str(error):
@@ -346,8 +370,8 @@ class ForwardedCall(EagerFuture):
         if not self._hold_until or (self._wait_deadline and broke_late):
             self._hold_until = now + hold_s
         self.tries += 1
-        if sent is not None and not self._lost_address:
-            self._on_server_lost()
+        if not self._lost_address:
+            self._verify_next("" if sent is None else self.address)
         if sent is not None and self._owner.target.lost(self):
             self.get_loop().call_soon(self.send_attempt)
         elif now >= self._hold_until:
@@ -365,7 +389,17 @@ class ForwardedCall(EagerFuture):
         text = str(error)
         if any(known in text for known in _NOT_APPLIED_ERRORS):
             return True
-        return self.retryable and LEADERSHIP_LOST in text
+        return self.retryable and (LEADERSHIP_LOST in text or self._is_gone(text))
+
+    def _is_gone(self, text: str) -> bool:
+        """Return whether a relayed error means that a server has gone away."""
+        if text.endswith(_SHUTDOWN_ERRORS):
+            return True
+        if _NO_CLIENT in text:
+            # An unreachable datacenter must fail quickly, so that callers fail over.
+            return any(f"{address}:" in text for address in self._owner.local_servers())
+        is_relayed = text in _BROKEN_ERRORS or RELAY_PREFIX in text
+        return is_relayed and text.endswith(_BROKEN_ERRORS)
 
     def _park(self, error: BaseException) -> None:
         """Schedule the next attempt to send the call after a random delay.
@@ -409,7 +443,9 @@ class ForwardedCalls:
         verifies_index: bool = False,
     ) -> None:
         self.verifies_index = verifies_index
-        """Whether a blocking query that lost its server is retried without blocking."""
+        """Whether a failed blocking query is first retried without blocking."""
+        self.local_servers: Callable[[], Iterable[str]] = tuple
+        """Returns the RPC addresses of the local datacenter's servers."""
         self.on_no_leader: Callable[[], None] = lambda: None
         """Called when a server reports that it does not keep up with a leader."""
         self.datacenter = datacenter
@@ -473,13 +509,17 @@ class ForwardedCalls:
             if call.retryable:
                 call.abandon(_AbortedError("EOF"))
 
-    def abandon_all_except(self, address: str) -> None:
-        """Abandon all in-flight calls that were not sent to the new leader.
+    def follow(self, address: str, was_transferred: bool) -> None:
+        """Move the calls to the new leader at ``address``.
 
-        ``address`` is the address of the new leader.
+        After a transfer, the former leader passes on the writes that it has received.
         """
+        for call in (*self.parked, *self.in_flight):
+            call.renew_hold()
+        grace_s = max(self.hold_s, GRACE_S) if was_transferred else GRACE_S
         for call in [sent for sent in self.in_flight if sent.address != address]:
-            call.abandon(ConsulError(LEADERSHIP_LOST))
+            call.abandon(ConsulError(LEADERSHIP_LOST), grace_s)
+        self.wake()
 
     def stop(self) -> None:
         """Fail all forwarded RPC calls that are in flight or waiting for a retry.

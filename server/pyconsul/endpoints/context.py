@@ -59,6 +59,11 @@ class Log(Protocol):
     """Callbacks that receive the leader's address whenever it changes."""
 
     @property
+    def was_transferred(self) -> bool:
+        """Whether the current term is known to have begun with a transfer."""
+        ...
+
+    @property
     def has_leader_contact(self) -> bool:
         """Whether this server has caught up with a leader since it started."""
         ...

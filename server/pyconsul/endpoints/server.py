@@ -452,9 +452,11 @@ class Server:
                 is_early = self.stored_tokens and not self.log.has_leader_contact
                 lookup = self.resolver.prepare(args.token) if is_early else None
                 return then(lookup, lambda _: self._forward_to_primary(method, args))
-        if (lookup := self.resolver.prepare(args.token)) is not None:
-            return then(lookup, lambda _: self.call(method, args))
         log = self.log
+        # A restarted server can still lack the token, but it forwards the call anyway.
+        needs_token = log.has_leader_contact or self._is_secondary or method in LOCAL
+        if needs_token and (lookup := self.resolver.prepare(args.token)) is not None:
+            return then(lookup, lambda _: self.call(method, args))
         if self.limiter.active and method not in LOCAL:
             self.limiter.check(
                 method, self.now(), writes=method in WRITES, leads=log.is_leader
@@ -703,8 +705,7 @@ class Server:
         self.follower_reads.cancel_check()
         if leads:
             self._start_routines()
-            self.forwarded_calls.abandon_all_except(self.address)
-            self.forwarded_calls.wake()
+            self.forwarded_calls.follow(self.address, self.log.was_transferred)
         else:
             self.blocking.forward_leader_queries()
             self._stop_routines()
@@ -721,8 +722,7 @@ class Server:
         )
         self.follower_reads.cancel_check()
         if address and address != self.address:
-            self.forwarded_calls.abandon_all_except(address)
-            self.forwarded_calls.wake()
+            self.forwarded_calls.follow(address, self.log.was_transferred)
 
     def _start_routines(self) -> None:
         self.session_timers.arm_all()
@@ -876,8 +876,5 @@ class _LeaderTarget:
         return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Return ``False``: if the leader is unreachable, no other server can be tried.
-
-        Only the leader can handle a forwarded RPC call.
-        """
-        return False
+        """Return whether another server has become the leader since the attempt."""
+        return self._server.log.leader_address not in ("", call.address)

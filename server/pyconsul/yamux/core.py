@@ -226,6 +226,18 @@ class Session:
             self._local_away = True
             self._out.append(frame(GO_AWAY, 0, 0, code))
 
+    def confirm_go_away(self, now: float) -> None:
+        """Send GoAway and then a ping, unless GoAway has already been sent."""
+        if not self._local_away:
+            self.go_away()
+            self._ping_sent = None  # The reply to an earlier ping would prove nothing.
+            self.ping(now)
+
+    @property
+    def is_ping_pending(self) -> bool:
+        """Whether the peer has not replied to the latest ping yet."""
+        return self._ping_sent is not None
+
     def take_output(self) -> bytes:
         """Remove and return the bytes to write to the connection."""
         if not self._out:

@@ -10,6 +10,7 @@ from endpoints_fakes import Cluster, blocked, run, settle, waits
 from jumping_time import now
 from routing_fakes import Broken, FakePool
 
+from pyconsul.endpoints.context import AclOptions
 from pyconsul.types.errors import (
     CommandError,
     ConsulError,
@@ -572,5 +573,41 @@ def test_without_the_lease_no_waiting_read_is_answered_from_here(change: bool) -
         assert (await read).value.record.value == (b"changed" if change else b"v")
         # A quorum was asked, by the write too.
         assert cluster.log.verified == verified + 1 + change
+
+    run(main)
+
+
+@follower
+async def test_a_write_waits_for_a_leader_that_has_handed_over(cluster: Follower):
+    write = cluster.set()
+    cluster.log.was_transferred = True
+    cluster.follows(OTHER)
+    await asyncio.sleep(3)
+    [attempt] = cluster.pool.asked
+    attempt.answer(True)
+    assert (await write).value is True
+
+
+@follower
+async def test_each_new_leader_renews_the_hold_of_a_blocking_query(cluster: Follower):
+    query = cluster.get(min_query_index=99, max_query_time=600 * 10**9)
+    for address in (OTHER, LEADER, OTHER):
+        await asyncio.sleep(10)
+        cluster.pool.asked[-1].fail(NoLeaderError())
+        await settle()
+        cluster.follows(address)
+    cluster.pool.asked[-1].answer("value", 100)
+    assert (await query).value == "value"
+
+
+def test_a_restarted_server_forwards_calls_whose_token_it_still_lacks():
+    async def main():
+        cluster = Follower(acl=AclOptions(enabled=True))
+        cluster.log.has_leader_contact = False
+        write = cluster.call("KVS.Apply", KVSRequest(op="set", token="unapplied"))
+        [attempt] = cluster.pool.asked
+        assert attempt.method == "KVS.Apply"
+        attempt.answer(True)
+        assert (await write).value is True
 
     run(main)

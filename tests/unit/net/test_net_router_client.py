@@ -14,7 +14,12 @@ from router_fakes import Pool
 
 from pyconsul.lib.futures import when_done
 from pyconsul.net.rpc.client_caller import ClientCaller
-from pyconsul.net.rpc.errors import RpcConnectionError, broken_call
+from pyconsul.net.rpc.errors import (
+    STOPPING,
+    RpcConnectionError,
+    broken_call,
+    error_from_text,
+)
 from pyconsul.types.errors import (
     ConsulError,
     NoLeaderError,
@@ -26,6 +31,15 @@ from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
 A, B, C = "10.0.0.1:8300", "10.0.0.2:8300", "10.0.0.3:8300"
 GET = KeyRequest(key="k")
 SET = KVSRequest(op="set")
+RELAYED = "rpc error making call: "
+NO_CONNECTION = "rpc error getting client: failed to get conn: "
+GONE = [
+    f"{RELAYED}EOF",
+    f"{RELAYED}stream closed",
+    "rpc error getting client: rpc error: shutdown",
+    f"{NO_CONNECTION}dial tcp <nil>->10.0.0.1:8300: connect: connection refused",
+]
+BLOCKING = KeyRequest(key="k", min_query_index=5, max_query_time=600 * 10**9)
 
 
 class Agent:
@@ -380,3 +394,59 @@ async def test_pings_from_before_a_change_do_not_block_calls(agent: Agent) -> No
     assert agent.caller.servers.first
     await agent.caller.rebalance()
     assert not agent.caller.servers.first
+
+
+@client
+async def test_a_rejected_write_goes_to_the_next_server_at_once(agent: Agent):
+    agent.call("KVS.Apply", SET).add_done_callback(lambda done: done.exception())
+    agent.pool.futures[0].set_exception(error_from_text(STOPPING))
+    await settle()
+    assert agent.pool.addresses == list(agent.order[:2])
+
+
+@client
+async def test_a_relayed_loss_is_retried_only_for_reads(agent: Agent):
+    for text in GONE:
+        read, write = agent.call("KVS.Get", GET), agent.call("KVS.Apply", SET)
+        for attempt in agent.pool.futures[-2:]:
+            attempt.set_exception(error_from_text(text))
+        with pytest.raises(ConsulError):
+            await write
+        await asyncio.sleep(1)
+        assert agent.pool.calls[-1][1] == "KVS.Get"
+        agent.pool.futures[-1].set_result(Reply("v"))
+        assert (await read).value == "v"
+
+
+@client
+async def test_a_read_of_an_unreachable_datacenter_fails_at_once(agent: Agent):
+    for cause in ("dial tcp 10.9.0.1:8300: connect: connection refused", "EOF"):
+        read = agent.call("KVS.Get", GET)
+        agent.pool.futures[-1].set_exception(error_from_text(NO_CONNECTION + cause))
+        await settle()
+        assert cause in str(read.exception())
+
+
+@client
+async def test_a_blocking_query_survives_any_number_of_restarts(agent: Agent):
+    query = agent.call("KVS.Get", BLOCKING)
+    for text in ("No cluster leader", STOPPING, *GONE) * 3:
+        await asyncio.sleep(4)
+        assert agent.pool.calls[-1][2].min_query_index == 5
+        agent.pool.futures[-1].set_exception(error_from_text(text))
+        await asyncio.sleep(1)
+        assert agent.pool.calls[-1][2].min_query_index == 0
+        agent.pool.futures[-1].set_result(Reply("old", 5))
+    await settle()
+    agent.pool.futures[-1].set_result(Reply("new", 6))
+    assert (await query).value == "new"
+
+
+@client
+async def test_a_blocking_query_still_fails_in_an_outage(agent: Agent):
+    query = agent.call("KVS.Get", BLOCKING)
+    for _ in range(2):
+        await asyncio.sleep(7.1)  # A server without a leader holds each attempt.
+        agent.pool.futures[-1].set_exception(NoLeaderError())
+    await settle()
+    assert isinstance(query.exception(), NoLeaderError)

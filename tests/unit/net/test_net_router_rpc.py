@@ -47,6 +47,7 @@ class SharedLog:
         self.is_leader = False
         self.leader_address = ""
         self.has_leader_contact = True
+        self.was_transferred = False
         self.is_lagging = False
         self.on_lag_change: list[Callable[[], None]] = []
         self.restored_index = 0

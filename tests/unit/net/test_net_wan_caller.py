@@ -13,7 +13,12 @@ from endpoints_fakes import settle
 from jumping_time import JumpingLoop, now
 from router_fakes import Pool
 
-from pyconsul.net.rpc.errors import RpcConnectionError, broken_call
+from pyconsul.net.rpc.errors import (
+    STOPPING,
+    RpcConnectionError,
+    broken_call,
+    error_from_text,
+)
 from pyconsul.net.rpc.wan_caller import WanCaller
 from pyconsul.types.errors import (
     ConsulError,
@@ -219,3 +224,16 @@ async def test_a_server_is_asked_while_one_path_to_it_is_left(there: Wan) -> Non
     there.caller.remove_server("dc3", "area/c.dc3")
     with pytest.raises(NoPathToDatacenterError):
         there.call(args=args)
+
+
+@wan
+async def test_a_rejected_write_goes_to_another_remote_server(there: Wan):
+    write = there.call("KVS.Apply", SET)
+    first = there.pool.addresses[0]
+    there.pool.down.add(first)
+    there.pool.futures[0].set_exception(error_from_text(STOPPING))
+    await settle()
+    there.pool.futures[there.pool.addresses.index(there.other(first))].set_result(
+        Reply(True)
+    )
+    assert (await write).value is True

@@ -139,7 +139,7 @@ class AgentDelegate(Protocol):
         ...
 
     async def prepare_to_stop(self) -> None:
-        """Give up the leadership before the agent stops without leaving."""
+        """Give up the leadership and finish the writes, before a stop without leave."""
         ...
 
     async def prepare_to_leave(self) -> None:

@@ -103,9 +103,10 @@ LEAVE_RAFT_S = 5.0
 _LEAVE_POLL_S = 0.05
 HAND_OVER_S = 1.5
 """Seconds that a stopping leader waits for another server to take over."""
-_LATE_WRITES_S = 0.2
-"""Seconds in which a follower might still forward writes to the former leader."""
-_STOP_DELAY_MAX_S = 1.9
+FINISH_WRITES_S = 0.9
+"""Seconds that a stopping server waits for writes that are running or in transit."""
+_LEADER_STOP_S = 2.8
+"""The limit for a successful transfer and the wait for writes together."""
 
 
 def request_limits(limits: Limits) -> RequestLimits:
@@ -717,15 +718,26 @@ class ServerDelegate:
         """Leave the network areas and transfer leadership before this server leaves."""
         await self.areas.leave()
         await hand_over(self.driver, LEAVE_RAFT_S)
+        if not self.driver.is_leader:
+            # Once it is removed from Raft, it could not finish a call.
+            self.rpc_server.reject_calls()
 
     async def prepare_to_stop(self) -> None:
-        """Transfer leadership, and finish the writes that arrived during that."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_STOP_DELAY_MAX_S):
-                if await hand_over(self.driver, HAND_OVER_S):
-                    await asyncio.sleep(_LATE_WRITES_S)
-                    if writes := self.server.forwarded_calls.writes():
-                        await asyncio.wait(writes)
+        """Transfer leadership, send new calls elsewhere, and finish the writes."""
+        now = asyncio.get_running_loop().time
+        began, was_leader = now(), self.driver.is_leader
+        if await hand_over(self.driver, HAND_OVER_S):
+            timeout_s = began + _LEADER_STOP_S - now()
+        else:
+            timeout_s = FINISH_WRITES_S - (0.0 if was_leader else now() - began)
+        await self._finish_writes(timeout_s)
+
+    async def _finish_writes(self, timeout_s: float) -> None:
+        """Wait for the writes of other agents, and for those of this agent's API."""
+        draining = asyncio.ensure_future(self.rpc_server.drain(timeout_s))
+        if own := self.server.forwarded_calls.writes():
+            await asyncio.wait(own, timeout=timeout_s)
+        await draining
 
     async def drain(self) -> None:
         """After leaving, wait for ``leave_drain_time`` and then for removal from Raft.
@@ -733,6 +745,10 @@ class ServerDelegate:
         The first wait lets client agents switch to other servers.
         """
         await asyncio.sleep(self._config.performance.leave_drain_time / SECOND)
+        await self._wait_for_removal()
+        await self._finish_writes(FINISH_WRITES_S)
+
+    async def _wait_for_removal(self) -> None:
         if len(self.driver.configuration.servers) < 2:
             return
         for _ in range(int(LEAVE_RAFT_S / _LEAVE_POLL_S)):

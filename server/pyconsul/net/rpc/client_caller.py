@@ -105,6 +105,7 @@ class ClientCaller:
             self, random, hold_s, self.times, datacenter, verifies_index=True
         )
         self.routed.on_no_leader = self._check_server
+        self.routed.local_servers = lambda: self.servers.addresses
         start_read = partial(self.routed.start, repeats=True)
         self.shared = ReadCoalescer(start_read, random, hold_s, self.times)
         self.reconfigure(rate=rate, burst=burst)

@@ -61,10 +61,15 @@ class ServerLink(YamuxLink):
         self._server.forget(self._accepted)
         super().connection_lost(exc)
 
-    def go_away(self) -> None:
-        """Send a yamux GoAway frame so that the client opens no more streams."""
-        self.session.go_away()
+    def go_away(self) -> bool:
+        """Tell the client to send no more calls; return whether it has confirmed that.
+
+        Until then, a write might be in transit. If the connection closed, the client
+        could not tell that the write was not applied.
+        """
+        self.session.confirm_go_away(self.loop.time())
         self.schedule_flush()
+        return not self.session.is_ping_pending
 
     def on_event(self, event: Event) -> None:
         """Dispatch a yamux event to its stream's ``RpcDispatcher``."""

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
+from pyconsul.calls.methods import READ_METHODS
 from pyconsul.calls.rate_limit import RETRY_ELSEWHERE_ERROR
 from pyconsul.lib.futures import then, when_done
 from pyconsul.lib.input_budget import SMALL_REQUEST_BYTES, Account
@@ -24,6 +25,7 @@ from pyconsul.net.rpc.codec.methods import RpcMethod
 from pyconsul.net.rpc.errors import (
     ILL_FORMED,
     NO_SERVICE,
+    STOPPING,
     UNKNOWN_METHOD_PREFIX,
     UNREADABLE,
 )
@@ -42,7 +44,7 @@ from pyconsul.net.rpc.request_size import (
     VALUES_MAX,
     find_token,
 )
-from pyconsul.types.errors import ConsulError, TooManyRequestsError
+from pyconsul.types.errors import ConsulError, NoLeaderError, TooManyRequestsError
 from pyconsul.types.messages import Caller, Reply
 from pyconsul.types.msgpack_size import count_values
 
@@ -95,6 +97,10 @@ class Service:
         self.encoder = ReplyEncoder()
         self.running = 0
         """The number of calls in progress."""
+        self.writes: set[asyncio.Future[Reply]] = set()
+        """The writes in progress."""
+        self.is_stopping = False
+        """Whether new calls are rejected, so that their callers use another server."""
         self.rejected = 0
         """The number of requests that could not be decoded."""
         self.cache_hits = 0
@@ -187,6 +193,7 @@ class RpcDispatcher:
         waiting, self._waiting = self._waiting, None
         if waiting is not None:
             self._service.running -= 1
+            self._service.writes.discard(waiting)
             waiting.cancel()
 
     def _end(self) -> None:
@@ -294,6 +301,8 @@ class RpcDispatcher:
         if method is None:
             self._reject(name, seq, service.unknown(name))
             return False
+        if service.is_stopping:
+            return self._write_error(name, seq, NoLeaderError())
         key = body if type(body) is bytes and len(body) <= MAX_REQUEST else b""
         cached = service.cache.find(name, key)
         if cached is not None:
@@ -321,6 +330,8 @@ class RpcDispatcher:
             return self._write_reply(name, seq, method, args, outcome, key)
         self._waiting = outcome
         service.running += 1
+        if name not in READ_METHODS:
+            service.writes.add(outcome)
         on_done = partial(self._on_call_done, name, seq, method, args)
         if service.requests is not None:
             # One write can complete thousands of blocking queries.
@@ -342,6 +353,7 @@ class RpcDispatcher:
             return
         self._waiting = None
         self._service.running -= 1
+        self._service.writes.discard(outcome)
         if outcome.cancelled():
             done = self._write_error(name, seq, ConsulError("the call was cancelled"))
         elif (error := outcome.exception()) is not None:
@@ -420,7 +432,9 @@ class RpcDispatcher:
             self._continue()
 
     def _write_error(self, name: str, seq: int, error: BaseException) -> bool:
-        if isinstance(error, ConsulError):
+        if isinstance(error, NoLeaderError) and self._service.is_stopping:
+            text = STOPPING
+        elif isinstance(error, ConsulError):
             text = str(error)
         else:
             _log.error("rpc: %s failed", name, exc_info=error)

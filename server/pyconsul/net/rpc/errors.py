@@ -35,6 +35,12 @@ from pyconsul_support.errors import system_reason
 
 NO_CONNECTION = "rpc error getting client: failed to get conn: "
 
+STOPPING = "No cluster leader: the server is stopping"
+"""The error of a stopping server for a call that it has not executed.
+
+Consul and earlier versions of pyconsul retry any error that has the first three words.
+"""
+
 # Errors for an undecodable request. The server closes the stream after them.
 ILL_FORMED = "rpc: service/method request ill-formed: "
 UNREADABLE = "codec.decoder: "
@@ -131,8 +137,10 @@ def error_from_text(text: str) -> ConsulError:
     """Convert an RPC error message to an exception of the matching class.
 
     The prefixes that forwarding servers added are removed from the message and counted
-    in the exception's ``relays`` attribute.
+    in the exception's ``relays`` attribute. A stopping server counts as unreachable.
     """
+    if text == STOPPING:
+        return RpcConnectionError(f"{NO_CONNECTION}the server is stopping", sent=False)
     relays = 0
     while text.startswith(RELAY_PREFIX):
         text = text[len(RELAY_PREFIX) :]
@@ -143,6 +151,8 @@ def error_from_text(text: str) -> ConsulError:
 
 
 def _classify(text: str) -> ConsulError:
+    if text == STOPPING:
+        return NoLeaderError()  # The server that has relayed it is not stopping.
     for part, kind in _CONTAINED:
         if part in text:
             error = kind.__new__(kind)

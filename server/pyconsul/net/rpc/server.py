@@ -81,6 +81,14 @@ _ALPN_TAGS = {
 }
 _LINKS_PER_STEP = 32
 _POLL_S = 0.01  # Polling interval during shutdown.
+REDIRECT_S = 0.2
+"""The minimum seconds in which a stopping server rejects calls with its port open.
+
+A Consul client retries a write after that error, but not after a failed dial.
+"""
+CONFIRM_S = 0.7
+"""The most seconds that a stopping server waits for agents to confirm its GoAway."""
+_TLS_TAGS = (TAG_TLS, TAG_TLS_INSECURE, TLS_HANDSHAKE)
 INSECURE_METHODS = method_names(flag=Flag.NO_CLIENT_CERT)
 """The RPC methods that an agent can call before it has a certificate."""
 _REFUSED = {
@@ -183,6 +191,9 @@ class RpcServer:
         self._by_ip: Counter[str] = Counter()
         self._transports: dict[asyncio.BaseTransport, str] = {}
         self._links: set[ServerLink] = set()
+        self._opening: set[asyncio.BaseTransport] = set()
+        """The connections whose TLS handshake or protocol byte is still to come."""
+        self._drain_left_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
@@ -216,6 +227,7 @@ class RpcServer:
         """
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
+        self.service.is_stopping = self.insecure_service.is_stopping = False
         # Thousands of agents can send together, such as after a broadcast.
         self._reads = RequestQueue(self._loop)
         self._reads.limit()
@@ -237,16 +249,38 @@ class RpcServer:
             self._servers.append(server)
         self._timer = self._loop.call_later(self.limits.tick_s, self._tick)
 
+    def reject_calls(self) -> None:
+        """Respond to new calls with an error that sends them to another server."""
+        self.service.is_stopping = self.insecure_service.is_stopping = True
+
+    async def drain(self, timeout_s: float) -> None:
+        """Reject new calls, and wait for the writes that were accepted.
+
+        ``stop`` can use the rest of ``timeout_s`` to wait for calls in transit.
+        """
+        self.reject_calls()
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+        if self._links:
+            await asyncio.sleep(min(REDIRECT_S, timeout_s))
+        writes = self.service.writes | self.insecure_service.writes
+        if writes:
+            await asyncio.wait(writes, timeout=deadline - now())
+        self._drain_left_s = min(deadline - now(), CONFIRM_S)
+
     async def stop(self) -> None:
         """Stop listening, wait briefly for running calls, and close all connections."""
         if not self._servers or self._loop is None:
             return
         for server in self._servers:
             server.close()
-        for link in list(self._links):
-            link.go_away()
-        for _ in range(int(self.limits.stop_grace_s / _POLL_S)):
-            if not self.service.running:
+        began = self._loop.time()
+        while True:
+            confirmed = [link.go_away() for link in list(self._links)]
+            limit_s = self.limits.stop_grace_s if self.service.running else 0.0
+            if self._opening or not all(confirmed):
+                limit_s = max(limit_s, self._drain_left_s)
+            if self._loop.time() - began >= limit_s:
                 break
             await asyncio.sleep(_POLL_S)
         if self._links:
@@ -295,10 +329,12 @@ class RpcServer:
         self._by_ip[ip] += 1
         self.accepted += 1
         self._transports[transport] = ip
+        self._opening.add(transport)
         return True
 
     def forget(self, transport: asyncio.BaseTransport) -> None:
         """Unregister a closed connection."""
+        self._opening.discard(transport)
         ip = self._transports.pop(transport, None)
         if ip is not None:
             self._by_ip[ip] -= 1
@@ -315,6 +351,8 @@ class RpcServer:
             _log.warning("%s: conn=from=%s:%d", reason, *peer[:2])
             transport.close()
             return
+        if tag not in _TLS_TAGS or _is_tls(transport):
+            self._opening.discard(transport)
         if tag in (TAG_MULTIPLEX, TAG_GRPC) and isinstance(transport, TlsConnection):
             transport.read_queue = self._reads
         if tag == TAG_MULTIPLEX:
@@ -388,7 +426,7 @@ class RpcServer:
         """Return why a connection violates the TLS requirements, or else ``""``."""
         if not _is_tls(transport):
             wanted = self._tls is not None and self._tls.verify_incoming
-            if wanted and tag not in (TAG_TLS, TAG_TLS_INSECURE, TLS_HANDSHAKE):
+            if wanted and tag not in _TLS_TAGS:
                 return "Non-TLS connection attempted with VerifyIncoming set"
         elif tag == TAG_RAFT:
             ssl_object = transport.get_extra_info("ssl_object")
@@ -454,6 +492,7 @@ class RpcServer:
 
         ``rest`` holds bytes that were already received; the reader returns them first.
         """
+        self._opening.discard(transport)
         reader = asyncio.StreamReader(limit=READER_LIMIT, loop=self.loop)
         protocol = CountedStreams(self, transport, reader)
         transport.set_protocol(protocol)
