@@ -57,7 +57,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
 BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys events exec \
 	fleet freshness gossip latency memory overrides peering production replicas \
-	stalls takeover tls tools ui wan)
+	restarts stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
 .PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \

@@ -5,13 +5,16 @@ from __future__ import annotations
 import base64
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 from manual_policies import policy
 from real_vault import RealVault, needs_vault
+from rolling_restart import restart, secured_cluster
 from running_agent import RunningAgent
 from secured_agent import SecuredAgent
 
@@ -71,3 +74,43 @@ def test_the_other_vault_takes_over_and_our_server_may_restart(
     server.start()
     two.eventually("PUT", "kv/small", value="1")
     assert two.ask("GET", "kv/big")["data"] == {"value": BIG}
+
+
+def test_a_rolling_restart_fails_no_write(tmp_path: Path) -> None:
+    with secured_cluster(tmp_path, tcp=True) as cluster:
+        [client] = cluster.clients
+        rules = policy("docs/how-to/use/integrations.md")
+        client.put("/v1/acl/policy", {"Name": "vault", "Rules": rules})
+        token = client.put("/v1/acl/token", {"Policies": [{"Name": "vault"}]})
+        storage = {"address": f"{client.address}:8500", "token": token["SecretID"]}
+        vault, stopped = RealVault(tmp_path, storage), threading.Event()
+
+        def write(number: int) -> int:
+            count = 0
+            while not stopped.wait(0.02):
+                count += 1
+                vault.ask("PUT", f"kv/{number}", count=count)  # Vault does not retry.
+            return count
+
+        def lock_holder() -> str:
+            return client.get("/v1/kv/vault/core/lock")[0]["Session"]
+
+        try:
+            keys = vault.ask("PUT", "sys/init", secret_shares=1, secret_threshold=1)
+            vault.token = keys["root_token"]
+            vault.eventually("PUT", "sys/unseal", key=keys["keys"][0])
+            vault.eventually("GET", "sys/health")
+            vault.ask("POST", "sys/mounts/kv", type="kv")
+            session = lock_holder()
+            with ThreadPoolExecutor(4) as pool:
+                counts = pool.map(write, range(4))
+                try:
+                    for server in cluster.servers:
+                        restart(cluster, server)
+                finally:
+                    stopped.set()
+            for number, count in enumerate(counts):
+                assert vault.ask("GET", f"kv/{number}")["data"] == {"count": count}
+            assert lock_holder() == session
+        finally:
+            vault.stop()
