@@ -886,7 +886,8 @@ SCHEMA = obj(
     ),
     performance=obj(
         leave_drain_time=DURATION(
-            "How long a server keeps serving requests after it leaves the cluster."
+            "How long a server keeps running after it leaves the cluster, so that "
+            "agents can move to other servers."
         ),
         raft_multiplier=I(
             "Multiplier from 1 to 10 for the Raft election timers. A larger value "

@@ -723,7 +723,9 @@ class ServerDelegate:
             self.rpc_server.reject_calls()
 
     async def prepare_to_stop(self) -> None:
-        """Transfer leadership, send new calls elsewhere, and finish the writes."""
+        """Send new calls elsewhere, transfer leadership, and finish the writes."""
+        # Calls then wait for the new leader on servers that do not have to exit.
+        self.rpc_server.reject_calls()
         now = asyncio.get_running_loop().time
         began, was_leader = now(), self.driver.is_leader
         if await hand_over(self.driver, HAND_OVER_S):
