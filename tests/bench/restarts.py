@@ -34,7 +34,8 @@ def main():
         with Load(client, token, writers=32, queries=100, rate=options.rate) as load:
             for number in range(1, options.rounds + 1):
                 stops += [restart(cluster, server) for server in cluster.servers]
-                print(f"round {number}: {load.failures.total()} failed", flush=True)
+                failed, sent = load.failures.total(), load.requests.total()
+                print(f"round {number}: {failed} of {sent} failed", flush=True)
     for kind, count in sorted(load.requests.items()):
         print(f"{kind}: {load.failed(kind)} of {count} requests failed")
     for (kind, error), count in load.failures.most_common():
