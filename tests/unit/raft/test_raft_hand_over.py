@@ -89,7 +89,7 @@ def test_a_departing_server_is_the_last_to_campaign(departing):
         for position in departing:
             await hand_over(others[position], 1.5)
         await stop({old.node_id: machines.pop(old.node_id)})
-        new = await until_async(lambda: leader(machines.values()))
+        new = await until_async(lambda: leader(machines.values()), pause=0.2)
         assert new.core.is_departing is (len(departing) == 2)
         await stop(machines)
 
