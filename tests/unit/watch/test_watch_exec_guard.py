@@ -168,6 +168,18 @@ def test_what_counts_as_the_failure_of_a_finished_node(scene, change, states):
     run(main)
 
 
+def test_an_instance_in_maintenance_does_not_hide_its_neighbours_failure(scene):
+    async def main():
+        world = await scene.world(2)
+        world.hosts["h0"].register("spare", [])
+        rule = {"service": "web", "node": "h0", "service_id": "spare", "drain": True}
+        await world.client.override.set("spare", **rule)
+        fail_under_traffic(world, world.hosts["h0"])
+        assert await scene.call(**ONE_BY_ONE) == (2, ["unhealthy", "skipped"])
+
+    run(main)
+
+
 def test_without_a_drain_finished_nodes_are_checked_but_nothing_is_locked(scene):
     async def main():
         world = await scene.world(3)

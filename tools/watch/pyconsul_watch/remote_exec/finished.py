@@ -56,10 +56,15 @@ class FinishedNodes:
     def _problem(self, result: NodeResult, survey: Survey) -> str:
         target = survey.targets.get(result.node)
         checks = target.checks if target else survey.absent.get(result.node)
-        # Someone has removed the node from the cluster, or is working on it.
-        if not checks or any(check.is_maintenance for check in checks):
+        if not checks:
+            return ""  # The node has left the cluster.
+        # Someone is working on a node or instance that is in maintenance mode.
+        held = {check.service_id for check in checks if check.is_maintenance}
+        instances = {check.service_id for check in checks} - {""}
+        if "" in held or (held and held >= instances):
             return ""
         expected = self._selection.targets[result.node].instances
         if target is None or target.instances < expected:
             return MISSING
-        return problem_of(checks, result.baseline)
+        others = (check for check in checks if check.service_id not in held)
+        return problem_of(others, result.baseline)
