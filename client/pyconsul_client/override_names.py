@@ -8,6 +8,8 @@ from collections.abc import Iterable
 NAME_CHARS_MAX = 128
 DRAIN_CHECK_PREFIX = "_service_maintenance:"
 """Consul's ID for a service's maintenance check, which load balancers compare."""
+NODE_DRAIN_CHECK = "_node_maintenance"
+"""Consul's ID for a node's maintenance check."""
 _OUTPUT_PREFIX = "Drained by override: "
 _HASH_CHARS = 12
 
@@ -32,12 +34,13 @@ def maint_rule_name(node: str, service_id: str = "") -> str:
 
 
 def drain_output(names: Iterable[str]) -> str:
-    """Return the output of the check that the named rules add to an instance."""
+    """Return the output of the check that the named rules add for a drain."""
     return _OUTPUT_PREFIX + ", ".join(names)
 
 
 def draining_rules(check_id: str, output: str) -> list[str]:
     """Return the names of the overrides that added a check; most checks have none."""
-    if check_id.startswith(DRAIN_CHECK_PREFIX) and output.startswith(_OUTPUT_PREFIX):
+    has_id = check_id == NODE_DRAIN_CHECK or check_id.startswith(DRAIN_CHECK_PREFIX)
+    if has_id and output.startswith(_OUTPUT_PREFIX):
         return output.removeprefix(_OUTPUT_PREFIX).split(", ")
     return []

@@ -165,7 +165,7 @@ class HealthCheck(Record, frozen=True, kw_only=True):
 
     @property
     def overrides(self) -> list[str]:
-        """The names of the overrides that added this check to drain an instance."""
+        """The names of the overrides that added this check for a drain."""
         return draining_rules(self.check_id, self.output)
 
 
@@ -218,6 +218,7 @@ class Override(Record, frozen=True, kw_only=True):
     modify_time: str = ""
     create_index: int = 0
     modify_index: int = 0
+    node_id: str = msgspec.field(name="NodeID", default="")
 
 
 class InstanceView(Record, frozen=True, kw_only=True):
@@ -245,6 +246,16 @@ class UnavailableService(Record, frozen=True, kw_only=True):
     tag: str = ""
 
 
+class KeptTag(Record, frozen=True, kw_only=True):
+    """A tag that a rule no longer adds, with the first instance that registered it."""
+
+    service: str = ""
+    tag: str = ""
+    instances: int = 0
+    node: str = ""
+    service_id: str = msgspec.field(name="ServiceID", default="")
+
+
 class OverrideResult(Record, frozen=True, kw_only=True):
     """The result of writing an override, which is false if ``cas`` did not match."""
 
@@ -253,6 +264,8 @@ class OverrideResult(Record, frozen=True, kw_only=True):
     changed: int = 0
     changes: list[InstanceChange] = []
     unavailable: list[UnavailableService] = []
+    only_warning: list[UnavailableService] = []
+    kept_tags: list[KeptTag] = []
 
     def __bool__(self) -> bool:
         return self.applied

@@ -96,7 +96,8 @@ def test_an_override_switches_from_blue_to_green(coloured):
         assert workers(dc) == before
     use_template(dc, template)
     wait_for_green(dc, HAPROXY, range(20, 81))
-    dc.run("pyconsul override delete web-live")
+    for rule in "web-live", "web-not-live":
+        dc.run(f"pyconsul override delete {rule}")
 
 
 def test_overrides_send_a_twentieth_to_a_canary(coloured):

@@ -33,6 +33,8 @@ def test_consuls_client_agent_serves_a_rule_and_does_not_undo_it(
     client.eventually(cached, lambda found: found == [])
     assert len(client.get(f"{HEALTH}?tag=live")) == 2
 
+    server.put("/v1/override/node-out", {"Node": "client", "Drain": True})
+
     # A reload starts a full sync, which removes the stray service.
     stray = {"Node": "client", "SkipNodeUpdate": True, "Service": {"Service": "stray"}}
     server.put("/v1/catalog/register", stray)
@@ -40,7 +42,9 @@ def test_consuls_client_agent_serves_a_rule_and_does_not_undo_it(
     server.eventually("/v1/catalog/service/stray", lambda found: found == [])
     assert client.get(cached) == []
     assert client.get("/v1/agent/services")["web2"]["Tags"] == ["blue"]
-    assert "_service_maintenance" not in client.log.read_text()
+    assert "_maintenance" not in client.log.read_text()
+    assert "_node_maintenance" in str(client.get(HEALTH))
+    server.request("DELETE", "/v1/override/node-out")
     server.request("DELETE", "/v1/override/out")
     found = client.eventually(cached, lambda found: len(found) == 2)
     assert [entry["Service"]["Tags"] for entry in found] == [["blue"]] * 2

@@ -77,12 +77,12 @@ def note_rules(rules: list[Record]) -> None:
         note(f"'pyconsul override list' shows {len(rules) - _NOTED_MAX} more.")
 
 
-def note_outages(result: Record) -> None:
-    """Warn of the services and tags that a write leaves without a healthy instance."""
+def note_warnings(result: Record) -> None:
+    """Print the warnings about the effects of a write."""
     import msgspec
 
-    from pyconsul.types.overrides.texts import outage
+    from pyconsul.types.overrides.texts import warnings
     from pyconsul_client.records import OverrideResult
 
-    for lost in msgspec.convert(result, OverrideResult).unavailable:
-        note(f"Warning: {outage(lost.service, lost.tag)}")
+    for text in warnings(msgspec.convert(result, OverrideResult)):
+        note(f"Warning: {text}")

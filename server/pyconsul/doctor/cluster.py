@@ -138,6 +138,7 @@ class Node(_Record, frozen=True):
     """A node in the catalog, with its services and checks."""
 
     node: str
+    id: str = msgspec.field(name="ID", default="")
     services: list[Service] | None = None
     checks: list[Check] | None = None
 

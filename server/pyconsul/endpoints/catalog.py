@@ -18,6 +18,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.newer_fields import storable_check
+from pyconsul.endpoints.overrides.copies import without_drain_copies
 from pyconsul.endpoints.record_lengths import check_registration
 from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.endpoints.server_features import OlderServers
@@ -28,6 +29,7 @@ from pyconsul.lib.filter_cost import Filter
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, mapped, value_or_lazy
 from pyconsul.state.memdb.watch import Read
+from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.errors import (
     BadRequestError,
     ConsulError,
@@ -322,7 +324,8 @@ def register(
 ) -> Reply | Future[Reply]:
     """``Catalog.Register``: register a node, optionally with a service and checks."""
     _reject_peer(args, args.service, args.check, *(args.checks or ()))
-    args = _storable(server.older_servers, normalise(args))
+    args = without_drain_copies(server.state.catalog(LOCAL), normalise(args), authz)
+    args = _storable(server.older_servers, args)
     check_registration(server.state, args)
     return then_shielded(propose_register(server, args, authz), _done)
 

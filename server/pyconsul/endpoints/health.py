@@ -38,8 +38,12 @@ def _readable(read: Read, authz: Authorizer) -> Read:
 @scoped
 def node_checks(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Health.NodeChecks``: return a node's checks as ``HealthCheck`` rows."""
-    read = _readable(server.state.node_checks(args.node_key, args.overridden), authz)
-    return apply_filter(read, args.filter, HEALTH_CHECK)
+    state, node = server.state, args.node_key
+    if args.only_drains:
+        read = state.node_drains(node)
+    else:
+        read = state.node_checks(node, args.overridden, args.with_node_drain)
+    return apply_filter(_readable(read, authz), args.filter, HEALTH_CHECK)
 
 
 @scoped

@@ -646,6 +646,12 @@ def required_argument(request: Request, missing: str) -> str:
     return request.argument
 
 
+def switch_parameter(request: Request, name: str) -> bool:
+    """Parse an optional boolean query parameter, which is true without a value."""
+    query = request.query
+    return name in query and (not query.get(name) or bool_parameter(request, name))
+
+
 def bool_parameter(request: Request, name: str) -> bool:
     """Parse a required boolean query parameter, or raise ``BadRequestError``."""
     if name not in request.query:

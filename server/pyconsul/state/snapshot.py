@@ -305,7 +305,7 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     except MALFORMED_ERRORS as error:
         raise MsgpackError(f"sameness groups in the snapshot: {error}") from error
     loader.finish()
-    tables.catalog.load_sidecar_drains()
+    tables.catalog.load_sidecars()
 
 
 def _load_overrides(tables: Tables, plain: Any) -> None:

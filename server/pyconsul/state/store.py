@@ -619,9 +619,15 @@ class StateStore:
         """Return the number of proxies and gateways on nodes without an agent."""
         return self._reads_in(LOCAL).agentless_proxies()
 
-    def node_checks(self, node: NodeKey, overridden: bool = False) -> Read:
+    def node_checks(
+        self, node: NodeKey, overridden: bool = False, with_node_drain: bool = False
+    ) -> Read:
         """Read a node's health checks, as ``HealthCheck`` rows."""
-        return self._reads_of(node).node_checks(node, overridden)
+        return self._reads_of(node).node_checks(node, overridden, with_node_drain)
+
+    def node_drains(self, node: NodeKey) -> Read:
+        """Read the checks that overrides add to a node and its instances."""
+        return self._reads_of(node).node_drains(node)
 
     def service_checks(self, service: ServiceKey, meta: Meta = None) -> Read:
         """Read the checks of a service's instances, as ``HealthCheck`` rows."""

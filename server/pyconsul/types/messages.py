@@ -122,6 +122,10 @@ class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
     merge_central_config: _NewerFlag = False
     overridden: _NewerFlag = False
     """Whether to apply overrides. Anti-entropy would try to undo them."""
+    with_node_drain: _NewerFlag = False
+    """Whether to add the check of a drained node, which would fail its alias checks."""
+    only_drains: _NewerFlag = False
+    """Whether to return only the checks of drains, including the hidden ones."""
 
     @property
     def node_key(self) -> NodeKey:

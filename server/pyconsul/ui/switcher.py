@@ -10,8 +10,8 @@ from pyconsul.ui.urls import query, segment
 
 PARENT_PAGES = {
     "nodes/{}": "nodes",
-    "overrides/{}/delete": "services",
-    "overrides/{}/drain": "services",
+    "overrides/{}/delete": "overrides",
+    "overrides/{}/drain": "overrides",
     "services/{}/instances/{}/{}": "services/{}",
     "sessions/{}": "sessions",
 }

@@ -93,8 +93,10 @@ def test_a_token_needs_write_access_for_the_old_and_the_new_rule(cluster):
         return agent.request(method, f"/v1/override/{name}", rule, token=token)
 
     result = write(web, "w", Service="web")
-    assert (result["Changed"], result["Changes"]) == (2, [])
+    assert (result["Changed"], result["Override"]["Matches"]) == (0, 0)
+    assert result["Changes"] == []
     result = write(node, "n", Node=agent.name)
+    assert (result["Changed"], result["Override"]["Matches"]) == (0, 0)
     assert result["Changes"] == result["Unavailable"] == []
     for token, name, selectors in (
         (db, "W", {"Service": "db"}),
@@ -116,6 +118,68 @@ def test_a_token_needs_write_access_for_the_old_and_the_new_rule(cluster):
         assert {"w", "n"} & {change["Name"] for change in changes} == {*names}
     with pytest.raises(ApiError, match=r"400.*needs both"):
         write(web, "new", Service="web", ServiceID="web1")
+
+
+def test_the_counts_reveal_no_unreadable_instance(cluster):
+    agent, hidden = cluster.clients
+    rules = f'node "{agent.name}" {{ policy = "read" }}'
+    token = cluster.leader.create_token(rules + ' service "web" { policy = "write" }')
+    rule = {"Service": "web", "Weight": 3}
+    result = agent.request("PUT", "/v1/override/w", rule, token=token)
+    assert (result["Changed"], result["Override"]["Matches"]) == (1, 1)
+    for secret, matches in (token, 1), (ROOT, 2):
+        assert (
+            agent.request("GET", "/v1/override/w", token=secret)["Matches"] == matches
+        )
+    assert "ACLs hide" not in cli(agent, "override list", token)[1]
+    rule |= {"Node": hidden.name}
+    listed = agent.request("PUT", "/v1/override/w", rule, token=token)["Override"]
+    assert (listed["Matches"], listed["NodeID"]) == (0, "")
+
+
+def test_a_probe_of_the_agent_sees_a_drain_only_on_request(cluster):
+    drained, other = cluster.clients
+
+    def statuses(agent, query):
+        found = []
+        for path in "id/web1", "name/web":
+            try:
+                agent.request("GET", f"/v1/agent/health/service/{path}{query}")
+                found.append(200)
+            except ApiError as error:
+                found.append(error.status)
+        return found
+
+    for rule in {"Node": drained.name}, {"Service": "web", "Tag": "blue"}:
+        other.request("PUT", "/v1/override/out", rule | {"Drain": True})
+        polling.until(lambda: statuses(drained, "?drains") == [503] * 2, "the drain")
+        for agent, query in (other, "?drains"), (drained, ""), (drained, "?drains=0"):
+            assert statuses(agent, query) == [200] * 2
+        other.request("DELETE", "/v1/override/out")
+        polling.until(lambda: statuses(drained, "?drains") == [200] * 2, "the resume")
+    assert statuses(drained, "?drains=maybe") == [400] * 2
+
+
+def test_an_alias_of_a_drained_node_keeps_passing(cluster):
+    drained, other = cluster.clients
+    targets = {"of-node": "", "of-web": "web1"}
+
+    def statuses():
+        checks = other.request("GET", "/v1/agent/checks")
+        return [checks[name]["Status"] for name in targets]
+
+    other.request("PUT", "/v1/override/out", {"Node": drained.name, "Drain": True})
+    for server in cluster.servers:
+        server.wait_for(f"/v1/overrides?stale&node={drained.name}")
+    try:
+        for name, service in targets.items():
+            check = {"Name": name, "AliasNode": drained.name, "AliasService": service}
+            check["Status"] = "warning"
+            other.request("PUT", "/v1/agent/check/register", check)
+        polling.until(lambda: statuses() == ["passing", "critical"], "both aliases")
+    finally:
+        for name in targets:
+            other.request("PUT", f"/v1/agent/check/deregister/{name}")
 
 
 def test_an_owner_can_list_and_delete_a_rule_in_another_spelling(cluster):
@@ -157,9 +221,47 @@ def test_every_command_names_the_rule(cluster):
         status, text = cli(drained, "maint -disable -service=web1", secret)
         assert f"override delete {name}" in text if secret == ROOT else name in text
         assert status == (secret == ROOT)
+    assert cli(drained, "maint -enable -service=web1")[0] == 0
+    status, text = cli(drained, "maint -disable -service=web1")
+    assert (status, "Warning: The instance is still drained" in text) == (0, True)
     assert cli(other, "maint -disable -service=web1")[0] == 0
     assert cli(other, f"maint -disable {flags}", token)[0] == 0
     wait_for_ports(cluster, [1, 2])
+
+
+def test_a_stored_copy_of_a_drain_fails_the_resume(cluster):
+    agent, node = cluster.leader, {"Node": "copied", "Address": "127.0.0.9"}
+    agent.request("PUT", "/v1/catalog/register", node | {"Service": {"Service": "db"}})
+    assert cli(agent, "maint -enable -node=copied -service=db")[0] == 0
+    [check] = agent.request("GET", "/v1/health/node/copied")
+    agent.request("PUT", "/v1/txn", [{"Check": {"Verb": "set", "Check": check}}])
+    status, text = cli(agent, "maint -disable -node=copied -service=db")
+    assert (status, "registered copy" in text) == (1, True)
+    remedy = json.loads(text[text.index("{") : text.index("}") + 1])
+    agent.request("PUT", "/v1/catalog/deregister", remedy)
+    assert cli(agent, "maint -disable -node=copied -service=db")[0] == 0
+    agent.request("PUT", "/v1/catalog/deregister", node)
+
+
+def test_a_restore_names_the_rules_that_it_changes(cluster, tmp_path):
+    agent, path = cluster.leader, tmp_path / "night.snap"
+
+    def write(**weights):
+        for name, weight in weights.items():
+            rule = {"Service": "web", "Weight": weight}
+            agent.request("PUT", f"/v1/override/{name}", rule)
+
+    write(same=2, old=2, edited=2)
+    assert cli(agent, f"snapshot save {path}")[0] == 0
+    write(edited=3, new=4)
+    agent.request("DELETE", "/v1/override/old")
+    status, text = cli(agent, f"snapshot restore {path}")
+    assert status == 0
+    assert [line.split(":")[0].strip() for line in text.splitlines()[2:]] == [
+        'Changed "edited"',
+        'Ended "new"',
+        'Added "old"',
+    ]
 
 
 @pytest.mark.anyio

@@ -51,6 +51,11 @@ def test_an_instance_and_a_node_are_drained_and_resumed(browser, agent, tmp_path
     click("button", "Drain")
     assert healthy(agent) == []
 
+    assert "Maintenance" in page.locator(".head").inner_text()
+    assert page.locator(".head .button").inner_text() == "Resume"
+    page.goto(f"{ui}nodes?state=maintenance")
+    assert page.get_by_role("rowheader").all_inner_texts() == ["n2"]
+
     page.goto(f"{ui}services/web")
     rules = page.get_by_role("region", name="Overrides").inner_text()
     assert all(text in rules for text in ("maint:n1:web1", "maint:n2", REASON))
@@ -78,3 +83,55 @@ def test_an_instance_and_a_node_are_drained_and_resumed(browser, agent, tmp_path
         return "/overrides/maint:n1:web1/drain" in text and "/override/maint:n2" in text
 
     polling.until(audited, "the rules' names in the audit log")
+
+
+def test_the_list_deletes_a_rule_whose_node_is_gone(browser, agent):
+    page = browser.new_page()
+    for node in "n1", "n2":
+        rule = {"Node": node, "Drain": True, "Reason": REASON}
+        agent.request("PUT", f"/v1/override/out-{node}", rule)
+    agent.request("PUT", "/v1/catalog/deregister", {"Node": "n2"})
+    page.goto(f"{agent.url}/ui/dc1/services")
+    page.get_by_role("link", name="Overrides").click()
+    page.get_by_text("2 rules, including 2 drains").wait_for()
+    assert REASON in page.locator("#o-out-n2").inner_text()
+    inspect(browser, page.url)
+    for verb, text in ("Delete", "1 rule,"), ("Resume", "There are no overrides"):
+        page.get_by_role("link", name=verb).click()
+        page.get_by_role("button", name=verb).click()
+        page.get_by_text(text).wait_for()
+    assert healthy(agent) == ["n1"]
+    page.close()
+
+
+def test_a_service_marks_the_tags_and_weights_of_rules(browser, agent):
+    for node, tag in ("n1", "canary"), ("n2", "blue"), ("n3", "green"):
+        service = {"Service": "web", "ID": "web1", "Tags": [tag]}
+        body = {"Node": node, "Address": "127.0.0.9", "Service": service}
+        agent.request("PUT", "/v1/catalog/register", body)
+    rules = {
+        "live": {"Tag": "blue", "AddTags": ["live"], "Weight": 19},
+        "canary": {"Tag": "canary", "RemoveTags": ["canary"], "Weight": 9},
+        "first": {"Tag": "canary", "Node": "n1", "Weight": 1},
+        "unused": {"Tag": "red", "AddTags": ["green"], "Weight": 2},
+    }
+    for name, rule in rules.items():
+        agent.request("PUT", f"/v1/override/{name}", rule | {"Service": "web"})
+    page = browser.new_page()
+
+    def marks(selector):
+        found = page.locator(f"{selector} .by-rule").all()
+        return [mark.get_attribute("href") for mark in found]
+
+    page.goto(f"{agent.url}/ui/dc1/services/web")
+    tags = page.locator("#tags").inner_text().split()
+    assert (tags, marks("#tags")) == (
+        ["blue", "green", "live", "override"],
+        ["#o-live"],
+    )
+    weights = [marks(f"#i-n{number}-web1") for number in (1, 2, 3)]
+    assert weights == [["#o-first"], ["#o-live"], []]
+    inspect(browser, page.url)
+    page.goto(f"{agent.url}/ui/dc1/services/web/instances/n2/web1")
+    assert marks("main") == ["#o-live"] * 2
+    page.close()

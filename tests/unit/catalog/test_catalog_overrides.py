@@ -189,3 +189,123 @@ def test_an_older_server_blocks_new_rules_but_not_their_deletion():
         assert (status, 'server "old" runs Consul' in text) == (400, True)
         await api.ok("DELETE override/r")
         assert await api.get("overrides") == []
+
+
+async def check_ids(api, path):
+    return [check["CheckID"] for check in await api.get(f"health/{path}")]
+
+
+def test_a_node_drain_adds_a_node_check_that_ends_no_session():
+    @with_api
+    async def _(api):
+        await api.ok("PUT override/r", {"Node": "n1", "Drain": True})
+        await api.ok("PUT override/tag", {"Node": "n2", "Tag": "green", "Drain": True})
+        await add_web(api)
+        session = await api.ok("PUT session/create", {"Node": "n1", "NodeChecks": []})
+        both = ["_node_maintenance", "_service_maintenance:web1"]
+        assert await check_ids(api, "node/n1") == both
+        assert await check_ids(api, "state/critical") == [*both, both[1]]
+        await api.ok("PUT override/r", {"Node": "n1", "Drain": True, "Reason": "disk"})
+        assert await api.get(f"session/info/{session['ID']}")
+        await api.ok("DELETE override/r")
+        assert await check_ids(api, "node/n1") == []
+
+
+def test_a_sidecar_follows_the_weight_of_its_destination():
+    canary, stable = (WEB | {"ID": "web1", "Tags": [t]} for t in ("canary", "stable"))
+
+    @with_api
+    async def _(api):
+        async def weight():
+            [sidecar] = await api.get("health/connect/web")
+            return sidecar["Service"]["Weights"]["Passing"]
+
+        await api.ok("PUT override/stable", WEB | {"Weight": 19})
+        await api.ok("PUT override/canary", WEB | {"Tag": "canary", "Weight": 1})
+        await api.register(Service=proxy(DestinationServiceID="web1") | {"ID": "a"})
+        for service, expected in (stable, 19), (canary, 1):
+            await api.register(Service=service)
+            assert await weight() == expected
+        api.restore_own_snapshot()
+        retag = {"Service": {"Verb": "set", "Node": "n1", "Service": stable}}
+        failure = {"KV": {"Verb": "get", "Key": "missing"}}
+        assert (await api.request("PUT txn", [retag, failure]))[0] == 409
+        assert await weight() == 1
+        await api.register(Service=proxy() | {"ID": "a"})
+        assert await weight() == 19
+
+
+@pytest.mark.parametrize("is_deregistered", [False, True])
+def test_a_registration_drops_the_copies_of_drains_but_a_mirror_keeps_them(
+    is_deregistered,
+):
+    @with_api
+    async def _(api):
+        await add_web(api)
+        await api.ok("PUT override/r", {"Node": "n1", "Drain": True})
+        entry, _ = await api.get("health/service/web")
+        if is_deregistered:
+            await api.ok("PUT catalog/deregister", {"Node": "n1"})
+        for node in "n1", "n2":
+            checks = [check | {"Node": node} for check in entry["Checks"]]
+            await api.register(node, Service=entry["Service"], Checks=checks)
+        await api.ok("DELETE override/r")
+        assert await healthy(api) == ["n1"]
+        assert len(await check_ids(api, "node/n2")) == 2
+
+
+def test_a_write_reports_that_only_warning_instances_remain():
+    @with_api
+    async def _(api):
+        await add_web(api)
+        check = {"CheckID": "c", "ServiceID": "web1", "Status": "warning"}
+        await api.register("n2", Check=check)
+        for rule, tags in (
+            (WEB | {"Tag": "blue", "AddTags": ["live"]}, []),
+            (WEB | {"Tag": "green", "AddTags": ["live"]}, ["live"]),
+            (DRAIN | {"Node": "n1"}, [""]),
+            (DRAIN | {"Node": "n2"}, []),
+            (DRAIN, []),
+        ):
+            result = await api.ok("PUT override/r?dry-run", rule)
+            assert [one["Tag"] for one in result["OnlyWarning"]] == tags
+
+
+def test_a_write_reports_an_added_tag_that_was_registered_again():
+    live = WEB | {"AddTags": ["live"]}
+
+    @with_api
+    async def _(api):
+        async def kept(line, rule=None):
+            result = await api.ok(line, rule)
+            return [(one["Node"], one["Tag"]) for one in result["KeptTags"]]
+
+        await add_web(api)
+        await api.ok("PUT override/r", live | {"Tag": "blue"})
+        assert await kept("DELETE override/r?dry-run") == []
+        [entry] = await api.get("health/service/web?tag=live")
+        await api.register(Service=entry["Service"])
+        assert await kept("PUT override/r?dry-run", live) == []
+        assert await kept("DELETE override/r?dry-run") == [("n1", "live")]
+        switch = "PUT override/r?dry-run", live | {"Tag": "green"}
+        assert await kept(*switch) == [("n1", "live")]
+        await api.ok("PUT override/base", WEB | {"RemoveTags": ["live"]})
+        assert await kept(*switch) == []
+
+
+def test_the_leader_notes_the_node_id_which_is_no_change_of_the_rule():
+    first, second = (f"00000000-0000-4000-8000-00000000000{n}" for n in (1, 2))
+    rule = {"Node": "n1", "Drain": True, "NodeID": "ignored"}
+
+    @with_api
+    async def _(api):
+        await api.register(ID=first)
+        stored = (await api.ok("PUT override/r", rule))["Override"]
+        assert stored["NodeID"] == first
+        await api.register(ID=second)
+        await api.ok("PUT override/r", rule)
+        api.restore_own_snapshot()
+        assert await api.get("override/r") == stored
+        await api.ok("PUT override/r", rule | {"Reason": "new host"})
+        await api.ok("PUT catalog/deregister", {"Node": "n1"})
+        assert (await api.ok("PUT override/r", rule))["Override"]["NodeID"] == second

@@ -1,4 +1,4 @@
-"""The doctor names every override, and warns only of an old drain."""
+"""The doctor names every override, and warns of old drains and changed nodes."""
 
 from doctor_findings import findings
 
@@ -27,3 +27,23 @@ def test_a_token_that_cannot_list_all_rules_gets_a_note_instead_of_a_failure():
 
 def test_an_agent_without_the_route_has_no_findings():
     assert findings("overrides", LEADER) == []
+
+
+def test_a_reused_or_changed_node_name_is_a_warning_but_a_stopped_host_is_not():
+    ids = {"same": "A", "reused": "x", "new": "c", "external": ""}
+    nodes = [{"Node": name, "ID": node_id} for name, node_id in ids.items()]
+    noted = {"SAME": "a", "reused": "b", "old": "c", "stopped": "d", "external": "e"}
+    rules = [
+        {"Name": name, "Node": name, "NodeID": node_id, "Drain": True}
+        | {"ModifyTime": "1969-12-31T12:00:00Z", "Matches": int(name != "stopped")}
+        for name, node_id in noted.items()
+    ]
+    responses = LEADER | {"internal/ui/nodes": nodes, "overrides": rules}
+    found = {one.message.split('"')[1]: one for one in findings("overrides", responses)}
+    warned = [name for name, one in found.items() if one.severity == "warning"]
+    assert warned == ["reused", "old"]
+    assert "another ID" in found["reused"].message
+    assert "-node=new" in found["old"].fix
+    assert [n for n in found if "matches no instance" in found[n].message] == [
+        "stopped"
+    ]

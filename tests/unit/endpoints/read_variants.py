@@ -148,7 +148,12 @@ VARIANTS = {
         {"state": "any"} | META,
         {"state": "any", "filter": "v1 in ServiceTags"},
     ],
-    "Health.NodeChecks": [*NODES, OVERRIDDEN],
+    "Health.NodeChecks": [
+        *NODES,
+        OVERRIDDEN,
+        OVERRIDDEN | {"with_node_drain": True},
+        {"node": "n1", "only_drains": True},
+    ],
     "Health.ServiceChecks": [A, B, A | META],
     "Health.ServiceNodes": [
         *INSTANCES,
@@ -213,7 +218,13 @@ VARIANTS = {
     "Internal.ExportedServicesForPeer": [{"peer_name": "west"}],
     "Internal.PeeredUpstreams": [PLAIN],
     "Operator.AutopilotGetConfiguration": [PLAIN],
-    "Override.List": [PLAIN, {"name": "r1"}, {"service": "a"}, {"node": "n1"}],
+    "Override.List": [
+        PLAIN,
+        {"name": "r1"},
+        {"service": "a"},
+        {"service": "a", "with_instances": True},
+        {"node": "n1"},
+    ],
     "Peering.ExportedServices": [PLAIN, {"name": "west"}],
     "Peering.ImportedServices": [PLAIN],
     "Peering.List": [PLAIN, {"name": "west"}],

@@ -11,6 +11,7 @@ from random import Random
 
 from msgspec.structs import replace
 
+from pyconsul.agent.api.drains import DrainChecks, DrainWatch
 from pyconsul.agent.api.events import EventLog, matches_filters, validate_event
 from pyconsul.agent.api.registrations import Registrations, subscribe
 from pyconsul.agent.api.remote_exec import EVENT as REMOTE_EXEC
@@ -66,11 +67,18 @@ class Agent(Registrations):
         self.remote_exec = RemoteExec(
             config.node_name, caller, lambda: self.tokens.secret(Identity.REMOTE_EXEC)
         )
+        self._drains = DrainWatch(
+            config.node_name, caller, lambda: self.tokens.secret(Identity.NODE)
+        )
         self._registration_token = self.tokens.secret(Identity.FILE_DEFINITION)
         self.tokens.on_change.append(self._apply_registration_token)
         self._file_services: dict[str, tuple[ServiceDefinition, list[PlannedService]]]
         self._file_services = {}
         self._file_checks: dict[str, PlannedCheck] = {}
+
+    def drains(self) -> DrainChecks | asyncio.Future[DrainChecks]:
+        """Return the checks that overrides add to this node and its instances."""
+        return self._drains.current()
 
     # -- files --------------------------------------------------------------
 
@@ -293,6 +301,7 @@ class Agent(Registrations):
                 group.create_task(self._run_critical_checks(), name="early checks")
         finally:
             self.remote_exec.stop()
+            self._drains.stop()
             self.stop_checks()
 
     def reconfigure(self, config: AgentConfig) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
@@ -13,8 +14,8 @@ from pyconsul.cli.override_calls import (
     call,
     known_rules,
     note,
-    note_outages,
     note_rules,
+    note_warnings,
     reject_empty,
 )
 from pyconsul.cli.target_agent import CONFIG_DIR, TargetAgent
@@ -74,6 +75,7 @@ def _maint(flags: Flags) -> int:
     query = {"enable": "true" if enable else "false"} | query_of(flags, "reason")
     what = "service" if service else "node"
     path = f"/v1/agent/service/maintenance/{service}"
+    ends_own = disable and _is_in_own_maintenance(agent, service)
     agent.put(
         path if service else "/v1/agent/maintenance",
         query,
@@ -81,10 +83,24 @@ def _maint(flags: Flags) -> int:
         tokens=_SERVICE_TOKENS if service else _NODE_TOKENS,
     )
     if disable:
-        _check_resumed(_agents_drains(agent, service), service)
+        rules = _agents_drains(agent, service)
+        if (problem := _still_drained(rules, service)) and not ends_own:
+            raise CommandError(problem)
+        if problem:  # A script that undoes its own -enable must not fail.
+            note(f"Warning: {problem}")
     _report("enabled" if enable else "disabled", service)
     agent.report_node()
     return 0
+
+
+def _is_in_own_maintenance(agent: TargetAgent, service: str) -> bool:
+    """Return whether the agent has a maintenance check for its node or an instance."""
+    client = agent.client(_SERVICE_TOKENS if service else _NODE_TOKENS)
+    wanted = _SERVICE + service.lower() if service else _NODE
+    with contextlib.suppress(CommandError):  # The command's own request reports it.
+        checks = client.get("/v1/agent/checks", failing="").record() or {}
+        return wanted in map(str.lower, checks)
+    return False
 
 
 def _report(state: str, service: str, suffix: str = "") -> None:
@@ -99,7 +115,7 @@ def _drain(client: AgentClient, flags: Flags) -> int:
     name = maint_rule_name(node, service)
     result = call(client, "PUT", name, {}, rule).record() or {}
     _report("enabled", service, f' on "{node}" by the override "{name}"')
-    note_outages(result)
+    note_warnings(result)
     return 0
 
 
@@ -108,18 +124,42 @@ def _resume(client: AgentClient, flags: Flags) -> int:
     result = call(client, "DELETE", maint_rule_name(node, service), {}).record() or {}
     if not result.get("Override"):
         _selectors(client, node, service)  # This rejects a mistyped name.
-    _check_resumed(_nodes_drains(client, node, service), service)
+    rules = _nodes_drains(client, node, service)
+    if problem := _still_drained(rules, service):
+        raise CommandError(problem)
+    known = {rule["Name"] for rule in rules}
     for check in _catalog_maintenance(client, node):
         owner = str(check.get("ServiceID") or "")
-        is_own = not draining_rules(str(check["CheckID"]), str(check.get("Output")))
-        if is_own and owner.lower() in ("", service.lower()):
+        is_covered = owner.lower() in ("", service.lower())
+        names = draining_rules(str(check["CheckID"]), str(check.get("Output")))
+        if not names and is_covered:
             flag = f" -service={owner}" if owner else ""
             raise CommandError(
                 "The agent's own maintenance mode is still enabled. To end it, run "
                 f"'pyconsul maint -disable{flag}' on {node}."
             )
+        if names and (is_covered or not service) and known.isdisjoint(names):
+            _reject_stored_copy(client, node, check)
     _report("disabled", service, f' on "{node}"')
     return 0
+
+
+def _reject_stored_copy(client: AgentClient, node: str, check: Record) -> None:
+    """Fail if the check of a drain is registered, because no rule controls it then."""
+    identity = {"Node": node, "CheckID": check["CheckID"]}
+    # Unlike a health query, a transaction reads only registered checks.
+    body = json.dumps([{"Check": {"Verb": "get", "Check": identity}}]).encode()
+    try:
+        client.put("/v1/txn", {}, body, failing="Error reading the check")
+    except CommandError as error:
+        if error.status == 409:
+            return
+        raise
+    raise CommandError(
+        f'The check "{check["CheckID"]}" is a registered copy of a drain, and still '
+        "has that effect. Stop the program that registers it, and then send "
+        f"{json.dumps(identity)} to PUT /v1/catalog/deregister."
+    )
 
 
 def _selectors(client: AgentClient, node: str, service_id: str) -> Record:
@@ -176,15 +216,16 @@ def _agents_drains(agent: TargetAgent, service: str) -> list[Record]:
     return []
 
 
-def _check_resumed(rules: list[Record], service: str) -> None:
-    """Name the remaining drains, and fail if one covers all that was to be resumed."""
+def _still_drained(rules: list[Record], service: str) -> str:
+    """Name the remaining drains, and return a message if one prevents the resume."""
     note_rules(rules)
     for rule in rules:
         if service or not (rule["Service"] or rule["Tag"]):
-            raise CommandError(
+            return (
                 f"The {'instance' if service else 'node'} is still drained. To end "
                 f"that, run 'pyconsul override delete {rule['Name']}'."
             )
+    return ""
 
 
 def _catalog_maintenance(client: AgentClient, node: str) -> list[Record]:

@@ -11,11 +11,12 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command, query_of, require_arguments, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json, table
-from pyconsul.cli.override_calls import call, note, note_outages, reject_empty
+from pyconsul.cli.override_calls import call, note, note_warnings, reject_empty
 from pyconsul.doctor.findings import duration
 from pyconsul.types.overrides.texts import actions, selection
 from pyconsul_client.commandline import BOOL, NODE, SERVICE, UINT, Flag, Flags
 from pyconsul_client.records import InstanceChange, Override, OverrideResult
+from pyconsul_support.system.terminal import hint
 
 _DRY_RUN = Flag("dry-run", "Print what would change, and write nothing.", BOOL)
 
@@ -94,7 +95,8 @@ def _write(flags: Flags, rule: Record | None) -> int:
             line(f"Not listed: {unlisted}")
     if rule and not result.override.matches:
         note("Warning: The rule matches no registered instance.")
-    note_outages(fields)
+        hint("The counts omit the instances that the token cannot read.")
+    note_warnings(fields)
     return 0
 
 

@@ -20,6 +20,7 @@ from pyconsul_support.system.atomic_files import replacing
 from pyconsul_support.system.terminal import printable
 
 if TYPE_CHECKING:
+    from pyconsul.cli.restored_overrides import Rules
     from pyconsul.state.snapshot_archive import SnapshotMeta
     from pyconsul.state.snapshot_inspect import RecordStats, Summary
     from pyconsul.state.snapshot_report import SnapshotReport
@@ -142,14 +143,18 @@ def _verified(file: BinaryIO) -> SnapshotMeta:
     operand=FILE,
 )
 def _restore(flags: Flags) -> int:
+    from pyconsul.cli.restored_overrides import current_rules, note_changes
+
     (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
     with opened(flags, path) as file:
-        tokens = _current_tokens(client)
+        tokens, rules = _current_tokens(client), current_rules(client)
         client.send("PUT", _PATH, {}, file, failing="Error restoring snapshot")
         line("Restored snapshot")
         if file.seekable():
-            _warn_after_restore(file, tokens)
+            _warn_after_restore(file, tokens, rules)
+        elif rules is not None:
+            note_changes(rules, current_rules(client))
     return 0
 
 
@@ -161,18 +166,25 @@ def _current_tokens(client: AgentClient) -> list[Record]:
         return []  # ACLs are disabled, or the restore will report the same error.
 
 
-def _warn_after_restore(file: BinaryIO, tokens: list[Record]) -> None:
+def _warn_after_restore(
+    file: BinaryIO, tokens: list[Record], rules: Rules | None
+) -> None:
     """Warn about the consequences of restoring the snapshot in ``file``.
 
-    The warnings list the data that has no effect in pyconsul, and the ACL tokens that
-    the restore deleted. ``tokens`` holds the cluster's tokens from before the restore.
+    The warnings list the data that has no effect in pyconsul, the changed overrides,
+    and the deleted ACL tokens. ``tokens`` and ``rules`` are from before the restore,
+    after which the command's token might no longer exist.
     """
+    from pyconsul.cli.restored_overrides import note_changes, stored_rules
     from pyconsul.types.gomsgpack import MsgpackError
 
     file.seek(0)
     # The server might be a Consul server that can read more than this command.
     with contextlib.suppress(CommandError, MsgpackError), _unpacked(file) as (_, state):
         _warn_of_losses(_report(state))
+        if rules is not None:
+            state.seek(0)
+            note_changes(rules, stored_rules(_read_chunks(state)))
         if tokens:
             _warn_of_deleted(_missing_from(state, tokens))
 

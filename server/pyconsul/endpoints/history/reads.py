@@ -19,6 +19,7 @@ from pyconsul.timeline.history import BY_TIME
 from pyconsul.timeline.lanes import LANES_MAX, Health, Slots
 from pyconsul.types.catalog_keys import LOCAL, node_key, service_key
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.records import is_maintenance
 from pyconsul.types.timeline.records import (
     KINDS,
     Change,
@@ -28,7 +29,7 @@ from pyconsul.types.timeline.records import (
     Timeline,
     TimelineRequest,
 )
-from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
+from pyconsul_client.override_names import DRAIN_CHECK_PREFIX, NODE_DRAIN_CHECK
 from pyconsul_support.limits import Limit
 
 PAGE_BYTES = Limit(512 << 10, "history_page_bytes")
@@ -227,11 +228,11 @@ def _can_read_path(server: Context, authz: Authorizer, path: str) -> bool:
     """Return whether the check ``NODE/ID`` exists and the token may read it."""
     node, _, check_id = path.partition("/")
     check = server.state.get_check(node_key(node), check_id)
-    if check is None and check_id.startswith(DRAIN_CHECK_PREFIX):
+    entry = server.state.catalog(LOCAL).nodes.get(node_key(node))
+    if check is None and entry and is_maintenance(check_id):
         service_id = check_id.removeprefix(DRAIN_CHECK_PREFIX)
-        entry = server.state.catalog(LOCAL).nodes.get(node_key(node))
-        instance = entry.instance(service_id) if entry else None
-        drain = instance.shown_drain() if instance else None
+        owner = entry if check_id == NODE_DRAIN_CHECK else entry.instance(service_id)
+        drain = owner.shown_drain() if owner else None
         check = drain.record if drain else None
     return check is not None and _can_read_instance(
         authz, check.node, check.service_name

@@ -24,7 +24,7 @@ from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.catalog_rows import Instance
 from pyconsul.state.tables.overrides import TABLE, RuleChange, selects
-from pyconsul.types.catalog_keys import LOCAL
+from pyconsul.types.catalog_keys import LOCAL, node_key
 from pyconsul.types.errors import (
     INVALID_OVERRIDE,
     BadRequestError,
@@ -89,8 +89,6 @@ def _listed(
             _overlaps(node, args.node)
             and _overlaps(service.service, args.service)
             and _overlaps(service.id, args.service_id)
-            and authz.node_read(node)
-            and authz.service_read(service.service)
         )
 
     listed: list[ListedOverride] = []
@@ -99,14 +97,23 @@ def _listed(
         if rule.service and not _has_access(catalog, rule, authz.service_read):
             yield
             continue
-        instances = yield from matching(catalog, rule)
+        instances = yield from matching(catalog, rule, authz)
         pairs = zip((rule.service, rule.node, rule.service_id), wanted, strict=True)
         if all(has or not asks for has, asks in pairs) or any(
             map(is_wanted, instances)
         ):
-            listed.append(ListedOverride(rule=rule, matches=len(instances)))
+            places = None
+            if args.with_instances and (rule.weight or rule.add_tags):
+                places = [*map(_place, filter(is_wanted, instances))]
+            listed.append(
+                ListedOverride(rule=rule, matches=len(instances), instances=places)
+            )
         yield
     return listed
+
+
+def _place(instance: Instance) -> list[str]:
+    return [instance.node_entry.node.node, instance.registered.id]
 
 
 def apply(
@@ -115,7 +122,7 @@ def apply(
     """``Override.Apply``: set or delete a rule, and report what that changes."""
     check_rule(args.override, name_only=args.delete)
     catalog, writes = server.state.catalog(LOCAL), RecordWrites(authz, server.pending)
-    command = _command(args, server.clock.now_ns())
+    command = _command(catalog, args, server.clock.now_ns())
     if not (
         _can_delete(catalog, args.override.name, writes, authz)
         if args.delete
@@ -165,7 +172,7 @@ def _can_delete(
     return writes.override(name)
 
 
-def _command(args: OverrideRequest, now: int) -> OverrideCommand:
+def _command(catalog: Catalog, args: OverrideRequest, now: int) -> OverrideCommand:
     rule = args.override
     if args.delete:
         rule = Override(name=rule.name, modify_index=rule.modify_index)
@@ -175,12 +182,21 @@ def _command(args: OverrideRequest, now: int) -> OverrideCommand:
             add_tags=rule.add_tags or None,
             remove_tags=rule.remove_tags or None,
             modify_time=now,
+            node_id=_node_id(catalog, rule),
         ),
         delete=args.delete,
         cas=args.cas,
         group_max=int(GROUP_RULES_MAX),
         total_max=int(RULES_MAX),
     )
+
+
+def _node_id(catalog: Catalog, rule: Override) -> str:
+    """Return the last known ID of a rule's node, with which ``doctor`` compares."""
+    if node := catalog.get_node(node_key(rule.node)):
+        return node.id
+    old = catalog.overrides.find(rule.name)
+    return old.node_id if old and old.node.lower() == rule.node.lower() else ""
 
 
 def _spellings(catalog: Catalog, rule: Override) -> set[str]:

@@ -104,6 +104,7 @@ def node_checks(request: Request) -> HandlerResult:
     args = NodeSpecificRequest(
         node=required_argument(request, "Missing node name"),
         overridden=True,
+        with_node_drain=True,
         **read_options(request, discovery=True, filtered=True, peered=True),
     )
     return read(request, "Health.NodeChecks", args, _checks, discovery=True)

@@ -22,11 +22,11 @@ from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.reads import (
     array_builder,
-    bool_parameter,
     call,
     read,
     read_options,
     required_argument,
+    switch_parameter,
     write_options,
 )
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
@@ -53,7 +53,7 @@ _RULE = Shape(
 )
 _READ_RULE = Shape(
     _RULE.fields
-    | {"Name": STRING, "ModifyTime": TIME}
+    | {"Name": STRING, "NodeID": STRING, "ModifyTime": TIME}
     | dict.fromkeys(("CreateIndex", "ModifyIndex", "Matches"), UINT)
 )
 """Also accepts the read-only fields, so that a client can write what it has read."""
@@ -65,8 +65,8 @@ def add_routes(routes: Routes) -> None:
     routes.add("overrides", GET=list_rules, acl=BY_INSTANCE)
     """
     GET /v1/overrides
-    Lists the [overrides](how-to/use/overrides.md), each with its `ModifyTime` and its
-    number of `Matches`.
+    Lists the [overrides](how-to/use/overrides.md), each with its `ModifyTime`, its
+    number of `Matches` that the token can read, and the `NodeID` that its node had.
     ?service: Selects the rules that name this service or match one of its instances.
     ?node: Does the same for a node.
     ?service-id: Does the same for an instance ID.
@@ -89,7 +89,10 @@ def add_routes(routes: Routes) -> None:
 
     PUT /v1/override/{name}
     Creates or replaces a rule. The response has the `Override`, the number of `Changed`
-    instances, up to 100 `Changes`, and the services and tags that became `Unavailable`.
+    instances that the token can read, and up to 100 `Changes`. It lists the services
+    and tags that have no healthy instance left in `Unavailable`, and those that have no
+    passing one in `OnlyWarning`. `KeptTags` lists the tags that the rule no longer
+    adds, but that instances have registered.
     ?cas: The rule's `ModifyIndex`, or 0 for a new rule. If it differs, `Applied` is
         false.
     ?dry-run: Returns the response without writing.
@@ -161,14 +164,11 @@ def _apply(request: Request, rule: Override, is_deletion: bool) -> HandlerResult
         index = parse_uint(query.get("cas")) if "cas" in query else 0
     except NumberError:
         raise BadRequestError("Invalid cas: use a ModifyIndex or 0") from None
-    is_dry_run = "dry-run" in query and (
-        not query.get("dry-run") or bool_parameter(request, "dry-run")
-    )
     args = OverrideRequest(
         override=replace(rule, name=name, modify_time=0, modify_index=index),
         delete=is_deletion,
         cas="cas" in query,
-        dry_run=is_dry_run,
+        dry_run=switch_parameter(request, "dry-run"),
         **write_options(request),
     )
     return call(request, "Override.Apply", args, _result_dict)

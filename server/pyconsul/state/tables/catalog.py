@@ -226,7 +226,7 @@ class Catalog:
                     self.load_service(entry, old.registered)
                     self._remove_from_groups(old)
             entry.rekey_checks()
-        self.load_sidecar_drains()
+        self.load_sidecars()
 
     # -- commands --------------------------------------------------------
 
@@ -335,11 +335,12 @@ class Catalog:
         journal = self.journal
         if entry is None:
             self._record_changes(("", None, stored))
-            entry = NodeEntry(key, stored, self.rules.fold)
+            entry = self._new_entry(key, stored)
             journal.put(self.nodes, key, entry)
+            self._drain_changed(index, None, _drain_of(entry))
         else:
             self._set_node_row(entry, Row(stored))
-            if self.overrides.rows and entry.drains():  # They have the node's name.
+            if self.overrides.rows and entry.all_drains():  # They have the node's name.
                 journal.bump("checks", index)
         if entry.node.id:
             journal.put(self.by_id, stored.id.lower(), entry)
@@ -481,17 +482,18 @@ class Catalog:
         journal = self.journal
         journal.put(entry.instances, entry.fold(stored.id), instance)
         self._record_changes((entry.node.node, old and old.registered, stored))
-        if instance.drain or (old and old.drain):
+        if self.overrides.rows:
             self._drain_changed(index, _drain_of(old), _drain_of(instance))
+            if _derived_in_checks(old) != _derived_in_checks(instance):
+                journal.bump("checks", index)
         if old is not None:
             self._unlink_instance(index, old, stored)
         self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
         self._bump_kind(index, stored)
         self._bump_instances(index, (instance,))
-        if old is not None and old.drain:
-            self._derive_sidecars(index, old)
-        if instance.drain:
-            self._derive_sidecars(index, instance)
+        if self.overrides.rows:
+            for destination in filter(None, (old, instance)):
+                self._derive_sidecars(index, destination)
         return stored
 
     def delete_service(self, index: int, node: str, service_id: str) -> None:
@@ -507,7 +509,7 @@ class Catalog:
         self._record_changes((entry.node.node, instance.registered, None))
         self.journal.remove(entry.instances, entry.fold(service_id))
         self._unlink_instance(index, instance, None)
-        if instance.drain:
+        if self.overrides.rows:
             self._derive_sidecars(index, instance)
         self._bump_kind(index, instance.svc)
         self._free_virtual_ips(index, [instance.svc])
@@ -599,6 +601,9 @@ class Catalog:
             self.overrides.put(command.rule.name, change.new)
             self.journal.bump(overrides.TABLE, index)
             self._record_changes(("", change.old, change.new))
+            for rule in filter(None, change):
+                if entry := self.nodes.get(self._node_key(rule.node)):
+                    self._derive_node(index, entry)
             self._derive(index, self.override_candidates(*change).values())
         return change
 
@@ -620,6 +625,12 @@ class Catalog:
                 found |= members
         return found
 
+    def _new_entry(self, key: NodeKey, node: Node) -> NodeEntry:
+        entry = NodeEntry(key, node, self.rules.fold)
+        if self.overrides.rows:
+            entry.drain = self.overrides.node_drain(key)
+        return entry
+
     def _new_instance(self, entry: NodeEntry, service: NodeService) -> Instance:
         instance = Instance(entry, service)
         if self.overrides.rows:
@@ -627,27 +638,38 @@ class Catalog:
             instance.svc, instance.drain = deriver.shown(entry, service)
         return instance
 
+    def _derive_node(self, index: int, entry: NodeEntry) -> None:
+        """Apply the current rules to a node. Its instances' drains change with it."""
+        if (drain := self.overrides.node_drain(entry.key)) != entry.drain:
+            old, entry.drain = _drain_of(entry), drain
+            entry.invalidate_rows()
+            self.journal.bump("checks", index)
+            self._drain_changed(index, old, _drain_of(entry))
+
     def _derive(self, index: int, instances: Iterable[Instance]) -> None:
         """Apply the current rules to instances, and wake the queries of the changed."""
         shown, changes = Deriver(self.overrides).shown, self.journal.changes
         changed: list[Instance] = []
         edited: dict[InstanceKey, NodeService] = {}
+        affects_checks = False
         for instance in instances:
             service, drain = shown(instance.node_entry, instance.registered)
             if service != instance.svc:
-                instance.svc = edited[instance.key] = service
+                edited[instance.key] = service
             elif drain == instance.drain:
                 continue
             changed.append(instance)
-            is_recorded = drain != instance.drain and (
-                len(changes) <= _RECORDED_INSTANCES_MAX
-            )
+            is_new_drain = drain != instance.drain
+            affects_checks |= is_new_drain or service.tags != instance.svc.tags
+            is_recorded = is_new_drain and len(changes) <= _RECORDED_INSTANCES_MAX
             old = _drain_of(instance) if is_recorded else None
-            if self.journal.undo is not None:
-                self.journal.undo.append(partial(instance.set_drain, instance.drain))
-            instance.set_drain(drain)
+            if (undo := self.journal.undo) is not None:
+                undo.append(partial(instance.show, instance.svc, instance.drain))
+            instance.show(service, drain)
             if is_recorded:
                 self._drain_changed(index, old, _drain_of(instance))
+        if affects_checks:
+            self.journal.bump("checks", index)
         self._bump_instances(index, changed)
         for service in {(s.service, s.kind): s for s in edited.values()}.values():
             self.groups[self._service_key(service.service)].invalidate_tags()
@@ -657,11 +679,11 @@ class Catalog:
             if not edited.keys().isdisjoint(proxies.members.keys()):
                 self._touch_callers(upstream)
 
-    def _derive_sidecars(self, index: int, drained: Instance) -> None:
-        """Update the sidecars of a drained instance that was added or removed."""
-        entry, service = drained.node_entry, drained.registered
+    def _derive_sidecars(self, index: int, destination: Instance) -> None:
+        """Update the sidecars of an instance that was added or removed."""
+        entry, service = destination.node_entry, destination.registered
         group = self.connect.get(self._service_key(service.service))
-        if group and self.overrides.drains_by_tag(service.service, entry.key):
+        if group and self.overrides.has_inherited(service.service, entry.key):
             ids = "", service.id.lower()
             sidecars = [
                 one
@@ -684,7 +706,8 @@ class Catalog:
         """Return the drain with an absent check's ID, which continues its history."""
         if not self.overrides.rows:
             return None
-        drain = _drain_of(entry.instance(check.service_id))
+        service_id = check.service_id
+        drain = _drain_of(entry.instance(service_id) if service_id else entry)
         return drain if drain and drain.check_id == check.check_id else None
 
     # -- checks ----------------------------------------------------------
@@ -771,7 +794,7 @@ class Catalog:
             return
         instance = entry.instance(check.service_id)
         if instance is not None:
-            instance.health_row = None
+            instance.invalidate_checks()
             self._bump_instances(index, (instance,))
 
     def _in_scope(self, record: R) -> R:
@@ -879,9 +902,7 @@ class Catalog:
         key = self._node_key(node.node)
         entry = self.nodes.get(key)
         if entry is None:
-            entry = self.nodes[key] = NodeEntry(
-                key, self._in_scope(node), self.rules.fold
-            )
+            entry = self.nodes[key] = self._new_entry(key, self._in_scope(node))
             if node.id:
                 self.by_id[node.id.lower()] = entry
         return entry
@@ -902,13 +923,13 @@ class Catalog:
         entry.instances[instance.key[1]] = instance
         self._add_to_groups(instance)
 
-    def load_sidecar_drains(self) -> None:
-        """Drain the sidecars that were loaded before their drained destinations."""
-        if any(rule.drain and rule.tag for rule in self.overrides.rows.values()):
+    def load_sidecars(self) -> None:
+        """Apply the rules to sidecars that were loaded before their destinations."""
+        if any(map(overrides.is_inherited, self.overrides.rows.values())):
             shown = Deriver(self.overrides).shown
             for group in self.connect.values():
                 for one in group.members.values():
-                    one.set_drain(shown(one.node_entry, one.registered)[1])
+                    one.show(*shown(one.node_entry, one.registered))
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
         """Insert a check from a snapshot; if its ID is taken, keep the newer check."""
@@ -938,9 +959,17 @@ class Catalog:
         return older
 
 
-def _drain_of(instance: Instance | None) -> HealthCheck | None:
-    row = instance.shown_drain() if instance else None
+def _drain_of(owner: Instance | NodeEntry | None) -> HealthCheck | None:
+    row = owner.shown_drain() if owner else None
     return row.record if row else None
+
+
+def _derived_in_checks(instance: Instance | None) -> tuple[object, object]:
+    """Return the drain, which can be hidden, and the tags that rules give checks."""
+    if instance is None:
+        return None, None
+    drain, tags = instance.drain_row(), instance.svc.tags
+    return drain and drain.record, tags if instance.is_retagged else None
 
 
 def _join_group(groups: _Groups, service: ServiceKey, instance: Instance) -> None:

@@ -247,16 +247,26 @@ class CatalogReads:
         ]
         return entries[0] if len(entries) == 1 else None
 
-    def node_checks(self, node: NodeKey, overridden: bool = False) -> Read:
-        """Return the checks of a node; ``overridden`` adds those of drains."""
+    def node_checks(
+        self, node: NodeKey, overridden: bool = False, with_node_drain: bool = False
+    ) -> Read:
+        """Return the stored checks of a node, or apply the rules to them."""
         entry = self._catalog.nodes.get(node)
         checks_of = self._shown_checks() if overridden else NodeEntry.sorted_checks
-        return self._read(checks_of(entry) if entry else [], "checks")
+        rows = checks_of(entry) if entry else []
+        if entry and entry.drain and not with_node_drain:
+            rows = [row for row in rows if row is not entry.drain_row()]
+        return self._read(rows, "checks")
+
+    def node_drains(self, node: NodeKey) -> Read:
+        """Return the checks that rules add to a node and its instances."""
+        entry = self._catalog.nodes.get(node)
+        return self._read(entry.all_drains() if entry else [], "checks")
 
     def _shown_checks(self) -> Callable[[NodeEntry], list[Row]]:
         """Return the function that lists the checks that readers see on a node."""
         has_rules = self._catalog.overrides.rows
-        return NodeEntry.checks_and_drains if has_rules else NodeEntry.sorted_checks
+        return NodeEntry.shown_checks if has_rules else NodeEntry.sorted_checks
 
     def service_checks(self, service: ServiceKey, meta: Meta) -> Read:
         """Return the checks of a service's instances."""

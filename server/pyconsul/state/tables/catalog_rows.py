@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from pyconsul.lib.shared_strings import shared
 from pyconsul.state.memdb.watch import InstanceKey
 from pyconsul.types.catalog_keys import NodeKey, Scope, ServiceKey
@@ -27,18 +29,36 @@ from pyconsul.types.records import (
     NodeService,
     ServiceInstance,
 )
-from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
+from pyconsul_client.override_names import DRAIN_CHECK_PREFIX, NODE_DRAIN_CHECK
 
 TRANSPARENT = "*"
 """The placeholder upstream name under which transparent proxies are grouped."""
 
 
 class Drain(NamedTuple):
-    """The content of the maintenance check that rules add to an instance."""
+    """The content of the maintenance check that rules add to an instance or node."""
 
     notes: str
     output: str
     modify_index: int
+
+    def row(self, node: str, service: NodeService | None = None) -> Row:
+        """Return the row of the check for a node, or for one of its instances."""
+        check = HealthCheck(
+            node=node,
+            check_id=DRAIN_CHECK_PREFIX + service.id if service else NODE_DRAIN_CHECK,
+            name="Service Maintenance Mode" if service else "Node Maintenance Mode",
+            status="critical",
+            notes=self.notes,
+            output=self.output,
+            service_id=service.id if service else "",
+            service_name=service.service if service else "",
+            service_tags=service.tags if service else None,
+            type="maintenance",
+            create_index=self.modify_index,
+            modify_index=self.modify_index,
+        )
+        return Row(check)
 
 
 class NodeEntry:
@@ -50,8 +70,10 @@ class NodeEntry:
 
     __slots__ = (
         "_checks_of",
+        "_drain_row",
         "_own_checks",
         "checks",
+        "drain",
         "fold",
         "instances",
         "key",
@@ -70,6 +92,9 @@ class NodeEntry:
         """The keys of the node's checks of type ``session``. Few nodes have any."""
         self._checks_of: dict[str, dict[str, Row]] = {}
         self._own_checks: list[HealthCheck] | None = None
+        self.drain: Drain | None = None
+        """The drain of the whole node, which also gives each instance a drain."""
+        self._drain_row: Row | None = None
 
     @property
     def node(self) -> Node:
@@ -91,6 +116,7 @@ class NodeEntry:
         Those results include the node record, so call this after the record has
         changed.
         """
+        self._drain_row = None
         for instance in self.instances.values():
             instance.invalidate_rows()
 
@@ -158,14 +184,45 @@ class NodeEntry:
         """Return the rows of all checks on this node, sorted by ID."""
         return [self.checks[check_id] for check_id in sorted(self.checks)]
 
-    def drains(self) -> list[Row]:
-        """Return the rows of the checks that overrides add to this node's instances."""
-        instances = self.instances.values()
-        return [row for one in instances if one.drain and (row := one.shown_drain())]
+    def has_critical(self, check_id: str, service_id: str) -> bool:
+        """Return whether a stored check of an instance, or of the node, is critical."""
+        check = self.check(check_id)
+        return (
+            check is not None
+            and check.status == "critical"
+            and self.fold(check.service_id) == self.fold(service_id)
+        )
 
-    def checks_and_drains(self) -> list[Row]:
-        """Return the rows of ``sorted_checks`` and ``drains``, sorted by ID."""
-        rows = self.sorted_checks()
+    def drain_row(self) -> Row | None:
+        """Return the row of the node check that overrides add, even if it is hidden."""
+        if self.drain and self._drain_row is None:
+            self._drain_row = self.drain.row(self.node.node)
+        return self._drain_row
+
+    def shown_drain(self) -> Row | None:
+        """Return ``drain_row``, unless the agent's own maintenance check hides it."""
+        if self.drain is None or self.has_critical(NODE_DRAIN_CHECK, ""):
+            return None
+        return self.drain_row()
+
+    def drains(self) -> list[Row]:
+        """Return the shown checks that overrides add to this node and its instances."""
+        owners = self, *self.instances.values()
+        return [row for one in owners if one.drain and (row := one.shown_drain())]
+
+    def all_drains(self) -> list[Row]:
+        """Return the rows of ``drains``, and also the hidden ones."""
+        owners = self, *self.sorted_instances()
+        return [row for one in owners if (row := one.drain_row())]
+
+    def shown_checks(self) -> list[Row]:
+        """Return the rows of all checks as readers see them, sorted by ID."""
+        retagged: dict[str, Row] = {}
+        for instance in self.instances.values():
+            if instance.is_retagged:
+                retagged |= instance.retagged_checks()
+        checks = self.checks | retagged if retagged else self.checks
+        rows = [checks[check_id] for check_id in sorted(checks)]
         if drains := self.drains():
             rows += drains
             rows.sort(key=lambda row: self.fold(row.record.check_id))
@@ -182,6 +239,7 @@ class Instance:
     __slots__ = (
         "_drain_row",
         "_passing",
+        "_retagged",
         "catalog_row",
         "drain",
         "health_row",
@@ -199,6 +257,7 @@ class Instance:
         """The record that readers see, with the tags and weights of overrides."""
         self.drain: Drain | None = None
         self._drain_row: Row | None = None
+        self._retagged: dict[str, Row] | None = None
         self.key = (home.key, home.fold(service.id))
         """The instance's unique key, which is also its sort key in results."""
         self.catalog_row: Row | None = None
@@ -207,47 +266,52 @@ class Instance:
 
     def invalidate_rows(self) -> None:
         """Discard the cached query results."""
-        self.catalog_row = self.health_row = self._drain_row = None
+        self.catalog_row = self.health_row = self._drain_row = self._retagged = None
 
-    def set_drain(self, drain: Drain | None) -> None:
-        """Replace the drain, and discard the cached query results."""
-        self.drain = drain
+    def invalidate_checks(self) -> None:
+        """Discard the cached results that include the instance's own checks."""
+        self.health_row = self._retagged = None
+
+    def show(self, service: NodeService, drain: Drain | None) -> None:
+        """Replace what the rules derive, and discard the cached query results."""
+        self.svc, self.drain = service, drain
         self.invalidate_rows()
 
-    def shown_drain(self) -> Row | None:
-        """Return the row of the check that overrides add, if there is one.
+    @property
+    def is_retagged(self) -> bool:
+        """Whether rules change the tags; otherwise, both records share one list."""
+        return self.svc.tags is not self.registered.tags
 
-        It is not among the node's checks, where a write could replace it. The agent's
-        own maintenance check has the same ID and effect, and hides it.
+    def retagged_checks(self) -> dict[str, Row]:
+        """Return the instance's stored checks with its shown tags, sorted by key."""
+        if self._retagged is None:
+            home, tags = self.node_entry, self.svc.tags
+            self._retagged = {
+                home.fold(check.check_id): Row(replace(check, service_tags=tags))
+                for check in home.checks_of(self.svc.id)
+            }
+        return self._retagged
+
+    def drain_row(self) -> Row | None:
+        """Return the row of the check that overrides add, even if it is hidden.
+
+        It is not among the node's checks, where a write could replace it.
         """
-        if self.drain is None:
-            return None
-        home, service = self.node_entry, self.registered
-        check_id = DRAIN_CHECK_PREFIX + service.id
-        own = home.check(check_id)
-        if (
-            own
-            and own.status == "critical"
-            and home.fold(own.service_id) == self.key[1]
+        if self.drain and self._drain_row is None:
+            self._drain_row = self.drain.row(self.node_entry.node.node, self.svc)
+        return self._drain_row
+
+    def shown_drain(self) -> Row | None:
+        """Return ``drain_row``, unless the agent's own maintenance check hides it.
+
+        That check has the same ID and effect.
+        """
+        service_id = self.svc.id
+        if self.drain is None or self.node_entry.has_critical(
+            DRAIN_CHECK_PREFIX + service_id, service_id
         ):
             return None
-        if self._drain_row is None:
-            check = HealthCheck(
-                node=home.node.node,
-                check_id=check_id,
-                name="Service Maintenance Mode",
-                status="critical",
-                notes=self.drain.notes,
-                output=self.drain.output,
-                service_id=service.id,
-                service_name=service.service,
-                service_tags=service.tags,
-                type="maintenance",
-                create_index=self.drain.modify_index,
-                modify_index=self.drain.modify_index,
-            )
-            self._drain_row = Row(check)
-        return self._drain_row
+        return self.drain_row()
 
     def service_row(self) -> Row:
         """Return the ``ServiceInstance`` row, building and caching it if needed."""
@@ -263,14 +327,23 @@ class Instance:
         if row is None:
             home, service = self.node_entry, self.svc
             checks = home.checks_with(service.id)
-            if self.drain and (drain := self.shown_drain()):
-                checks.append(drain.record)
+            if self.drain or service is not self.registered:
+                self._override_checks(checks)
             record = CheckServiceNode(
                 node=home.row.record, service=service, checks=checks
             )
             row = self.health_row = Row(record)
             self._passing = None
         return row
+
+    def _override_checks(self, checks: list[HealthCheck]) -> None:
+        """Apply the rules to the result of ``NodeEntry.checks_with``."""
+        if self.is_retagged and (own := self.retagged_checks()):
+            checks[-len(own) :] = [row.record for row in own.values()]
+        if drain := self.node_entry.shown_drain():
+            checks.insert(0, drain.record)
+        if drain := self.shown_drain():
+            checks.append(drain.record)
 
     def is_passing(self) -> bool:
         """Return whether all node and service checks of this instance are passing."""

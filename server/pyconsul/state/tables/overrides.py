@@ -2,7 +2,7 @@
 
 Rules never change a registered record, so deleting one needs no repair. What an
 instance shows is a function of its registration and of the current rules. A sidecar's
-drain also depends on the registration of its destination.
+drain and weight also depend on the registration of its destination.
 """
 
 from __future__ import annotations
@@ -15,7 +15,13 @@ from msgspec.structs import replace
 from pyconsul.state.tables.catalog_rows import Drain, NodeEntry
 from pyconsul.types.catalog_keys import NodeKey
 from pyconsul.types.errors import INVALID_OVERRIDE, CommandError
-from pyconsul.types.overrides.records import Override, OverrideCommand, selected_as
+from pyconsul.types.overrides.records import (
+    Override,
+    OverrideCommand,
+    drains_node,
+    selected_as,
+    weight_precedence,
+)
 from pyconsul.types.records import NodeService, Weights
 from pyconsul_client.override_names import drain_output
 
@@ -24,7 +30,6 @@ HEADER_FIELD = "Overrides"
 """The field of a snapshot's header that has the rules. Consul ignores it."""
 _NOTES_CHARS_MAX = 2048
 _DEFAULT_WEIGHTS = Weights()
-_NO_RULES = frozenset[str]()
 
 _GroupKey = tuple[str, str]
 """A rule's lowercase service and node; one of them can be empty."""
@@ -37,14 +42,23 @@ class RuleChange(NamedTuple):
     new: Override | None
 
 
+class _Inheritance(NamedTuple):
+    """The names of the rules whose drain or weight a sidecar inherits."""
+
+    draining: frozenset[str] = frozenset()
+    weighting: frozenset[str] = frozenset()
+
+
+_NOTHING = _Inheritance()
+
+
 class _Effect(NamedTuple):
     drain: Drain | None
     removed: set[str]
     added: dict[str, str]
     """The tags to add, by their lowercase spelling."""
     weight: int
-    draining: frozenset[str]
-    """The names of the rules that drain."""
+    for_sidecar: _Inheritance
 
 
 class OverrideTable:
@@ -68,11 +82,16 @@ class OverrideTable:
         """Return the stored rules with the same service and node as ``rule``."""
         return self.groups.get(_group_key(rule), ())
 
-    def drains_by_tag(self, service: str, node: NodeKey) -> bool:
-        """Return whether a rule with a tag can drain a service on a node."""
+    def has_inherited(self, service: str, node: NodeKey) -> bool:
+        """Return whether a service's sidecars on a node can inherit from a rule."""
         name = service.lower()
         keys = (name, ""), ("", node), (name, node)
-        return any(r.drain and r.tag for key in keys for r in self.groups.get(key, ()))
+        return any(is_inherited(r) for key in keys for r in self.groups.get(key, ()))
+
+    def node_drain(self, node: NodeKey) -> Drain | None:
+        """Return the drain of the rules that select nothing but this node."""
+        rules = filter(drains_node, self.groups.get(("", node), ()))
+        return _drain(sorted(rules, key=lambda rule: rule.name.lower()))
 
     def plan(self, index: int, command: OverrideCommand) -> RuleChange | None:
         """Return what a command changes, or ``None`` if its check-and-set fails.
@@ -119,11 +138,17 @@ def _group_key(rule: Override) -> _GroupKey:
 
 
 def _content(rule: Override) -> Override:
-    return replace(rule, modify_time=0, create_index=0, modify_index=0)
+    # Servers that ignore ``node_id`` must agree on whether a rule has changed.
+    return replace(rule, node_id="", modify_time=0, create_index=0, modify_index=0)
 
 
 def _too_many(problem: str) -> CommandError:
     return CommandError(f"{INVALID_OVERRIDE}{problem}; delete one first")
+
+
+def is_inherited(rule: Override) -> bool:
+    """Return whether a rule can apply to a sidecar only through its destination."""
+    return bool(rule.tag and (rule.drain or rule.weight))
 
 
 def selects(rule: Override, node: NodeKey, service: NodeService) -> bool:
@@ -141,25 +166,25 @@ def selects(rule: Override, node: NodeKey, service: NodeService) -> bool:
 class _RuleSet:
     """The rules of one service on one node, which differ by their tag and ID."""
 
-    __slots__ = ("_effects", "_ids", "_rules", "_tags", "drains_by_tag")
+    __slots__ = ("_effects", "_ids", "_rules", "_tags", "has_inherited")
 
     def __init__(self, rules: Sequence[Override]) -> None:
         self._rules = sorted(rules, key=lambda rule: rule.name.lower())
         self._tags = frozenset(rule.tag.lower() for rule in rules if rule.tag)
         self._ids = {"", *(rule.service_id.lower() for rule in rules)}
         self._effects: dict[object, _Effect] = {}
-        self.drains_by_tag = any(rule.drain and rule.tag for rule in rules)
+        self.has_inherited = any(map(is_inherited, rules))
 
     def effect(
         self,
         node: NodeKey,
         service: NodeService,
         lower_id: str,
-        inherited: frozenset[str] = _NO_RULES,
+        inherited: _Inheritance = _NOTHING,
     ) -> _Effect:
         """Return the combined actions of the rules that match an instance.
 
-        The rules that ``inherited`` names drain it even if they do not match.
+        The rules that ``inherited`` names apply even if they do not match.
         """
         tags = self._tags
         key = (
@@ -169,10 +194,22 @@ class _RuleSet:
         )
         if (effect := self._effects.get(key)) is None:
             matching = [rule for rule in self._rules if selects(rule, node, service)]
-            names = inherited.union(rule.name for rule in matching if rule.drain)
-            draining = [rule for rule in self._rules if rule.name in names]
-            effect = self._effects[key] = _effect(matching, draining)
+            names = _Inheritance(
+                inherited.draining.union(r.name for r in matching if r.drain),
+                inherited.weighting.union(r.name for r in matching if r.weight),
+            )
+            effect = self._effects[key] = self._combined(matching, names)
         return effect
+
+    def _combined(self, rules: Sequence[Override], names: _Inheritance) -> _Effect:
+        weighting = [rule for rule in self._rules if rule.name in names.weighting]
+        return _Effect(
+            _drain([rule for rule in self._rules if rule.name in names.draining]),
+            {tag.lower() for rule in rules for tag in rule.remove_tags or ()},
+            {tag.lower(): tag for rule in rules for tag in rule.add_tags or ()},
+            min(weighting, key=weight_precedence).weight if weighting else 0,
+            names,
+        )
 
 
 class Deriver:
@@ -186,7 +223,7 @@ class Deriver:
     def __init__(self, table: OverrideTable) -> None:
         self._groups = table.groups
         self._sets: dict[tuple[int, int, int], _RuleSet] = {}
-        self._of_any_id: dict[tuple[NodeKey, str], frozenset[str]] = {}
+        self._of_any_id: dict[tuple[NodeKey, str], _Inheritance] = {}
 
     def shown(
         self, entry: NodeEntry, service: NodeService
@@ -201,8 +238,8 @@ class Deriver:
         key = id(of_service), id(of_node), id(of_both)
         if (rules := self._sets.get(key)) is None:
             rules = self._sets[key] = _RuleSet(of_service + of_node + of_both)
-        inherited = _NO_RULES
-        if rules.drains_by_tag and service.kind == "connect-proxy":
+        inherited = _NOTHING
+        if rules.has_inherited and service.kind == "connect-proxy":
             inherited = self._inherited(rules, entry, name, service_id)
         effect = rules.effect(node, service, service_id.lower(), inherited)
         drain, removed, added, weight, _ = effect
@@ -224,36 +261,21 @@ class Deriver:
 
     def _inherited(
         self, rules: _RuleSet, entry: NodeEntry, name: str, service_id: str
-    ) -> frozenset[str]:
-        """Return the names of the rules that drain the destination of a sidecar."""
-        if not service_id:
+    ) -> _Inheritance:
+        """Return what a sidecar inherits from its destination."""
+        if not service_id:  # Its possible destinations can have different weights.
             if (key := (entry.key, name)) not in self._of_any_id:
                 ids = filter(None, entry.instances)
                 found = (self._inherited(rules, entry, name, one) for one in ids)
-                self._of_any_id[key] = _NO_RULES.union(*found)
+                draining = _NOTHING.draining.union(*(one.draining for one in found))
+                self._of_any_id[key] = _Inheritance(draining)
             return self._of_any_id[key]
         if (instance := entry.instance(service_id)) is None:
-            return _NO_RULES
+            return _NOTHING
         service = instance.registered
         if service.kind == "connect-proxy" or service.service.lower() != name:
-            return _NO_RULES
-        return rules.effect(entry.key, service, service_id.lower()).draining
-
-
-def _effect(rules: Sequence[Override], draining: Sequence[Override]) -> _Effect:
-    weighted = [rule for rule in rules if rule.weight]
-    return _Effect(
-        _drain(draining),
-        {tag.lower() for rule in rules for tag in rule.remove_tags or ()},
-        {tag.lower(): tag for rule in rules for tag in rule.add_tags or ()},
-        min(weighted, key=_precedence).weight if weighted else 0,
-        frozenset(rule.name for rule in draining),
-    )
-
-
-def _precedence(rule: Override) -> tuple[int, int]:
-    selectors = rule.service, rule.node, rule.service_id, rule.tag
-    return selectors.count(""), rule.weight
+            return _NOTHING
+        return rules.effect(entry.key, service, service_id.lower()).for_sidecar
 
 
 def _drain(rules: Sequence[Override]) -> Drain | None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.records import NodeService, Record
 
@@ -25,6 +28,19 @@ class Override(Record, frozen=True, kw_only=True):
     """The time of the last change in Unix nanoseconds, on the leader's clock."""
     create_index: int = 0
     modify_index: int = 0
+    node_id: Annotated[str, Trait.NEWER] = msgspec.field(name="NodeID", default="")
+    """The ID that ``node`` had at the last change. It selects nothing."""
+
+
+def drains_node(rule: Override) -> bool:
+    """Return whether a rule drains a whole node, and not only some instances."""
+    return rule.drain and not (rule.service or rule.tag)
+
+
+def weight_precedence(rule: Override) -> tuple[int, int]:
+    """Return a sort key that is lowest for the rule whose weight applies."""
+    selectors = rule.service, rule.node, rule.service_id, rule.tag
+    return selectors.count(""), rule.weight
 
 
 def selected_as(service: NodeService) -> tuple[str, str]:
@@ -36,10 +52,12 @@ def selected_as(service: NodeService) -> tuple[str, str]:
 
 
 class ListedOverride(Record, frozen=True, kw_only=True):
-    """A rule with the number of instances that it matches, without sidecars."""
+    """A rule with its number of readable matching instances, without sidecars."""
 
     rule: Override = Override()
     matches: int = 0
+    instances: Annotated[list[list[str]] | None, Trait.NEWER] = None
+    """The node and ID of the requested instances whose tags or weight the rule sets."""
 
 
 class OverrideQuery(QueryOptions, frozen=True, kw_only=True):
@@ -49,6 +67,8 @@ class OverrideQuery(QueryOptions, frozen=True, kw_only=True):
     service: str = ""
     node: str = ""
     service_id: str = msgspec.field(name="ServiceID", default="")
+    with_instances: Annotated[bool, Trait.NEWER] = False
+    """Whether to fill in ``ListedOverride.instances``."""
 
 
 class OverrideRequest(WriteOptions, frozen=True, kw_only=True):
@@ -99,6 +119,19 @@ class UnavailableService(Record, frozen=True, kw_only=True):
     tag: str = ""
 
 
+class KeptTag(Record, frozen=True, kw_only=True):
+    """A tag that a rule no longer adds to instances that also registered it.
+
+    ``node`` and ``service_id`` identify the first of these instances.
+    """
+
+    service: str = ""
+    tag: str = ""
+    instances: int = 0
+    node: str = ""
+    service_id: str = msgspec.field(name="ServiceID", default="")
+
+
 class OverrideResult(Record, frozen=True, kw_only=True):
     """Reply of ``Override.Apply``; ``override`` is the stored or deleted rule."""
 
@@ -109,3 +142,8 @@ class OverrideResult(Record, frozen=True, kw_only=True):
     unavailable: list[UnavailableService] = msgspec.field(
         default_factory=list[UnavailableService]
     )
+    only_warning: list[UnavailableService] = msgspec.field(
+        default_factory=list[UnavailableService]
+    )
+    """The services and tags that keep healthy instances, but no passing one."""
+    kept_tags: list[KeptTag] = msgspec.field(default_factory=list[KeptTag])

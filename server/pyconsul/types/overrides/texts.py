@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pyconsul.types.overrides.records import Override
+    from pyconsul.types.overrides.records import Override, OverrideResult
     from pyconsul_client.records import Override as ApiOverride
+    from pyconsul_client.records import OverrideResult as ApiResult
 
 
 def selection(rule: Override | ApiOverride) -> str:
@@ -36,7 +37,26 @@ def summary(rule: Override | ApiOverride) -> str:
     )
 
 
-def outage(service: str, tag: str) -> str:
-    """Return the warning for a service or tag that loses its last healthy instance."""
-    tagged = f' with the tag "{tag}"' if tag else ""
-    return f'No healthy instance of "{service}"{tagged} remains.'
+def warnings(result: OverrideResult | ApiResult) -> list[str]:
+    """Return a warning for each effect of a write that its author might not expect."""
+    found = [
+        f"No healthy instance of {_tagged(one.service, one.tag)} remains."
+        for one in result.unavailable
+    ]
+    found += (
+        f"No passing instance of {_tagged(one.service, one.tag)} remains, only "
+        "instances in the warning state."
+        for one in result.only_warning
+    )
+    for kept in result.kept_tags:
+        others = f", and for {kept.instances - 1} more" if kept.instances > 1 else ""
+        found.append(
+            f'The tag "{kept.tag}" remains, because it is registered for '
+            f'"{kept.service_id}" on "{kept.node}"{others}. To remove it, add a rule '
+            f"with -service={kept.service} -remove-tag={kept.tag}."
+        )
+    return found
+
+
+def _tagged(service: str, tag: str) -> str:
+    return f'"{service}" with the tag "{tag}"' if tag else f'"{service}"'

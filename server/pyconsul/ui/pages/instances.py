@@ -46,7 +46,11 @@ async def show(visit: PageRequest) -> Outcome:
     known = await ages(visit)
     service, selected_id = selected_as(record.service)
     overrides = await read_overrides(
-        visit, service=service, node=record.node.node, service_id=selected_id
+        visit,
+        service=service,
+        node=record.node.node,
+        service_id=selected_id,
+        checks=record.checks,
     )
 
     def make() -> Mapping[str, Any]:

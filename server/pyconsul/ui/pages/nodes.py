@@ -114,7 +114,8 @@ async def one_node(visit: PageRequest) -> Outcome:
             f'Node "{name}" does not exist, or you lack permission to see it'
         )
     info = found[0]
-    overrides = await read_overrides(visit, node=info.node)
+    node_checks = [check for check in info.checks if not check.service_id]
+    overrides = await read_overrides(visit, node=info.node, checks=node_checks)
     nothing: Sequence[Session] = ()
     sessions = await visit.read_or(nothing, "Session.NodeSessions", node=name)
     known = await ages(visit)

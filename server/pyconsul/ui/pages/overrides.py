@@ -1,19 +1,60 @@
-"""The forms that drain an instance or node, and that delete an override.
+"""The list of overrides, and the forms that add a drain or delete a rule.
 
 The rule's name is in the path, so that the audit log records it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import Any
+
 from msgspec.structs import replace
 
-from pyconsul.acl.permissions import OVERRIDE_WRITE
-from pyconsul.types.errors import BadRequestError, NotFoundError
-from pyconsul.types.overrides.records import Override, OverrideResult
-from pyconsul.types.overrides.texts import outage, summary
+from pyconsul.acl.permissions import BY_INSTANCE, OVERRIDE_WRITE
+from pyconsul.types.errors import (
+    BadRequestError,
+    ConsulError,
+    NotFoundError,
+    is_unknown_method,
+)
+from pyconsul.types.overrides.records import ListedOverride, Override, OverrideResult
+from pyconsul.types.overrides.texts import actions, selection, summary, warnings
 from pyconsul.ui.forms import Form
+from pyconsul.ui.models.overrides import PageOverrides
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.tables import table
 from pyconsul_client.override_names import maint_rule_name
+
+
+async def show(visit: PageRequest) -> Outcome:
+    """List all rules, including those whose instances or node no longer exist."""
+    rules: Sequence[ListedOverride]
+    try:
+        rules = await visit.read("Override.List")
+    except ConsulError as error:
+        if not is_unknown_method(error):
+            raise
+        rules = ()  # The servers run Consul or an older release.
+
+    def make() -> Mapping[str, Any]:
+        shown = table(
+            rules,
+            visit.query,
+            names=lambda one: (
+                one.rule.name,
+                actions(one.rule),
+                selection(one.rule),
+                one.rule.reason,
+            ),
+            sorts={"name": lambda one: one.rule.name.lower()},
+        )
+        return {
+            "table": shown,
+            "overrides": PageOverrides(shown.rows),
+            "drains": sum(one.rule.drain for one in rules),
+        }
+
+    return TemplateResponse("overrides.html", make)
 
 
 async def _apply(visit: PageRequest, rule: Override, **options: bool) -> OverrideResult:
@@ -32,11 +73,15 @@ def _drain_rule(visit: PageRequest) -> Override:
     )
 
 
-def _subject(visit: PageRequest, result: OverrideResult) -> str:
-    """Return the URL of the page of what a rule selects."""
-    if result.override is None or not result.override.matches:
-        return visit.link("services")
+async def _subject(visit: PageRequest, result: OverrideResult) -> str:
+    """Return the URL of the page of what a rule selects, or ``""`` if there is none."""
+    if result.override is None:
+        return ""
     rule = result.override.rule
+    if not result.override.matches and (
+        rule.service or not await visit.read_or((), "Internal.NodeInfo", node=rule.node)
+    ):
+        return ""
     if rule.service_id:
         return visit.link(
             "services", rule.service, "instances", rule.node, rule.service_id
@@ -46,17 +91,25 @@ def _subject(visit: PageRequest, result: OverrideResult) -> str:
     )
 
 
+def _back(visit: PageRequest, subject: str) -> str:
+    """Return the URL at which a form ends."""
+    is_listed = not subject or visit.query.get("from") == "list"
+    return visit.link("overrides") if is_listed else subject
+
+
 async def _confirm(visit: PageRequest, rule: Override, *, delete: bool) -> Outcome:
     result = await _apply(visit, rule, delete=delete, dry_run=True)
     if result.override is None:
         raise NotFoundError(f'The override "{rule.name}" no longer exists')
+    subject = await _subject(visit, result)
     context = {
         "rule": result.override.rule,
         "summary": summary(result.override.rule),
         "is_deletion": delete,
         "result": result,
-        "outages": [outage(one.service, one.tag) for one in result.unavailable],
-        "back": _subject(visit, result),
+        "warnings": warnings(result),
+        "resumes": bool(subject) and result.override.rule.drain,
+        "back": _back(visit, subject),
     }
     return TemplateResponse("override.html", lambda: context)
 
@@ -69,7 +122,8 @@ async def confirm_drain(visit: PageRequest) -> Outcome:
 async def drain(visit: PageRequest, form: Form) -> Outcome:
     """Drain an instance or node with the same rule as ``pyconsul maint -node``."""
     rule = replace(_drain_rule(visit), reason=form.get("reason").strip())
-    return Redirect(_subject(visit, await _apply(visit, rule)))
+    result = await _apply(visit, rule)
+    return Redirect(_back(visit, await _subject(visit, result)))
 
 
 async def confirm_delete(visit: PageRequest) -> Outcome:
@@ -83,15 +137,16 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
     index = int(seen) if seen.isdecimal() and len(seen) < 19 else 0
     rule = Override(name=visit.names[0], modify_index=index)
     result = await _apply(visit, rule, delete=True, cas=True)
-    return Redirect(
-        _subject(visit, result) if result.applied else visit.here(changed=1)
-    )
+    if not result.applied:
+        return Redirect(visit.here(changed=1))
+    return Redirect(_back(visit, await _subject(visit, result)))
 
 
-PAGES = tuple(
-    Page(path, show, act=act, live=False, acl=OVERRIDE_WRITE, write_acl=OVERRIDE_WRITE)
-    for path, show, act in (
+_FORMS = (
+    Page(path, form, act=act, live=False, acl=OVERRIDE_WRITE, write_acl=OVERRIDE_WRITE)
+    for path, form, act in (
         ("overrides/{}/drain", confirm_drain, drain),
         ("overrides/{}/delete", confirm_delete, delete),
     )
 )
+PAGES = (Page("overrides", show, menu="Overrides", place=35, acl=BY_INSTANCE), *_FORMS)

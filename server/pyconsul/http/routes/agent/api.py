@@ -83,6 +83,15 @@ class AgentApi(Protocol):
         """Return the local checks by id."""
         ...
 
+    def drains(
+        self,
+    ) -> Mapping[str, HealthCheck] | asyncio.Future[Mapping[str, HealthCheck]]:
+        """Return the checks that overrides add, by lowercase service ID.
+
+        The node's check has the empty ID. The first call briefly waits for a server.
+        """
+        ...
+
     def service(self, service_id: str) -> NodeService | None:
         """Return a local service by ID, or ``None``."""
         ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from asyncio import Future
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
@@ -29,6 +30,7 @@ from pyconsul.http.reads import (
     bool_parameter,
     check_edition,
     required_argument,
+    switch_parameter,
     wait_options,
 )
 from pyconsul.http.routes.agent.api import (
@@ -318,9 +320,13 @@ class _Services:
             }
             return _health_response(request, 404, reason, empty)
         require(authz.service_read(service.service))
-        health = self._health(service)
-        status: str = health["AggregatedStatus"]
-        return _health_response(request, _CODES[status], status, health)
+
+        def respond(drains: Mapping[str, HealthCheck]) -> Response:
+            health = self._health(service, drains)
+            status: str = health["AggregatedStatus"]
+            return _health_response(request, _CODES[status], status, health)
+
+        return then(self._drains(request), respond)
 
     def health_by_name(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the health of each local instance of the named service.
@@ -332,8 +338,14 @@ class _Services:
             raise ConsulError("Missing service Name")
         check_edition(request)
         require(authz.service_read(name))
+        return then(self._drains(request), partial(self._health_of_all, request))
+
+    def _health_of_all(
+        self, request: Request, drains: Mapping[str, HealthCheck]
+    ) -> Response:
+        name = request.argument
         instances = [
-            self._health(service)
+            self._health(service, drains)
             for _, service in sorted(self._agent.services().items())
             if service.service == name
         ]
@@ -344,8 +356,19 @@ class _Services:
         )
         return _health_response(request, _CODES[worst], worst, instances)
 
-    def _health(self, service: NodeService) -> dict[str, Any]:
+    def _drains(
+        self, request: Request
+    ) -> Mapping[str, HealthCheck] | Future[Mapping[str, HealthCheck]]:
+        # Deployment scripts wait on these routes while they are drained.
+        return self._agent.drains() if switch_parameter(request, "drains") else {}
+
+    def _health(
+        self, service: NodeService, drains: Mapping[str, HealthCheck]
+    ) -> dict[str, Any]:
         checks = self._agent.checks_of("") + self._agent.checks_of(service.id)
+        for drain in filter(None, map(drains.get, ("", service.id.lower()))):
+            if all(check.check_id != drain.check_id for check in checks):
+                checks.append(drain)
         checks.sort(key=lambda check: check.check_id)
         return {
             "AggregatedStatus": aggregated(checks),
@@ -453,6 +476,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     Returns the aggregated health of a local service instance. The status is 200 for
     passing, 429 for warning, 503 for critical or maintenance, and 404 for an unknown
     service.
+    ?drains: Also reports a drain by an override as maintenance.
     ?format: `text` returns only the health status.
     Example: /v1/agent/health/service/id/$SERVICE_ID?format=text
     """
@@ -466,6 +490,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     Returns the health of each local instance of a service. The HTTP status reflects the
     least healthy instance: 200 for passing, 429 for warning, and 503 for critical or
     maintenance.
+    ?drains: Also reports a drain by an override as maintenance.
     ?format: `text` returns only the health status.
     Example: /v1/agent/health/service/name/$SERVICE_NAME
     """
