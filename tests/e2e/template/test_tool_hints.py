@@ -12,6 +12,11 @@ from pyconsul_template.engine import core
 BIN = Path(sys.executable).parent
 
 
+def on_terminal(program):
+    code = "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]))"
+    return sys.executable, "-c", code, BIN / program
+
+
 def log_of(process, status=0):
     assert process.process.wait(60) == status, process.text()
     return process.text()
@@ -20,7 +25,9 @@ def log_of(process, status=0):
 @pytest.mark.parametrize(("name", "count"), [("consul", 0), ("conusl", 1)])
 def test_a_template_names_an_empty_service(name, count, start, tmp_path):
     template = {"contents": f"{{{{ service('{name}') }}}}", "destination": "out"}
-    log = log_of(start("-once", write(tmp_path, template)))
+    config = write(tmp_path, template)
+    assert log_of(start("-once", config)) == ""
+    log = log_of(start("-once", config, program=on_terminal("pyconsul-template")))
     assert log.count(f"no instance matches service {name}") == count
 
 
@@ -54,7 +61,7 @@ def test_a_refused_connection_names_the_address(start, tmp_path):
 )
 def test_envconsul_names_a_mistake(flags, hint, agent, start):
     agent.put("/v1/kv/app/db/host", b"a")
-    log = log_of(start("-once", *flags, "true", program=(BIN / "envconsul",)))
+    log = log_of(start("-once", *flags, "true", program=on_terminal("envconsul")))
     assert hint in log if hint else log == ""
 
 

@@ -143,9 +143,11 @@ class State:
         names = (os.fsdecode(name) for name in self.from_consul)
         invalid = next((name for name in names if sanitized(name) != name), "")
         if invalid and not self.line.prints:
-            self.warn_once(
+            # Other programs can read such names, so an unattended run stays quiet.
+            self.log_at(
+                "warn" if os.isatty(2) else "info",
                 f"a shell cannot read a variable named {invalid!r}; -sanitize replaces "
-                "invalid characters with underscores"
+                "invalid characters with underscores",
             )
 
     def last_result(self, query: SourceQuery) -> QueryResult | None:

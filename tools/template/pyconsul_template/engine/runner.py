@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Iterable
 from operator import attrgetter
@@ -69,7 +70,9 @@ def _is_rejected(query: Query, error: Exception | None) -> bool:
 
 def _warn_of_empty_services(plan: TemplatePlan, used: frozenset[Entry]) -> None:
     if empty := empty_services(used):
-        log.warning(
+        # A service at zero is normal, so an unattended run must stay quiet.
+        log.log(
+            logging.WARNING if os.isatty(2) else logging.INFO,
             "%s: no instance matches %s; check the name, tags and health checks",
             plan.name,
             describe_entries(empty, {}),
