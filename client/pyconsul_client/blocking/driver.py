@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Generic
 import anyio
 
 from ..advice import (
+    ANONYMOUS_DENIED,
     CLIENT_SETTINGS,
     DENIED,
     UNREADABLE,
@@ -46,6 +47,13 @@ _log = logging.getLogger("pyconsul_client")
 OnChange = Callable[[Query], object]
 OnError = Callable[[Query, ClientError, float], object]
 OnOmission = Callable[[Query, str], object]
+
+
+def _add_address(error: ClientError, options: Options) -> None:
+    """Add the agent's address to the message of a failed connection attempt."""
+    text, address = str(error), options.socket_path or options.authority
+    if text.startswith("cannot connect: ") and not text.endswith(f" ({address})"):
+        error.args = (f"{text} ({address})",)
 
 
 class View(Generic[Data]):
@@ -100,6 +108,7 @@ class View(Generic[Data]):
 
         The value is ``advice.FILTERED`` or ``advice.ANONYMOUS``. With
         ``on_denied="keep"``, it can also be ``advice.DENIED`` or ``advice.UNREADABLE``.
+        With ``on_denied_without_token="keep"``, it can be ``advice.ANONYMOUS_DENIED``.
         """
         self._on_omission = on_omission
         self._options = options
@@ -291,7 +300,9 @@ class View(Generic[Data]):
         kind = omission(
             response.headers, response.body, has_token=has_token, is_key=is_key
         )
-        if self.core.is_denied:
+        if self.core.is_denied and self.core.is_anonymous:
+            kind = ANONYMOUS_DENIED
+        elif self.core.is_denied:
             kind = DENIED if kind else UNREADABLE
         if kind != self.omission:
             self.omission = kind
@@ -312,6 +323,8 @@ class View(Generic[Data]):
         if not self._retry.failed(is_outage=is_outage(error)):
             self.core.failed(anyio.current_time(), counts=False)
             return
+        if self._options is not None:
+            _add_address(error, self._options)
         previous, self.error = self.error, error
         self._wake()
         delay = self.core.failed(

@@ -685,7 +685,8 @@ SCHEMA = obj(
         ),
         enable_qname_minimisation=B(
             "Returns NODATA instead of NXDOMAIN for partial names such as "
-            "`service.consul`, as [QNAME minimisation](dns.md#qname-minimisation) "
+            "`service.consul`, as "
+            "[QNAME minimisation](../how-to/use/dns.md#qname-minimisation) "
             "requires."
         ),
         enable_truncate=B(
@@ -694,7 +695,7 @@ SCHEMA = obj(
         ),
         enable_weights=B(
             "Orders the A, AAAA and SRV records of a service or prepared query by the "
-            "[weights](dns.md#weighted-dns) of its instances."
+            "[weights](../how-to/use/dns.md#weighted-dns) of its instances."
         ),
         max_stale=DURATION(
             "Maximum time by which a server's result for a DNS query can lag behind "
@@ -782,6 +783,10 @@ SCHEMA = obj(
         read_header_timeout=_HTTP_TIMEOUT,
         read_timeout=_HTTP_TIMEOUT,
         write_timeout=_HTTP_TIMEOUT,
+    ),
+    keep_leases=B(
+        "Lets a session with a TTL and no checks run until it expires, even if its "
+        "agent leaves or autopilot removes its server. Set it on all servers."
     ),
     key_file=_KEY_FILE,
     leave_on_terminate=B(
@@ -881,7 +886,8 @@ SCHEMA = obj(
     ),
     performance=obj(
         leave_drain_time=DURATION(
-            "How long a server keeps serving requests after it leaves the cluster."
+            "How long a server keeps running after it leaves the cluster, so that "
+            "agents can move to other servers."
         ),
         raft_multiplier=I(
             "Multiplier from 1 to 10 for the Raft election timers. A larger value "

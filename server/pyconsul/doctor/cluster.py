@@ -138,6 +138,7 @@ class Node(_Record, frozen=True):
     """A node in the catalog, with its services and checks."""
 
     node: str
+    id: str = msgspec.field(name="ID", default="")
     services: list[Service] | None = None
     checks: list[Check] | None = None
 
@@ -168,6 +169,10 @@ class Session(_Record, frozen=True):
     """A session, whose name shows whether it belongs to a rollout."""
 
     name: str = ""
+    node: str = ""
+    ttl: str = msgspec.field(name="TTL", default="")
+    node_checks: list[str] | None = None
+    service_checks: list[dict[str, Any]] | None = None
 
 
 class Identity(_Record, frozen=True):

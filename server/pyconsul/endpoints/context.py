@@ -59,6 +59,11 @@ class Log(Protocol):
     """Callbacks that receive the leader's address whenever it changes."""
 
     @property
+    def was_transferred(self) -> bool:
+        """Whether the current term is known to have begun with a transfer."""
+        ...
+
+    @property
     def has_leader_contact(self) -> bool:
         """Whether this server has caught up with a leader since it started."""
         ...
@@ -246,6 +251,8 @@ class ServerOptions:
     connect: ConnectOptions = ConnectOptions()
     auto_config: AutoConfigOptions = field(default_factory=AutoConfigOptions)
     session_ttl_min_s: float = 10.0
+    keep_leases: bool = False
+    """Whether sessions with a TTL and no checks outlive their agent."""
     federation_sync_s: float = 0.0
     """The minimum time between two writes of the federation state."""
     default_query_time_s: float = 300.0

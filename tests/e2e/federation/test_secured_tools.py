@@ -195,7 +195,7 @@ def test_watch_with_its_documented_policy(secured):
 
 
 def test_exec_fails_until_the_agents_have_their_documented_rule(secured):
-    agents, caller = policies("docs/how-to/use/exec.md")
+    agents, caller = policies("docs/how-to/use/exec.md")[:2]
     env = secured.local | secured.token(caller)
     words = ("-service", "redis", "uptime" if shutil.which("uptime") else "id")
     done = secured.run("pyconsul", "exec", "-wait=300ms", *words, env=env)
@@ -269,7 +269,7 @@ def test_an_empty_result_without_a_token_is_reported(secured):
         secured.render(BACKEND, "-once", env=secured.local),
         secured.run("envconsul", "-once", "-prefix=app", "true", env=secured.local),
     ):
-        assert done.returncode == 0
+        assert done.returncode == 14
         assert done.stderr.count("no ACL token is set") == 1
 
 

@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
-from pyconsul_client.advice import DENIED, UNREADABLE, describe_omission, explained
+from pyconsul_client.advice import (
+    ANONYMOUS,
+    ANONYMOUS_DENIED,
+    DENIED,
+    UNREADABLE,
+    describe_omission,
+    explained,
+)
 from pyconsul_client.blocking.trust import is_named
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
@@ -33,6 +40,7 @@ from pyconsul_template.data.records import (
     Pair,
     Row,
     ServiceName,
+    Weights,
 )
 
 T = TypeVar("T")
@@ -255,10 +263,10 @@ def _instance(entry: ServiceEntry) -> Instance:
         port=service.port,
         tags=sorted_tags(service.tags),
         meta=_map(service.meta),
-        weights={
-            "Passing": weights.passing if weights else 1,
-            "Warning": weights.warning if weights else 1,
-        },
+        weights=Weights(
+            Passing=weights.passing if weights else 1,
+            Warning=weights.warning if weights else 1,
+        ),
         checks=tuple(entry.checks or ()),
         status=entry.status,
     )
@@ -393,6 +401,18 @@ def acl_warning(entry: Entry) -> str:
     return describe_omission(kind, entry.query.path) if kind else ""
 
 
+def empty_services(used: Collection[Entry]) -> list[Entry]:
+    """Return a render's service lookups that have no instances and might be misspelt.
+
+    A template that lists the catalog's services has none, because names from that list
+    exist.
+    """
+    if any(entry.query.kind is Kind.SERVICES for entry in used):
+        return []
+    services = (entry for entry in used if entry.query.kind is Kind.SERVICE)
+    return [entry for entry in services if not (entry.view.data or entry.omission)]
+
+
 def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
     """Return a render's hidden services and prefixes if its token can read none."""
     denied: list[Entry] = []
@@ -403,6 +423,29 @@ def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
                 return frozenset()
             denied.append(entry)
     return frozenset(entry for entry in denied if entry.omission == DENIED)
+
+
+def denied_without_token(used: Iterable[Entry]) -> frozenset[Entry]:
+    """Return a render's unreadable lists if it has no token and no readable source.
+
+    The agent does not report whether it has hidden items from such a request, so the
+    rule is narrower than ``wholly_denied``: a result from any other lookup ends it.
+    """
+    denied: list[Entry] = []
+    for entry in used:
+        query, omission = entry.query, entry.omission
+        if not is_consul(query):
+            return frozenset()
+        if omission == ANONYMOUS_DENIED:
+            denied.append(entry)
+        elif entry.view.ready:
+            # No probe exists for a list such as ``nodes``, so it proves nothing.
+            is_unproven = omission == ANONYMOUS and not is_named(
+                (query.path, query.params)
+            )
+            if not is_unproven:
+                return frozenset()
+    return frozenset(denied)
 
 
 class ViewsLike(Reader, Protocol):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Iterable
 from operator import attrgetter
@@ -28,8 +29,10 @@ from pyconsul_template.data.source import (
     Entry,
     Source,
     ViewsLike,
+    denied_without_token,
     describe,
     describe_error,
+    empty_services,
     is_consul,
     wholly_denied,
 )
@@ -63,6 +66,17 @@ def _is_rejected(query: Query, error: Exception | None) -> bool:
     Retries cannot succeed until the token or the TLS files are corrected.
     """
     return is_consul(query) and (is_denied(error) or isinstance(error, OptionsError))
+
+
+def _warn_of_empty_services(plan: TemplatePlan, used: frozenset[Entry]) -> None:
+    if empty := empty_services(used):
+        # A service at zero is normal, so an unattended run must stay quiet.
+        log.log(
+            logging.WARNING if os.isatty(2) else logging.INFO,
+            "%s: no instance matches %s; check the name, tags and health checks",
+            plan.name,
+            describe_entries(empty, {}),
+        )
 
 
 class Runner:
@@ -404,10 +418,14 @@ class Runner:
         if state.rendered_at:
             self._rest_s += (anyio.current_time() - now) * REST_SHARE
         state.has_secrets |= outcome.has_secrets
+        state.shortfalls = outcome.shortfalls
         sources = template.source_files() if self.settings.watch_templates else ()
         self._files.add(template.files().union(sources))
         self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
-        if denied := wholly_denied(outcome.used):
+        denied = wholly_denied(outcome.used)
+        if not (denied or template.files()):
+            denied = denied_without_token(outcome.used)
+        if denied:
             outcome = replace(outcome, missing=outcome.missing | denied)
         state.causes = self.engine.rendered(index, outcome, now)
         for entry in outcome.waiting:
@@ -426,6 +444,8 @@ class Runner:
             if not (is_live and all(is_live(each.query) for each in outcome.used)):
                 return
         if outcome.complete:
+            if not (state.rendered_at or self.has_previous_output):
+                _warn_of_empty_services(plan, outcome.used)
             state.rendered_at = time.time()
         elif isinstance(made, Rendered):
             log.debug("%s: incomplete", plan.name)
@@ -458,8 +478,7 @@ class Runner:
         if self._fatal_error is not None:
             raise RunError(self._fatal_error)
         for index, needs in self.engine.reports(now).items():
-            name = self.settings.templates[index].name
-            log.warning("%s waits for %s", name, describe_entries(needs))
+            log.warning("%s%s", self._describe_wait(index, needs), self._wait_advice())
         changed, self._changed_files = self._changed_files, set()
         if changed or now >= self._checks_at:
             self._scan_directories()
@@ -538,8 +557,16 @@ class Runner:
 
     def _describe_blocked(self) -> str:
         """Describe the data that each blocked template is waiting for."""
-        parts = [
-            f"{self.settings.templates[index].name} waits for {describe_entries(needs)}"
-            for index, needs in self.engine.missing().items()
-        ]
-        return "; ".join(parts)
+        blocked = self.engine.missing().items()
+        return "; ".join(self._describe_wait(index, needs) for index, needs in blocked)
+
+    def _describe_wait(self, index: int, needs: Iterable[Entry]) -> str:
+        state = self.states[index]
+        names = describe_entries(needs, state.shortfalls)
+        return f"{state.plan.name} waits for {names}"
+
+    def _wait_advice(self) -> str:
+        settings = self.settings
+        if settings.once and not (settings.once_timeout or settings.missing_timeout):
+            return "; set -once-timeout to limit this wait"
+        return ""
