@@ -1,6 +1,7 @@
 """``exec`` protects the whole service, judged by what a load balancer sees."""
 
 import asyncio
+import re
 import shlex
 import sys
 from random import Random
@@ -447,17 +448,22 @@ def test_only_a_person_gets_time_to_cancel(
     run(main)
 
 
-def test_the_progress_line_names_the_check_and_no_warning_is_printed(
-    scene, monkeypatch
-):
+def test_the_progress_line_names_the_check_without_a_warning(scene, monkeypatch):
     async def main():
-        await scene.world(2)
+        world = await scene.world(2)
+        world.hosts["h0"].checks = [(0.5, "critical"), (8, "passing")]
         monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
         monkeypatch.setenv("COLUMNS", "80")
-        assert (await scene.call(**ONE_BY_ONE))[0] == 0
-        assert "Batch 1/2 (5s left): draining" in scene.errors
-        assert "Batch 1/2 (29s left): h0: the check up is critical" in scene.errors
-        assert "Batch 2/2 (9s left): h1: the check up must keep passing" in scene.errors
+        assert (await scene.call(is_batch_given=True, **ONE_BY_ONE))[0] == 0
+        for text, limit in (
+            ("draining", 5),
+            ("h0: the check up is critical", 30),
+            ("h0: the check up must keep passing", 13),
+        ):
+            found = re.findall(rf"Batch 1/2 \((\d+)s left\): {text}", scene.errors)
+            left = set(map(int, found))
+            assert len(left) > 2, scene.errors
+            assert limit - 2 <= max(left) <= limit
         assert "Warning" not in scene.errors
 
     run(main)

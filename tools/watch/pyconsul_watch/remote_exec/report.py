@@ -142,9 +142,9 @@ class Report:
     def _print_whole_lines(self, response: NodeResponse) -> None:
         node, verbose = response.node, self._plan.is_verbose
         data = self._partial_lines.pop(node, b"") + response.data
-        lines, newline, rest = data.rpartition(b"\n")
+        lines, _, rest = data.rpartition(b"\n")
         if len(response.data) >= _FULL_CHUNK and len(rest) < MAX_OUTPUT:
-            data, self._partial_lines[node] = lines + newline, rest
+            data, self._partial_lines[node] = lines, rest if lines else data
         if data:
             print_response(NodeResponse(node, "out", data), verbose=verbose)
         if not response.data:
