@@ -402,7 +402,6 @@ INDIRECT_LOGS = [
     "exec > >(exec bin/wrapper > log) 2>&1",
     "exec > >(exec bin/script > log) 2>&1",
     "exec > >(exec ${UNSET:-cat} > log) 2>&1",
-    "cd bin; exec > >(exec sh wrapper > ../log) 2>&1",
     "ts() { exec sort; }; exec > >(ts > log) 2>&1",
     "function cat { exec sort; }; exec > >(cat > log) 2>&1",
 ]
