@@ -1,7 +1,10 @@
 """Run the corpus on real agents of any program."""
 
+import asyncio
+import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -21,12 +24,25 @@ FILES = {
 }
 
 
-def observe(program, expected=None, seconds=25):
-    """Return each check's status and output, after ``seconds`` or once as expected."""
+def observe(program, expected=None, seconds=25, *, is_down=False):
+    """Return each check's status and output, after ``seconds`` or once as expected.
+
+    With ``is_down``, each target is replaced by a twin that is down behind the same
+    gateway, redirect or proxy.
+    """
+    return _in_namespaces("statuses", is_down, program, expected or {}, seconds)
+
+
+def count_requests(*, is_down=False):
+    """Return how many requests each HTTP or gRPC check sends in one run."""
+    return _in_namespaces("requests", is_down)
+
+
+def _in_namespaces(*arguments):
     with tempfile.TemporaryDirectory() as directory:
         output = subprocess.check_output(
             [*NAMESPACES, sys.executable, "-Wignore", "-m", __name__],
-            input=json.dumps([program, expected or {}, seconds]).encode(),
+            input=json.dumps(arguments).encode(),
             cwd=directory,
             env={
                 "PATH": os.environ["PATH"] + ":/usr/sbin",
@@ -65,15 +81,69 @@ def _start(program, number, proxy, settings):
     raise SystemExit("the agent did not start")
 
 
-def _main(program, expected, seconds):
+def _main(task, is_down, *arguments):
     subprocess.check_call(["ip", "link", "set", "lo", "up"])
     subprocess.check_call(["ip", "address", "add", "fe80::1/64", "dev", "lo", "nodad"])
     for name, text in FILES.items():
         Path(name).write_text(text)
         subprocess.check_call(["mount", "--bind", name, f"/etc/{name}"])
     servers.certificate("ca.pem", ())
+    if is_down:
+        servers.outage.set()
+    agents = [*targets.agents()]
+    for _, _, groups in agents if is_down else ():
+        for check in (each for group in groups.values() for each in group.values()):
+            # These checks have no response in which a target could report a failure.
+            address = check.get("TCP") or check.get("UDP") or check.get("H2PING", "")
+            if port := re.search(r":(\d+)$", address):
+                servers.stop(int(port[1]))
+    results = {"statuses": _statuses, "requests": _requests}[task](agents, *arguments)
+    print(json.dumps(results, sort_keys=True))
+
+
+def _requests(agents):
+    """Run each probe directly, because an agent's runs cannot be told apart."""
+    import msgspec
+
+    from pyconsul.agent.checks.dial import ClientTls
+    from pyconsul.agent.checks.factory import make_probe
+    from pyconsul.config.definitions import CheckDefinition
+
+    keys = {}
+
+    async def run(name, check, tls):
+        if "GRPC" in check:
+            keys[name] = ":" + check["GRPC"].rpartition(":")[2].partition("/")[0]
+        else:
+            keys[name] = str(len(keys))
+            check["Header"] = check.get("Header", {}) | {"X-Target": [keys[name]]}
+        seconds = int(check.pop("Timeout", "20s")[:-1])
+        probe = make_probe(
+            msgspec.convert(check, CheckDefinition), 99, tls, lambda: None
+        )
+        with contextlib.suppress(OSError, ValueError):
+            await asyncio.wait_for(probe.run(), seconds if seconds > 0 else 20)
+
+    async def run_all():
+        for proxy, settings, groups in agents:
+            os.environ.update(HTTP_PROXY=proxy, HTTPS_PROXY=proxy)
+            tls = ClientTls("ca.pem", cert_file=settings.get("cert_file", ""))
+            await asyncio.gather(
+                *(
+                    run(f"{group}: {name}", check, tls)
+                    for group, checks in groups.items()
+                    for name, check in checks.items()
+                    if "HTTP" in check or "GRPC" in check
+                )
+            )
+
+    asyncio.run(run_all())
+    return {name: servers.requests[key] for name, key in keys.items()}
+
+
+def _statuses(agents, program, expected, seconds):
     results, clients = {}, []
-    for proxy, settings, groups in reversed([*targets.agents()]):
+    for proxy, settings, groups in reversed(agents):
         clients.append(client := _start(program, len(clients), proxy, settings))
         for group, checks in groups.items():
             for name, check in checks.items():
@@ -89,7 +159,7 @@ def _main(program, expected, seconds):
                     results[name] = check["Status"], check["Output"][:300]
                     if check["Status"] == expected.get(name):
                         left.remove(name)
-    print(json.dumps(results, sort_keys=True))
+    return results
 
 
 if __name__ == "__main__":

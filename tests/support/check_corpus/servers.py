@@ -1,8 +1,10 @@
 """Hand-written servers and proxies. Each connection gets a thread."""
 
+import collections
 import contextlib
 import datetime
 import ipaddress
+import re
 import select
 import socket
 import ssl
@@ -20,16 +22,23 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 DENIED = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
 SERVING = b"\0\0\0\0\2\x08\1"
+NOT_SERVING = b"\0\0\0\0\2\x08\2"
 NAMES = ("web.corpus.test", "web.proxied.test", "localhost", "127.0.0.1", "::1")
 _CA_KEY = ec.generate_private_key(ec.SECP256R1())
 _open = []
+_applications = collections.defaultdict(list)
+"""The sockets of the servers that are not gateways, by port."""
+outage = threading.Event()
+"""If it is set, every application reports a failure instead of a success."""
+requests = collections.Counter()
+"""The number of requests, by their X-Target header or else by the server's address."""
 
 
 def _spawn(function, *args):
     threading.Thread(target=function, args=args, daemon=True).start()
 
 
-def listen(handle, tls=None, host="127.0.0.1", port=0):
+def listen(handle, tls=None, host="127.0.0.1", port=0, *, is_gateway=False):
     """Serve connections, and return the port. A host without dots is a Unix socket."""
     if "." in host or ":" in host:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -44,11 +53,23 @@ def listen(handle, tls=None, host="127.0.0.1", port=0):
         sock.close()
 
     def accept():
-        while True:
-            _spawn(serve, server.accept()[0])
+        with contextlib.suppress(OSError):
+            while True:
+                _spawn(serve, server.accept()[0])
 
     _spawn(accept)
+    if not is_gateway:
+        _applications[server.getsockname()[1]].append(server)
     return server.getsockname()[1]
+
+
+def stop(port):
+    """Make the kernel reject what is sent to the applications on a port."""
+    for sock in _applications.pop(port, ()):
+        if sock.type == socket.SOCK_DGRAM:
+            sock.connect((sock.getsockname()[0], 9))
+        else:
+            sock.shutdown(socket.SHUT_RDWR)
 
 
 def black_hole(host, port):
@@ -61,6 +82,7 @@ def udp(reply, host="127.0.0.1"):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_DGRAM)
     sock.bind((host, 0))
+    _applications[sock.getsockname()[1]].append(sock)
 
     def serve():
         while True:
@@ -81,19 +103,23 @@ def read_head(sock):
     return head
 
 
-def http(response=OK, *, stays=False):
+def http(response=OK, *, stays=False, is_gateway=False):
     """Send fixed bytes, or the result of a function of the request."""
 
     def handle(sock):
         head = read_head(sock)
-        sock.sendall(response(head) if callable(response) else response)
+        requests.update(map(bytes.decode, re.findall(rb"X-Target: (\d+)", head)))
+        data = response(head) if callable(response) else response
+        if outage.is_set() and not is_gateway:
+            data = re.sub(rb"(/\d\.\d +)2\d\d", rb"\g<1>503", data)
+        sock.sendall(data)
         while stays and sock.recv(999):
             pass
 
     return handle
 
 
-def http2(respond, *, needs_alpn=False):
+def http2(respond, *, needs_alpn=False, is_gateway=False):
     """``respond`` returns the headers, body and trailers, and then any raw prefix."""
 
     def handle(sock):
@@ -116,6 +142,12 @@ def http2(respond, *, needs_alpn=False):
                     request["body"] += event.data
                 elif isinstance(event, h2.events.StreamEnded):
                     headers, body, trailers, *prefix = respond(request)
+                    requests[request.get("x-target") or _place(sock)] += 1
+                    if outage.is_set() and not is_gateway:
+                        if trailers:
+                            body = NOT_SERVING
+                        elif headers[":status"] == "200":
+                            headers = {":status": "503"}
                     if prefix:
                         sock.sendall(*prefix)
                         threading.Event().wait(0.1)
@@ -129,9 +161,24 @@ def http2(respond, *, needs_alpn=False):
     return handle
 
 
+def _place(sock):
+    address = sock.getsockname()
+    return f":{address[1] if isinstance(address, tuple) else address}"
+
+
 def grpc_response(body=SERVING, headers=(), status="0"):
     common = {":status": "200", "content-type": "application/grpc"}
     return common | dict(headers), body, {"grpc-status": status}
+
+
+def passthrough(name, port, default):
+    """Relay TLS by its SNI, which the first packet has as plain text."""
+
+    def handle(sock):
+        hello, field = sock.recv(65536), len(name).to_bytes(2) + name.encode()
+        _relay(sock, port if field in hello else default, hello)
+
+    return handle
 
 
 def _relay(sock, port, first=b""):

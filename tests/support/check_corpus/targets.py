@@ -189,7 +189,7 @@ def addresses():
     timeout = {"Timeout": "5s"}
     return {
         **{f"TCP {n}": {"TCP": a} | timeout for n, a in places.items()},
-        **{f"HTTP {n}": {"HTTP": f"http://{a}/"} for n, a in places.items()},
+        **{f"HTTP {n}": {"HTTP": f"http://{a}/"} | timeout for n, a in places.items()},
         "TCP zone": {"TCP": f"[fe80::1%lo]:{(linked := listen(http(), host='::'))}"},
         "HTTP zone": {"HTTP": f"http://[fe80::1%25lo]:{linked}/"},
     }
@@ -347,15 +347,80 @@ def pings():
     }
 
 
+def gateways():
+    """A default site or a login page keeps responding while the target is down."""
+    site, post = http(is_gateway=True), {"Method": "POST"}
+    dotted = {"TLSServerName": f"{WEB}."}
+
+    def by_sni(application, default):
+        context = tls(alpn=["h2"] * (default is not site))
+        context.sni_callback = lambda sock, name, _: setattr(sock, "sni", name)
+        return lambda s: (application if s.sni == WEB else default)(s), context
+
+    def passthrough():
+        port, default = listen(http(), tls()), listen(site, tls(), is_gateway=True)
+        if servers.outage.is_set():
+            servers.stop(port)
+        return listen(servers.passthrough(WEB, port, default), is_gateway=True)
+
+    def login(name, rejection=b""):
+        def respond(head):
+            if b"secret" not in head:
+                return b"HTTP/1.1 302 Found\r\nLocation: %s\r\n\r\n" % page
+            return rejection if rejection and servers.outage.is_set() else OK
+
+        page = url(site).encode()
+        return get(redirect(url(http(respond)))) | {"Header": {name: ["secret"]}}
+
+    def demands_http2(status):
+        context = tls(alpn=["h2"])
+        new = http2(lambda _: ({":status": "200"}, b"ok", {}))
+        old = http(b"HTTP/1.1 %d No\r\n\r\n" % status)
+        return get(lambda s: (new if s.selected_alpn_protocol() else old)(s), context)
+
+    def by_authority(failure):
+        def respond(request):
+            is_down = servers.outage.is_set() and request[":authority"] == WEB
+            return failure if is_down else grpc_response()
+
+        port = listen(http2(respond, is_gateway=True), tls(alpn=["h2"]))
+        return {"GRPC": f"127.0.0.1:{port}", "GRPCUseTLS": True, "TLSServerName": WEB}
+
+    calls = (http2(lambda _: grpc_response(), is_gateway=each) for each in (0, 1))
+    return {
+        "default site": get(*by_sni(http(), site)) | dotted,
+        "default gRPC site": {"GRPC": f"127.0.0.1:{listen(*by_sni(*calls))}"}
+        | {"GRPCUseTLS": True}
+        | dotted,
+        "passthrough": {"HTTP": f"https://127.0.0.1:{passthrough()}/"} | dotted,
+        "TCP passthrough": {"TCP": f"127.0.0.1:{passthrough()}", "TCPUseTLS": True}
+        | dotted,
+        "login page": login("Authorization"),
+        "login page for a cookie": login("Cookie"),
+        "login page or status 403": login("Authorization", DENIED),
+        "default backend": by_authority(grpc_response(servers.NOT_SERVING)),
+        "default backend or an error": by_authority(grpc_response(b"", status="14")),
+        **{f"HTTP/2 after {n}": demands_http2(n) for n in (403, 503, 505)},
+        **{
+            f"POST, HTTP/2 after {n}": demands_http2(n) | post
+            for n in (403, 421, 426, 464, 505)
+        },
+        "POST, gzip is required": get(needs(b"gzip")) | post,
+    }
+
+
 def proxied():
     """Only the proxies can resolve these names."""
     host = "web.proxied.test"
+    other = url(needs(b"secret"), host="other.proxied.test")  # The proxy passes it on.
     return {
         "HTTP": get(host=host),
         "HTTP, status 403": get(http(DENIED), host=host),
         "HTTPS": get(None, tls(), host),
         "HTTPS with wrong name": get(None, tls(), "other.proxied.test"),
         "trailing dot in SNI": get(None, tls(sni=f"{host}."), f"{host}.") | SKIP,
+        "proxy credentials after a redirect": get(redirect(other), host=host)
+        | {"Header": {"Proxy-Authorization": ["secret"]}},
         "LF after CONNECT": get(None, tls(), "lf.proxied.test") | SKIP | SHORT,
         "client certificate": get(None, tls(mutual=True), host),
         "gRPC": grpc(host=host) | SHORT,
@@ -364,7 +429,7 @@ def proxied():
 
 def agents():
     """Yield each agent's proxy, its settings, and its checks by group."""
-    groups = responses, requests, redirects, addresses, datagrams, encryption
+    groups = responses, requests, redirects, addresses, datagrams, encryption, gateways
     direct = {group.__name__: group() for group in groups}
     yield "", {}, direct | {"gRPC": calls(), "HTTP/2 ping": pings()}
     own = servers.certificate("agent.pem")

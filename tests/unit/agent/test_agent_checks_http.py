@@ -28,8 +28,6 @@ from pyconsul.agent.checks.http_response import (
     SEARCHED_BYTES,
     CheckResponse,
 )
-from pyconsul.agent.checks.runner import Probe
-from pyconsul.agent.checks.sni import TrailingDotProbe, tls_name
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -328,47 +326,38 @@ def certificate(folder: Path, name: str) -> tuple[str, str]:
     return str(files[0]), str(files[1])
 
 
-def test_a_default_site_for_the_dotted_name_does_not_hide_an_outage(tmp_path):
+@pytest.mark.parametrize("alert", [None, ssl.ALERT_DESCRIPTION_INTERNAL_ERROR])
+def test_a_default_site_for_the_dotted_name_does_not_hide_an_outage(tmp_path, alert):
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(*certificate(tmp_path, "web.test"))
-    names, statuses = [], {}
-    server.sni_callback = lambda _, name, __: names.append(name)
+    names = []
+
+    def route(_, name, __):
+        names.append(name)
+        return alert if name == "web.test" else None
 
     def respond(_):
-        return b"HTTP/1.1 %d X\r\n\r\n" % statuses[names[-1]]
+        return b"HTTP/1.1 503 X\r\n\r\n" if names[-1] == "web.test" else OK
 
     async def run():
-        results = []
+        server.sni_callback = route
         async with serving(respond, server) as (port, _):
             settings = {"tls_skip_verify": True, "tls_server_name": "web.test."}
-            url = f"https://127.0.0.1:{port}/"
-            probe = TrailingDotProbe(HttpProbe(url, 5, 9, **settings))
-            for plain, dotted in ((503, 429), (503, 200), (200, 200), (503, 200)):
-                statuses.update({"web.test": plain, "web.test.": dotted})
-                results.append((await once(probe))[0])
-        return results
+            return await once(HttpProbe(f"https://127.0.0.1:{port}/", 5, 9, **settings))
 
-    assert idle_time.run(run()) == ["warning", "passing", "passing", "critical"]
-    assert names == ["web.test", "web.test."] * 2 + ["web.test"] * 2
+    assert (idle_time.run(run())[0], {*names}) == ("critical", {"web.test"})
 
 
-def test_the_standard_name_stays_first_after_a_timeout():
-    class Target(Probe):
-        timeout, plain = 5, "hangs"
-
-        async def run(self):
-            if tls_name("web.test.", "").endswith("."):
-                return "passing", "default site"
-            await asyncio.sleep(99 if self.plain == "hangs" else 0)
-            return self.plain, "application"
-
+@pytest.mark.parametrize(("method", "count"), [("GET", 2), ("POST", 1)])
+def test_only_a_safe_request_is_repeated_without_the_mesh_proxy(method, count):
     async def run():
-        probe, results = TrailingDotProbe(target := Target()), []
-        for target.plain in ("hangs", "hangs", "hangs", "passing", "critical"):
-            results.append((await once(probe))[0])
-        return results
+        async with serving(b"not HTTP") as (port, stub):
+            place = "127.0.0.1", port
+            url = f"http://127.0.0.1:{port}/"
+            await once(HttpProbe(url, 5, 9, method=method, exposed=lambda: place))
+        return len(stub.seen)
 
-    assert idle_time.run(run()) == ["critical", *["passing"] * 3, "critical"]
+    assert idle_time.run(run()) == count
 
 
 def test_a_precompressed_file_is_found():
@@ -508,17 +497,15 @@ def test_every_gzip_member_is_read(size):
     assert response.body == b"up"
 
 
-@pytest.mark.parametrize(
-    ("status", "sent"),
-    [(200, [False]), (429, [False]), (503, [False]), (401, [False, True])],
-)
-def test_a_redirect_gets_credentials_only_after_a_rejection(status, sent):
+@pytest.mark.parametrize("name", ["Cookie", "Authorization", "Proxy-Authorization"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_only_a_related_host_gets_credentials_and_in_each_request(name, host):
     async def run():
-        async with serving(b"HTTP/1.1 %d X\n\n" % status) as (other, target):
-            moved = b"HTTP/1.1 302 Go\nLocation: http://127.0.0.1:%d/\n\n" % other
-            async with serving(moved) as (port, _):
-                url, header = f"http://127.0.0.1:{port}/", {"Cookie": ["secret"]}
-                await once(HttpProbe(url, 5, 9, header=header))
+        async with serving(b"HTTP/1.1 401 X\n\n") as (other, target):
+            moved = f"HTTP/1.1 302 Go\nLocation: http://{host}:{other}/\n\n"
+            async with serving(moved.encode()) as (port, _):
+                url = f"http://127.0.0.1:{port}/"
+                await once(HttpProbe(url, 5, 9, header={name: ["secret"]}))
         return [b"secret" in request for request in target.seen]
 
-    assert idle_time.run(run()) == sent
+    assert idle_time.run(run()) == [host == "127.0.0.1"] * 2

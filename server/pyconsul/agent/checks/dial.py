@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from pyconsul.agent.checks.fallback import first_success
-from pyconsul.agent.checks.sni import tls_name
+from pyconsul.agent.checks.sni import with_tls_name
 from pyconsul.agent.checks.target_tls import accept_older_servers
 from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
@@ -172,9 +172,12 @@ async def dial_unix(
         raise ValueError(NO_UNIX_SOCKETS)
     try:
         context = tls() if callable(tls) else tls
-        name = tls_name("", server_name) if context else None
-        return await asyncio.get_running_loop().create_unix_connection(
-            make, path, ssl=context, server_hostname=name
+        create = asyncio.get_running_loop().create_unix_connection
+        if context is None:
+            return await create(make, path)
+        return await with_tls_name(
+            lambda name: create(make, path, ssl=context, server_hostname=name),
+            server_name,
         )
     except OSError as error:
         raise ValueError(dial_error("unix", path, error)) from None
@@ -207,8 +210,8 @@ async def dial(
     """
     try:
         context = tls() if callable(tls) else tls
-        name = tls_name(host, server_name) if context else ""
-        return await (tunnel or _open_directly)(make, host, port, context, name)
+        connect = partial(tunnel or _open_directly, make, host, port, context)
+        return await with_tls_name(connect, server_name or host)
     except UnicodeError:
         raise ValueError(f"dial tcp: lookup {host}: no such host") from None
     except OSError as error:

@@ -18,7 +18,6 @@ from pyconsul.agent.checks.http2 import GrpcProbe, PingProbe
 from pyconsul.agent.checks.os_service import OsServiceProbe, WindowsServiceProbe
 from pyconsul.agent.checks.runner import Probe, ProbeLimiter, Runner, TimedRunner
 from pyconsul.agent.checks.script import ScriptProbe
-from pyconsul.agent.checks.sni import TrailingDotProbe
 from pyconsul.agent.checks.status import Notify, Thresholds
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 from pyconsul.agent.checks.ttl import TtlRunner
@@ -108,17 +107,6 @@ def make_probe(
     ``limit`` is the maximum size of the output. ``exposed`` returns the host and port
     of the mesh proxy that exposes the check, if there is one.
     """
-    probe = _probe_of_kind(definition, limit, tls, exposed)
-    can_use_tls = isinstance(probe, HttpProbe | TcpProbe | GrpcProbe | PingProbe)
-    return TrailingDotProbe(probe) if can_use_tls else probe
-
-
-def _probe_of_kind(
-    definition: CheckDefinition,
-    limit: int,
-    tls: ClientTls,
-    exposed: Callable[[], tuple[str, int] | None],
-) -> Probe | None:
     commands = ("script", "docker", "os_service")
     default = SCRIPT_TIMEOUT_S if definition.kind in commands else TIMEOUT_S
     timeout = max(definition.timeout, 0) / SECOND or default

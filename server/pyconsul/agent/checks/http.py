@@ -26,7 +26,10 @@ from pyconsul.agent.secrets import hide_password
 from pyconsul_client.http.asyncio_connection import Exchange
 
 MAX_REDIRECTS = 10
-_HTTP1_REJECTIONS = frozenset({400, 403, 421, 426, 464, 505})
+_SAFE_METHODS = ("GET", "HEAD")
+_UNPROCESSED = frozenset({421, 426, 464, 505})
+"""The statuses that demand HTTP/2, and show that the request had no effect."""
+_HTTP1_REJECTIONS = _UNPROCESSED | {400, 403}
 """The statuses with which a server can demand HTTP/2."""
 _HEADER_REJECTIONS = frozenset({400, 403, 404, 406, 415})
 """The statuses with which a server can demand other headers, such as for gzip."""
@@ -108,7 +111,7 @@ class HttpProbe(Probe):
             visited.append(url)
             location = quote(response.location, _PLAIN + "#", errors="surrogateescape")
             url = urljoin(url, location)
-            if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
+            if response.status in (301, 302, 303) and method not in _SAFE_METHODS:
                 method, body = "GET", b""
             hop = self._hop(url, method, body, visited)
             response = await self._send_until_accepted(hop, method, url, body, visited)
@@ -148,7 +151,7 @@ class HttpProbe(Probe):
         """Send the check's HTTP request ``hop`` through the mesh proxy that exposes it.
 
         Return the response. Return ``None`` if no proxy exposes the check, if the check
-        uses HTTPS, or if the request fails.
+        uses HTTPS, or if the request fails and can be repeated.
         """
         place = self._exposed()
         if place is None or hop.secure:
@@ -159,7 +162,14 @@ class HttpProbe(Probe):
             there = hop._replace(host=place[0], port=place[1])
             return await self._send(there, self._method, self._url)
         except ValueError:
-            return None
+            if self._can_repeat(self._method):
+                return None
+            raise
+
+    def _can_repeat(self, method: str) -> bool:
+        """Return whether a request that has failed can be sent again."""
+        sent = self._response
+        return sent is None or (method in _SAFE_METHODS and not sent.status)
 
     async def _send_until_accepted(
         self, hop: _Hop, method: str, url: str, body: bytes, visited: Sequence[str] = ()
@@ -168,7 +178,11 @@ class HttpProbe(Probe):
         response = await self._send(hop, method, url)
         status = response.status
         is_rejected = status // 100 == 4 if visited else status in _HEADER_REJECTIONS
-        if is_rejected and status not in (429, *self._expected_status):
+        is_final = method not in _SAFE_METHODS or status in (
+            429,
+            *self._expected_status,
+        )
+        if is_rejected and not is_final:
             second = self._hop(url, method, body, visited, as_consul=True)
             if second.request != hop.request:
                 with suppress(ValueError):
@@ -186,10 +200,12 @@ class HttpProbe(Probe):
             await request_once(exchange, hop.request, response)
         except (OSError, ValueError) as error:
             was_reached = self._response is not None or str(error).startswith("tls:")
-            if was_reached and (retried := await self._send_http2(hop, method)):
+            can_repeat = was_reached and self._can_repeat(method)
+            if can_repeat and (retried := await self._send_http2(hop, method)):
                 return retried
             raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
-        if response.status in _HTTP1_REJECTIONS.difference(self._expected_status):
+        rejections = _HTTP1_REJECTIONS if method in _SAFE_METHODS else _UNPROCESSED
+        if response.status in rejections.difference(self._expected_status):
             return await self._send_http2(hop, method) or response
         return response
 
@@ -276,9 +292,8 @@ class HttpProbe(Probe):
     ) -> list[tuple[str, str]]:
         """Return the headers of a request.
 
-        Some targets reject the headers that only ``as_consul`` adds: the credentials
-        for other ports and subdomains, ``Accept-Encoding``, ``Referer``, and defaults
-        for empty values.
+        Some targets reject the headers that only ``as_consul`` adds:
+        ``Accept-Encoding``, ``Referer``, and defaults for empty values.
         """
         parts, own = urlsplit(url), urlsplit(self._url)
         same = parts.netloc == own.netloc
@@ -301,10 +316,8 @@ class HttpProbe(Probe):
         headers += (item for item in defaults.items() if item[0].lower() not in present)
         skipped = {name.lower() for name, _ in headers}
         skipped |= {"content-length", "connection", "transfer-encoding"}
-        if not (same or (is_related and as_consul)):
-            skipped.update(_PRIVATE)
-        if as_consul and not (same or is_related or to_proxy):
-            skipped.update(_FOR_PROXY)
+        if not (same or is_related):
+            skipped.update(_PRIVATE, () if to_proxy else _FOR_PROXY)
         for name, values in self._header.items():
             if name.lower() not in skipped:
                 headers.extend((name, value) for value in values)

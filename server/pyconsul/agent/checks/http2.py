@@ -111,13 +111,7 @@ class GrpcProbe(_Http2Probe):
             call = call or await self._call(address, service)
         except ValueError as error:
             return "critical", rpc_error(Status.UNAVAILABLE, str(error))
-        try:
-            status = call.serving()
-        except ValueError:
-            if not (self.tls and self.server_name):
-                raise
-            # A gateway can route by this name, which Consul sends as the authority.
-            status = (await self._call(address, service, self.server_name)).serving()
+        status = call.serving()
         if status == 1:
             return "passing", f"gRPC check {self.address}: success"
         shown = SERVING.get(status, str(status))
@@ -137,16 +131,18 @@ class GrpcProbe(_Http2Probe):
                 ways.append(partial(ways[0], tunnel=proxy.tunnel))
         return await first_success(ways, lambda made: made[0].abort())
 
-    async def _call(self, address: str, service: str, authority: str = "") -> _Exchange:
+    async def _call(self, address: str, service: str) -> _Exchange:
         """Send one gRPC health check request and return the completed call.
 
         Raises ``ValueError`` if the connection fails.
         """
+        # A gateway can route by the TLS name, which Consul sends as the authority.
+        authority = (self.tls and self.server_name) or address
         headers = {
             b":method": b"POST",
             b":scheme": b"https" if self.tls else b"http",
             b":path": HEALTH_CHECK.encode(),
-            b":authority": (authority or address).encode(),
+            b":authority": authority.encode(),
             b"content-type": b"application/grpc",
             b"te": b"trailers",
         }
