@@ -564,3 +564,24 @@ def test_the_repr_of_a_request_has_no_token(caller):
     headers = {b"x-consul-token": b"secret"}
     request = make_face(caller).open("GET", b"/v1/kv/a?token=secret", headers)
     assert "secret" not in repr(request)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("ExpectedBody", "up"), ("ExpectedStatus", [401]), ("expected_body", "up")],
+)
+@pytest.mark.parametrize("path", ["catalog/register", "txn"])
+def test_a_catalog_check_rejects_an_expectation_by_name(caller, path, name, value):
+    def send(value):
+        check = {"Node": "e", "CheckID": "c", "Definition": {name: value}}
+        body = {"Node": "e", "Address": "127.0.0.1", "Check": check}
+        if path == "txn":
+            body = [{"Check": {"Verb": "set", "Check": check}}]
+        return ask(make_face(caller), f"PUT /v1/{path}", json.dumps(body).encode())
+
+    response = send(value)
+    assert response.status == 400
+    assert f"{name} must be empty".encode() in response.body
+    if path != "txn":
+        caller.answers["Catalog.Register"] = True
+        assert send(type(value)()).status == 200

@@ -5,7 +5,7 @@ The agent endpoints reuse these schemas, and also accept alternative field names
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -18,6 +18,7 @@ from pyconsul.http.bodies.decoding import (
     Shape,
     list_of,
     map_of,
+    unsupported,
 )
 from pyconsul.http.bodies.record_shapes import shape_of
 from pyconsul.types.proxy_config import (
@@ -66,7 +67,12 @@ def _nested() -> dict[type, Kind]:
     }
     for struct, given in options.items():
         nested[struct] = shape_of(struct, nested, **given)
-    return nested
+    definition = cast("Shape", nested[HealthCheckDefinition])
+    for name in ("ExpectedStatus", "ExpectedBody", "expected_status", "expected_body"):
+        # If the catalog dropped these fields, an external check would pass wrongly.
+        rejected = unsupported(name, "expectations outside an agent's own checks")
+        definition = definition.with_field(name, rejected)
+    return nested | {HealthCheckDefinition: definition}
 
 
 NESTED = _nested()
