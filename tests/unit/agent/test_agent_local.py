@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
+import pytest
 from local_fakes import local_state
 from msgspec.structs import replace
 
+from pyconsul.agent.local.catalog_tags import read_catalog_tags
 from pyconsul.agent.local.entries import Step
 from pyconsul.agent.local.state import LocalState
-from pyconsul.types.messages import DeregisterRequest, RegisterRequest
-from pyconsul.types.records import HealthCheck, Node, NodeService, ServiceAddress
+from pyconsul.types.messages import DeregisterRequest, RegisterRequest, Reply
+from pyconsul.types.records import (
+    HealthCheck,
+    Node,
+    NodeService,
+    NodeServices,
+    ServiceAddress,
+)
 
 WEB = NodeService(id="web", service="web", port=80, tags=["a"])
 NODE = Node(id="id1", node="n1", address="10.0.0.1")
@@ -221,3 +232,15 @@ def test_output_can_be_thrown_away() -> None:
     drain(state)
     assert not state.update_check("beat", "passing", "y", 1.0)
     assert state.checks()["beat"].output == ""
+
+
+@pytest.mark.parametrize(("port", "sent"), [(80, []), (81, [["z"]])])
+def test_a_hidden_service_with_overridden_tags_is_sent_only_if_it_differs(port, sent):
+    state, web = local(), replace(WEB, enable_tag_override=True)
+    state.add_service(web)
+    drain(state)
+    state.compare(NODE, [], [])  # The agent's token cannot read the service.
+    stored = NodeServices(node=NODE, services=[replace(web, tags=["z"], port=port)])
+    caller = SimpleNamespace(call=lambda *_: Reply(stored))
+    assert asyncio.run(read_catalog_tags(state, caller))
+    assert [step.service_seen.tags for step in drain(state) if step.service] == sent

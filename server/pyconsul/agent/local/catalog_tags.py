@@ -18,7 +18,7 @@ async def read_catalog_tags(local: LocalState, caller: Caller) -> bool:
     """
     own = local.options
     by_token: dict[str, dict[str, NodeService]] = {}
-    for entry in local.awaiting_tags():
+    for entry, service in [(each, each.service) for each in local.awaiting_tags()]:
         for token in (
             own.token_for(Identity.NODE, ""),
             own.token_for(Identity.REGISTRATION, entry.token),
@@ -28,7 +28,11 @@ async def read_catalog_tags(local: LocalState, caller: Caller) -> bool:
                     return False
                 by_token[token] = services
             if remote := by_token[token].get(entry.service.id):
-                entry.adopt_tags(remote)
+                # Sending an unchanged service again could overwrite newer tags.
+                if entry.service is service and not entry.deleted:
+                    local.compare_service(entry, remote)
+                else:
+                    entry.adopt_tags(remote)
                 break
         entry.awaits_tags = False
     return True

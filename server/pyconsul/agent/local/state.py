@@ -452,9 +452,7 @@ class LocalState:
             elif entry.deleted:
                 entry.in_sync = False
             else:
-                entry.adopt_tags(remote)
-                entry.in_sync = _same_service(self._storable(entry.service), remote)
-                entry.denied &= not entry.in_sync
+                self.compare_service(entry, remote)
         for key, remote in remote_services.items():
             if key != CONSUL_SERVICE_ID and key not in self._services:
                 self._services[key] = ServiceEntry(remote, deleted=True)
@@ -475,6 +473,12 @@ class LocalState:
                 self._checks[key] = CheckEntry(remote_check, deleted=True)
         self._marked_services = dict.fromkeys(self._services)
         self._marked_checks = dict.fromkeys(self._checks)
+
+    def compare_service(self, entry: ServiceEntry, remote: NodeService) -> None:
+        """Adopt the catalog's tags, and record whether the service is in sync."""
+        entry.adopt_tags(remote)
+        entry.in_sync = _same_service(self._storable(entry.service), remote)
+        entry.denied &= not entry.in_sync
 
     def steps(self) -> Iterator[Step]:
         """Yield the RPCs that sync the local state to the catalog, in order.
