@@ -69,7 +69,9 @@ def test_a_token_that_reads_less_is_used_only_after_the_old_one_is_deleted(
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, restarts):
+def test_an_own_token_that_was_the_default_one_stays_while_it_exists(
+    agent, tmp_path, restarts
+):
     def stored(name):
         paths = filter(lambda path: path.is_file(), tmp_path.glob("data/[sc]*s/[!.]*"))
         texts = [path.read_text() for path in paths]
@@ -101,11 +103,42 @@ def test_an_own_token_stays_although_it_was_the_default_one(agent, tmp_path, res
         agent.put("/v1/agent/token/default", {"Token": old})
     new = install(agent, "default", WEB)
     eventually(lambda: stored("inherited") == [new] * 4)
-    if restarts:
-        assert stored("unknown") == [old]
-        agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
-        eventually(lambda: stored("unknown") == [new])
     assert stored("in-header") + stored("in-body") == [old] * 6
+    assert stored("unknown") == [old] * restarts
+    register("late", old)  # The token is no longer the default one.
+    agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
+    eventually(lambda: stored("unknown") == [new] * restarts)
+    eventually(lambda: stored("in-header") + stored("in-body") == [new] * 6)
+    third = install(agent, "default", WEB)
+    eventually(lambda: stored("in-header") == [third] * 4)
+    assert stored("late") == [old] * 4
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_failure_reaches_the_catalog_after_a_rotation(agent, tmp_path, is_recorded):
+    def restart():
+        agent.stop()
+        for path in () if is_recorded else tmp_path.glob("data/[sc]*s/" + "?" * 64):
+            record = json.loads(path.read_text())
+            record.pop("WasDefaultToken", None)  # 0.7 did not write it.
+            del record["Checksum"]
+            path.write_text(json.dumps(record))
+        agent.start()
+        agent.eventually("/v1/acl/token/self", bool)
+
+    first = agent.put("/v1/acl/token", WEB)
+    agent.put("/v1/agent/token/default", {"Token": first["SecretID"]})
+    check = {"TTL": "1h", "Status": "passing"}
+    body = {"Name": "web", "Token": first["SecretID"], "Check": check}
+    agent.put("/v1/agent/service/register", body)
+    restart()
+    install(agent, "default", WEB)
+    (path,) = tmp_path.glob("data/checks/" + "?" * 64)
+    eventually(lambda: "HasEarlierDefault" in path.read_text())
+    restart()
+    agent.request("DELETE", f"/v1/acl/token/{first['AccessorID']}")
+    agent.put("/v1/agent/check/fail/service:web", b"")
+    agent.eventually("/v1/health/checks/web", lambda c: c[0]["Status"] == "critical")
 
 
 @pytest.mark.parametrize(

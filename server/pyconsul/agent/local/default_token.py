@@ -1,14 +1,14 @@
 """Move the registrations that were made with the default token to its successor.
 
-A registration that came with its own token keeps it. Any other one moves only if the
-new token can register it, because operators also replace a strong default token with a
-weak one, and then rely on the old token.
+A registration keeps its own token while that exists, and moves afterwards only if it
+was also the default token. Every move needs a new token that can register it, because
+operators also replace a strong default token with a weak one, and rely on the old one.
 
-Two kinds move only after the old token was deleted: those whose file does not record
-the token's origin, and all of them if the successor can read less or more, because
-proxies and alias checks also read with that token. Their files record the pending move,
-so that it survives a restart. The first kind also moves when the old token can no
-longer register it, or has fallen behind a successor that used to read the same.
+Two more kinds move only after the old token was deleted: those whose file does not
+record the token's origin, and all of them if the successor can read less or more,
+because proxies and alias checks also read with that token. Their files record the
+pending move, so that it survives a restart. The first kind also moves when its token
+can no longer register it, or has fallen behind a successor that used to read the same.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Container
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -30,6 +31,8 @@ from pyconsul.types.errors import AclNotFoundError, ConsulError
 _RETRY_MAX_S = 30.0
 _POLL_S = 2.0
 _LAST_CHARACTER = "\U0010ffff"
+_Origin = Literal["default", "own", "both"] | None
+"""Whose token a registration has, or ``None`` if its file does not record that."""
 
 
 def with_origin(
@@ -37,16 +40,18 @@ def with_origin(
 ) -> StoredService | StoredCheck:
     """Give a new record the default token, or mark its token as its own."""
     if record.token:
-        return replace(record, has_own_token=True)
+        return replace(
+            record, has_own_token=True, was_default_token=record.token == default
+        )
     return replace(record, token=default, has_own_token=False) if default else record
 
 
 class TokenOrigins:
-    """The ``has_own_token`` of each registration from the API, by its ID."""
+    """The origin of the token of each registration from the API, by its ID."""
 
     def __init__(self) -> None:
-        self.services: dict[str, bool | None] = {}
-        self.checks: dict[str, bool | None] = {}
+        self.services: dict[str, _Origin] = {}
+        self.checks: dict[str, _Origin] = {}
         self.earlier: set[str] = set()
         """The earlier default tokens whose registrations wait for the move."""
         self.had_same_reads: set[str] = set()
@@ -55,14 +60,17 @@ class TokenOrigins:
     def note(self, *records: StoredService | StoredCheck) -> None:
         """Remember the origins of records that were registered or restored."""
         for record in records:
-            if record.has_earlier_default:
+            if record.has_earlier_default or record.was_default_token:
                 self.earlier.add(record.token)
             if record.had_same_reads:
                 self.had_same_reads.add(record.token)
+            origin = None if record.has_own_token is None else "default"
+            if record.has_own_token:
+                origin = "own" if record.was_default_token is False else "both"
             if isinstance(record, StoredService):
-                self.services[record.service.id] = record.has_own_token
+                self.services[record.service.id] = origin
             else:
-                self.checks[record.check.check_id] = record.has_own_token
+                self.checks[record.check.check_id] = origin
 
 
 class DefaultTokenFollower:
@@ -116,6 +124,7 @@ class DefaultTokenFollower:
 
     async def _follow(self) -> None:
         new = self._token
+        self._earlier.discard(new)
         authz = await self._resolved(new)
         for old in [*self._earlier]:
             try:
@@ -125,7 +134,7 @@ class DefaultTokenFollower:
             if not new or new != self._token:
                 return
             users = self._users(old)
-            due = users if before is None else self._users(old, origins=(False,))
+            due = users if before is None else self._users(old, origins=("default",))
             keeps_reads = before is None or _reads_all_of(authz, before)
             can_move = keeps_reads and (before is None or _reads_all_of(before, authz))
             if not any(users) or (can_move and due == users):
@@ -152,7 +161,7 @@ class DefaultTokenFollower:
         return result
 
     def _users(
-        self, token: str, origins: Container[bool | None] = (False, None)
+        self, token: str, origins: Container[_Origin] = ("default", "both", None)
     ) -> tuple[set[str], set[str]]:
         services, checks = self._local.users_of(token)
         file_services, file_checks = self._from_files()
@@ -184,6 +193,9 @@ class DefaultTokenFollower:
         if not (services or checks):
             return
         self._local.replace_token(services, checks, old, new)
+        known = self._origins
+        for origins, keys in ((known.services, services), (known.checks, checks)):
+            origins.update({k: "default" for k in keys if origins.get(k) == "both"})
         self._on_change()
         await self._save(services, checks, old, new)
 

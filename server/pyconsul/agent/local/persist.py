@@ -68,6 +68,8 @@ class StoredService(Record, frozen=True, kw_only=True):
     """Keeps pyconsul from deriving a sidecar's default checks. Consul ignores it."""
     has_own_token: bool | None = None
     """Whether the request had the token. Consul and earlier versions omit it."""
+    was_default_token: bool | None = None
+    """Whether the request's token was also the default token; 0.7 omits it."""
     has_earlier_default: bool | None = None
     """Whether the token was the default token, and the move is still pending."""
     had_same_reads: bool | None = None
@@ -84,6 +86,7 @@ class StoredCheck(Record, frozen=True, kw_only=True):
     token: SecretStr = ""
     source: str = "remote"
     has_own_token: bool | None = None
+    was_default_token: bool | None = None
     has_earlier_default: bool | None = None
     had_same_reads: bool | None = None
     expected_status: list[int] | None = None
@@ -248,11 +251,12 @@ class Persistence:
             await asyncio.sleep(0.05)
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
             stored = _read_record(path, record) if self._root else None
-            if stored and stored.token == old and not stored.has_own_token:
+            if stored and stored.token == old and stored.was_default_token is not False:
                 mark = new == old or None
                 changed = structs.replace(
                     stored,
                     token=new,
+                    has_own_token=stored.has_own_token and bool(mark),
                     has_earlier_default=mark,
                     had_same_reads=(mark and had_same_reads) or None,
                 )
