@@ -6,8 +6,12 @@ import sys
 
 import pytest
 
+LIBRARIES = """
+    anyio asyncio click cryptography dnslib h11 httpcore httptools httpx jinja2 jwt
+    msgpack msgspec psutil re2 uvloop watchfiles yaml
+"""
+EVENT_LOOP = {"anyio", "asyncio", "httptools", "msgspec"}
 UNUSED = """
-    cryptography h11 httpcore httpx jwt psutil re2 watchfiles yaml
     pyconsul.agent pyconsul_client.api.peering
     pyconsul_support.runtime.status_http pyconsul_toolkit.rollout
 """
@@ -33,25 +37,49 @@ def modules_of(agent, module, function, *arguments):
     return modules
 
 
+def libraries_in(modules):
+    return modules & set(LIBRARIES.split())
+
+
 @pytest.mark.open_agent
 @pytest.mark.parametrize(
-    ("name", "text", "other_language"),
+    ("name", "text", "libraries", "other_language"),
     [
-        ("in.ctmpl", '{{ keyOrDefault "none" "1" }}', "pyconsul_template.jinja"),
-        ("in.j2", '{{ key_or_default("none", "1") }}', "pyconsul_template.ctmpl"),
+        ("in.ctmpl", '{{ keyOrDefault "none" "1" }}', set(), "jinja"),
+        ("in.j2", '{{ key_or_default("none", "1") }}', {"jinja2"}, "ctmpl"),
     ],
 )
 def test_rendering_once_imports_no_optional_feature(
-    agent, tmp_path, name, text, other_language
+    agent, tmp_path, name, text, libraries, other_language
 ):
     (tmp_path / name).write_text(text)
     flags = "-once", f"-template={tmp_path / name}:{tmp_path / 'out'}"
     modules = modules_of(agent, "pyconsul_template.cli", "main", *flags)
     assert (tmp_path / "out").read_text() == "1"
-    assert not modules & {*UNUSED.split(), *UNUSED_BY_TEMPLATES.split(), other_language}
+    assert libraries_in(modules) == {"click", "uvloop", *EVENT_LOOP, *libraries}
+    assert not modules & {*UNUSED.split(), *UNUSED_BY_TEMPLATES.split()}
+    assert f"pyconsul_template.{other_language}" not in modules
 
 
 @pytest.mark.open_agent
-def test_lock_imports_no_optional_feature(agent):
-    modules = modules_of(agent, "pyconsul.cli.main", "program", "lock", "a", "true")
-    assert not modules & {*UNUSED.split(), "jinja2"}
+@pytest.mark.parametrize(
+    ("command", "libraries", "unused"),
+    [
+        ("lock a true", EVENT_LOOP, "pyconsul_client.view"),
+        ("watch -once -type=key -key=a true", EVENT_LOOP, "pyconsul_client.api"),
+        ("watch -once -type=key -key=a", set(), "pyconsul_client.client"),
+        ("kv put a 1", set(), "pyconsul_client.client"),
+    ],
+)
+def test_a_command_imports_no_optional_feature(agent, command, libraries, unused):
+    modules = modules_of(agent, "pyconsul.cli.main", "program", *command.split())
+    assert libraries_in(modules) == {"click", *libraries}
+    assert not modules & {*UNUSED.split(), unused}
+
+
+@pytest.mark.open_agent
+def test_envconsul_once_imports_no_event_loop(agent):
+    flags = "-once", "-prefix=app", "-dry"
+    modules = modules_of(agent, "pyconsul_envconsul.cli", "main", *flags)
+    assert libraries_in(modules) == {"click"}
+    assert not modules & set(UNUSED.split())

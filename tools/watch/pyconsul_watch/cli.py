@@ -12,7 +12,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote, urlencode
 
 from pyconsul_client.advice import (
@@ -34,6 +34,7 @@ from pyconsul_client.errors import (
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.formats.govalues import parse_bool
+from pyconsul_support.runtime.startup import loading
 from pyconsul_support.system.terminal import hint
 from pyconsul_toolkit.watches.payload import shape
 from pyconsul_toolkit.watches.spec import Spec, make_spec
@@ -297,15 +298,14 @@ def _watch(
     reload: Callable[[], Sequence[WatchPlan]] | None = None,
 ) -> int:
     # Imported lazily, because asyncio and the client dominate the startup time.
-    from typing import Literal, cast
+    with loading():
+        import anyio
 
-    import anyio
+        from pyconsul_support.runtime.reaper import reap_orphans
+        from pyconsul_toolkit.watches.watcher import WatchOptions
 
-    from pyconsul_support.runtime.reaper import reap_orphans
-    from pyconsul_toolkit.watches.watcher import WatchOptions
-
-    from .runner import Setup, run_watches
-    from .seen_events import SeenFile
+        from .runner import Setup, run_watches
+        from .seen_events import SeenFile
 
     quiet, most = cast("tuple[float, float]", flags.value("debounce"))
     word = cast("Literal['first', 'exit', 'continue']", flags.text("on-error"))

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from pyconsul_client import Client, ClientError, LockRules
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ClientError
+from pyconsul_client.locks import LockRules
 from pyconsul_client.process import Outcome, start_failure
 from pyconsul_support.platform import processes, signals
 from pyconsul_support.platform.foreground import lend_terminal

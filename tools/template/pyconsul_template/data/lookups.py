@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jinja2 import Undefined
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -96,6 +95,8 @@ class QueryTracker:
         """The template's output file, or ``""`` if it has no single file."""
         self.tool_environment: Mapping[str, str] = {}
         """The ``CONSUL_*`` variables that describe the tool's own settings."""
+        self.undefined: object = None
+        """The template language's value for an optional key that is missing."""
         self.reads_secrets = False
         """Whether the template has read a secret.
 
@@ -245,7 +246,7 @@ class Lookups(QueryTracker):
         if default is not PENDING:
             return value or default
         if value is None and _is_optional:
-            return Undefined()
+            return self.undefined
         return self._absent(entry) if value is None else value
 
     def key_or_default(self, path: str, default: Any, *, dc: str = "") -> Any:

@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from jinja2 import Undefined
-
 from pyconsul_template.errors import CallError
 
 
@@ -20,7 +18,7 @@ class NotReady(BaseException):
     """A statement needs pending data. No handler of template errors catches this."""
 
 
-class Pending(Undefined):
+class Pending:
     """A placeholder for missing data."""
 
     __slots__ = ()
@@ -34,7 +32,7 @@ class Pending(Undefined):
             raise AttributeError(name)
         return self
 
-    __getitem__ = __call__ = _again  # pyright: ignore[reportIncompatibleMethodOverride, reportAssignmentType]
+    __getitem__ = __call__ = _again
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _again
     __truediv__ = __rtruediv__ = __floordiv__ = __rfloordiv__ = _again
     __mod__ = __rmod__ = __pow__ = __rpow__ = __neg__ = __pos__ = _again
@@ -47,7 +45,7 @@ class Pending(Undefined):
     __bool__ = __len__ = __iter__ = __contains__ = _skip
 
 
-PENDING: Any = Pending(name="pending data")
+PENDING: Any = Pending()
 
 
 def joined(parts: Iterable[str]) -> str:

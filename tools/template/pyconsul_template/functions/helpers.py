@@ -13,13 +13,13 @@ import hashlib
 import hmac
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
-from jinja2 import Undefined
 
 from pyconsul_template.functions.grouping import (
     HelperError,
@@ -44,7 +44,8 @@ def _plain(value: object) -> Any:
 
 
 def _iterated(value: object) -> Any:
-    if isinstance(value, Undefined):
+    # Only a Jinja2 template has undefined values, and a Go template never loads Jinja2.
+    if (jinja := sys.modules.get("jinja2")) and isinstance(value, jinja.Undefined):
         return str(value)
     if isinstance(value, Mapping):
         return dict(cast("Mapping[str, object]", value))

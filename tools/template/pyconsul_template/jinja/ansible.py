@@ -10,7 +10,7 @@ from typing import Any
 
 from jinja2 import Environment, Undefined, pass_environment
 
-from pyconsul_template.data.pending import propagate_pending
+from pyconsul_template.data.pending import Pending, propagate_pending
 from pyconsul_template.functions.generated import GeneratedValues
 from pyconsul_template.functions.grouping import HelperError
 from pyconsul_template.jinja.functions import shared, with_aliases
@@ -92,7 +92,7 @@ def _lazy(module: str, name: str, generated: GeneratedValues) -> Callable[..., A
             return function(*args, **kwargs)
         except Exception as error:
             for value in (*args, *kwargs.values()):
-                if isinstance(value, Undefined) and name != "mandatory":
+                if isinstance(value, Undefined | Pending) and name != "mandatory":
                     str(value)  # An undefined name raises the more helpful error.
             raise HelperError(f"{name}: {error}") from None
 

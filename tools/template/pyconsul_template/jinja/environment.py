@@ -47,7 +47,7 @@ _PRINTABLE_TYPES = frozenset((*RECORDS, Pending, str, int, float, bool))
 ``printable``.
 """
 
-
+_WITHOUT_VALUE = (Undefined, Pending)
 _SPELLINGS = {kind: spellings(kind) for kind in RECORDS}
 
 
@@ -81,9 +81,9 @@ class Missing(StrictUndefined):
         )
 
 
-def _below(value: Undefined) -> Undefined:
+def _below(value: Undefined | Pending) -> Undefined | Pending:
     """Return an attribute of an undefined value, which ``default`` can replace."""
-    if value is PENDING or type(value) is Missing:
+    if isinstance(value, Pending) or type(value) is Missing:
         return value
     return Missing(value._undefined_message)  # pyright: ignore[reportPrivateUsage]
 
@@ -232,7 +232,7 @@ class TemplateEnvironment(SandboxedEnvironment):
     def _check_printable(self, value: Any) -> None:
         """Reject iterators, functions and objects that print as a memory address."""
         kind = cast("type[Any]", type(value))
-        if isinstance(value, Undefined):
+        if isinstance(value, _WITHOUT_VALUE):
             return
         if isinstance(value, Iterator):
             raise TemplateRuntimeError(
@@ -289,7 +289,7 @@ class TemplateEnvironment(SandboxedEnvironment):
             raise not_called_error(obj.__name__)
         if self.modifications.has_unknown:
             obj = self.modifications.known(obj)
-        if isinstance(obj, Undefined):
+        if isinstance(obj, _WITHOUT_VALUE):
             return _below(obj)
         value = super().getattr(obj, attribute)
         if type(value) is not Missing:
@@ -304,7 +304,7 @@ class TemplateEnvironment(SandboxedEnvironment):
             return self.getattr(obj, argument)
         if argument is PENDING:
             return PENDING
-        if isinstance(obj, Undefined):
+        if isinstance(obj, _WITHOUT_VALUE):
             return _below(obj)
         value = self.modifications.known(super().getitem(obj, argument))
         return self._softened(value) if type(value) is Missing else value

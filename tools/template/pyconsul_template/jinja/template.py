@@ -19,6 +19,7 @@ from jinja2 import (
     Environment,
     TemplateNotFound,
     TemplateSyntaxError,
+    Undefined,
 )
 from jinja2 import (
     Template as JinjaTemplate,
@@ -120,6 +121,7 @@ class Template(CompiledTemplate):
 
     def __init__(self, source: TemplateSource, data: Source) -> None:
         lookups = AllLookups(data, source.file_root, source.destination)
+        lookups.undefined = Undefined()
         super().__init__(source, lookups)
         self._scratch = Scratch(self._modifications)
         self._generated = GeneratedValues()
