@@ -1,78 +1,113 @@
-"""Measures the CPU time of short commands.
+"""Measures the time of short commands, beside the original programs.
 
-    python tests/bench/startup.py [ROUNDS]
+    python tests/bench/startup.py [ROUNDS] [--previous DIR]
 
-Each round runs every command once against a ``-dev`` agent with 100 keys. The templates
-read one key and one service. The times include child processes, such as the watchdog of
-``pyconsul lock``. A ratio is the median of the rounds' ratios to importing Jinja2 with
-the same interpreter, so it depends little on the machine's speed.
+Each round runs every command once against a ``-dev`` agent. A command reads one key,
+and one template also looks up 1,000 services with three instances each. The result is
+the median of the elapsed times.
+
+``CONSUL_NEW``, ``CONSUL_TEMPLATE`` and ``CONSUL_ENVCONSUL`` name the originals, and
+``--previous`` is the ``bin`` directory of another installation of pyconsul. A missing
+program leaves its column empty.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
-import resource
 import statistics
 import subprocess
-import sys
 import tempfile
+import time
+from collections import defaultdict
 from pathlib import Path
 
-from harness import BIN, PYTHON, agent
+from harness import BIN, Agent, agent
 
-KEYS = 100
-ROUNDS = 25
-BASELINE = "`python -c 'import jinja2'`"
+SERVICES, INSTANCES, BATCH = 1000, 3, 20
 TEMPLATES = {
-    "in.ctmpl": '{{ key "bench/key0" }}{{ range service "consul" }}{{ .Port }}{{end}}',
-    "in.j2": '{{ key("bench/key0") }}'
-    '{% for one in service("consul") %}{{ one.port }}{% endfor %}',
+    "key.ctmpl": '{{ key "bench/key" }}',
+    "key.j2": '{{ key("bench/key") }}',
+    "all.ctmpl": "{{ range services }}{{ range service .Name }}{{ .Port }}\n"
+    "{{ end }}{{ end }}",
 }
-_ONCE = [BIN / "pyconsul-template", "-once"]
-_ENVCONSUL = [BIN / "envconsul", "-prefix=bench"]
+ORIGINALS = {
+    "pyconsul": "CONSUL_NEW",
+    "pyconsul-template": "CONSUL_TEMPLATE",
+    "envconsul": "CONSUL_ENVCONSUL",
+}
 COMMANDS = {
-    BASELINE: [PYTHON, "-c", "import jinja2"],
-    "`pyconsul kv get`": [BIN / "pyconsul", "kv", "get", "bench/key0"],
-    "`envconsul -once`": [*_ENVCONSUL, "-once", "true"],
-    "`envconsul`": [*_ENVCONSUL, "true"],
-    "`pyconsul lock`": [BIN / "pyconsul", "lock", "locks/bench", "true"],
-    "`pyconsul-template -once`, Go": [*_ONCE, "-template=in.ctmpl:out"],
-    "`pyconsul-template -once`, Jinja2": [*_ONCE, "-template=in.j2:out"],
+    "`pyconsul kv get`": "pyconsul kv get bench/key",
+    "`envconsul -once`": "envconsul -once -prefix=bench true",
+    "`pyconsul lock NAME true`": "pyconsul lock locks/bench true",
+    "`pyconsul watch -once`, with a handler": (
+        "pyconsul watch -once -type=key -key=bench/key true"
+    ),
+    "`pyconsul-template -once`, Go": "pyconsul-template -once -template=key.ctmpl:out",
+    "`pyconsul-template -once`, Jinja2": "pyconsul-template -once -template=key.j2:out",
+    "`pyconsul-template -once`, Go, 1,000 services": (
+        "pyconsul-template -once -template=all.ctmpl:out"
+    ),
 }
 
 
-def children_cpu_ms() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return (usage.ru_utime + usage.ru_stime) * 1000
+def fill(server: Agent) -> None:
+    server.http("PUT", "/v1/kv/bench/key", b"x" * 20)
+    node = {"Node": "services", "Address": "127.0.0.1"}
+    server.http("PUT", "/v1/catalog/register", node)
+    for start in range(0, SERVICES, BATCH):
+        services = [
+            {"ID": f"s{number}-{port}", "Service": f"s{number}", "Port": port}
+            for number in range(start, start + BATCH)
+            for port in range(1, INSTANCES + 1)
+        ]
+        writes = [{"Verb": "set", "Node": "services", "Service": s} for s in services]
+        server.http("PUT", "/v1/txn", [{"Service": write} for write in writes])
 
 
-def run_round(directory: str) -> dict[str, float]:
-    """Return the CPU time of each command, in milliseconds."""
-    times: dict[str, float] = {}
-    for name, command in COMMANDS.items():
-        Path(directory, "out").unlink(missing_ok=True)
-        before = children_cpu_ms()
-        subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
-        times[name] = children_cpu_ms() - before
-    return times
+def variants(line: str, previous: Path | None) -> dict[str, list[str]]:
+    """Return the arguments of a command for each program that can run it."""
+    name, *words = line.split()
+    # Consul's watch has no -once, and consul-template has no Jinja2.
+    is_comparable = "watch" not in words and ".j2" not in line
+    programs = {
+        "pyconsul": BIN / name,
+        "Original": is_comparable and os.environ.get(ORIGINALS[name]),
+        "Previous": previous and previous / name,
+    }
+    return {column: [str(path), *words] for column, path in programs.items() if path}
+
+
+def elapsed_ms(argv: list[str], directory: str) -> float:
+    Path(directory, "out").unlink(missing_ok=True)
+    started_at = time.perf_counter()
+    subprocess.run(argv, cwd=directory, capture_output=True, check=True)
+    return (time.perf_counter() - started_at) * 1000
 
 
 def main() -> None:
-    count = int(sys.argv[1]) if len(sys.argv) > 1 else ROUNDS
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("rounds", type=int, nargs="?", default=15)
+    parser.add_argument("--previous", type=lambda path: Path(path).absolute())
+    args = parser.parse_args()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # An installation has bytecode.
-    with agent(pin=False) as server, tempfile.TemporaryDirectory() as directory:
+    times: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    limit = "-hcl=limits { http_max_conns_per_client = 5000 }"
+    with agent(limit, pin=False) as server, tempfile.TemporaryDirectory() as directory:
         os.environ["CONSUL_HTTP_ADDR"] = f"127.0.0.1:{server.http_port}"
-        for number in range(KEYS):
-            server.http("PUT", f"/v1/kv/bench/key{number}", b"x" * 20)
+        fill(server)
         for name, text in TEMPLATES.items():
             Path(directory, name).write_text(text)
-        run_round(directory)  # This warms the caches.
-        rounds = [run_round(directory) for _ in range(count)]
-    print("| Command | CPU time | Relative to the first row |\n|---|--:|--:|")
-    for name in COMMANDS:
-        cpu_ms = statistics.median(times[name] for times in rounds)
-        ratio = statistics.median(times[name] / times[BASELINE] for times in rounds)
-        print(f"| {name} | {cpu_ms:.0f} ms | {ratio:.2f}× |")
+        for _ in range(args.rounds + 1):  # The first round warms the caches.
+            for row, line in COMMANDS.items():
+                for column, argv in variants(line, args.previous).items():
+                    times[row, column].append(elapsed_ms(argv, directory))
+    columns = ["pyconsul", "Original", *(["Previous"] if args.previous else [])]
+    print(f"| Command | {' | '.join(columns)} |\n|---|{'--:|' * len(columns)}")
+    for row in COMMANDS:
+        measured = (times[row, column][1:] for column in columns)
+        cells = (f"{statistics.median(ms):,.0f} ms" if ms else "" for ms in measured)
+        print(f"| {row} | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":
