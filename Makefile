@@ -1,5 +1,15 @@
-# Every target creates .venv if it is missing. You need Python 3.11+, make and a shell.
+# Every target but help creates .venv if it is missing. You need Python 3.11+,
+# make and a shell. Without a target, make runs the tests.
+#
+# Everyday targets:
 #   make demo       HAProxy follows a service's instances and host names
+#   make test       unit, simulation and conformance tests (a few minutes)
+#   make lint       ruff, and pyright for Linux, macOS and Windows
+#   make format     formats the code, and applies ruff's fixes
+#   make docs       regenerates the reference pages from the source code
+#   make e2e        the end-to-end tests (ARGS='-k WORD' selects some)
+#
+# Other targets:
 #   make demo-rollout  a good edit reaches five instances, a bad edit only one
 #   make demo-wan   DNS fails over to a second datacenter
 #   make demo-mesh  an intention allows a request, then denies it
@@ -7,7 +17,6 @@
 #   make demo-vault an application gets a rotated credential from Vault
 #   make demo-upgrade  autopilot replaces three servers under write load
 #   make demo-ui    the web UI with a sample cluster
-#   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   also the long, end-to-end and deployment tests, with all repetitions
 #   make test-operations  working days with all features (ARGS='--seeds=1-80 --jobs=6')
 #   make test-busy  make test in random order (SEED), beside two busy loops
@@ -23,7 +32,6 @@
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
-#   make lint       ruff, and pyright for Linux, macOS and Windows
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
@@ -56,12 +64,12 @@ SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 # A follower answers these itself, or forwards them differently from a client agent.
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
-BENCHMARKS := $(addprefix bench-,acl advice agentless audit envoys events exec \
+BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events exec \
 	fleet freshness gossip latency memory overrides peering production replicas \
 	restarts stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
-.PHONY: demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
+.PHONY: help demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-operations test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-cluster bench-mesh bench-startup soak clean
 
@@ -84,6 +92,10 @@ $(VENV)/.runtime: pyproject.toml
 $(VENV)/.dev: $(VENV)/.runtime
 	$(BIN)/python -m pip install --quiet --editable . --group dev
 	touch $@
+
+# This prints the comment at the top of this file.
+help:
+	@sed -e '/^$$/,$$d' -e 's/^# \{0,1\}//' $(firstword $(MAKEFILE_LIST))
 
 demo: $(VENV)/.runtime
 	$(BIN)/python demo/run.py $(ARGS)

@@ -1,5 +1,6 @@
 """The first ``make`` in a clone, with scripts in the place of the interpreters."""
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -20,7 +21,7 @@ def clone(tmp_path):
     shutil.copy(Path(__file__).parents[2] / "Makefile", tmp_path)
     (tmp_path / "pyproject.toml").touch()
     (tmp_path / "bin").mkdir()
-    for name in ("cp", "echo", "make", "mkdir", "rm", "touch"):
+    for name in ("cp", "echo", "make", "mkdir", "rm", "sed", "touch"):
         (tmp_path / "bin" / name).symlink_to(shutil.which(name))
     install(tmp_path / "bin/python3", is_old=1)
     return tmp_path
@@ -77,3 +78,19 @@ def test_a_failed_update_keeps_an_existing_environment(clone):
     (clone / ".venv/pyvenv.cfg").touch()
     assert make(clone).returncode != 0
     assert (clone / ".venv/bin/python").exists()
+
+
+def test_help_lists_the_everyday_targets_first_and_installs_nothing(clone):
+    env = {"PATH": f"{clone}/bin"}
+    text = subprocess.check_output(["make", "help"], cwd=clone, env=env, text=True)
+    targets = re.findall(r"(?m)^  make (\S+)", text)
+    assert targets[:6] == ["demo", "test", "lint", "format", "docs", "e2e"]
+    assert "soak" in targets
+    assert not (clone / ".venv").exists()
+
+
+def test_make_without_a_target_runs_the_tests(clone):
+    install(clone / "bin/python3.12")
+    env = {"PATH": f"{clone}/bin"}
+    text = subprocess.check_output(["make", "-n"], cwd=clone, env=env, text=True)
+    assert "tests/run_shards.py" in text
