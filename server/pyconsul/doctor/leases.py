@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pyconsul.doctor.cluster import Cluster, UnavailableError
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul.serf.consul import PYCONSUL_TAG, ROLE_SERVER
-from pyconsul_support.leases import is_lease
+from pyconsul_support.formats.leases import is_lease
 
 
 def check(cluster: Cluster, _: Thresholds) -> Iterator[Finding]:

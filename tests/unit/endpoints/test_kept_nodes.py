@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from pyconsul.serf.consul import PYCONSUL_TAG, UNSYNCED_TAG
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import ConsulError
-from pyconsul_support.leases import KEPT_OUTPUT
+from pyconsul_support.formats.leases import KEPT_OUTPUT
 
 ALIVE, FAILED, LEFT = (client(1, s) for s in (Status.ALIVE, Status.FAILED, Status.LEFT))
 KEPT = {"serfHealth": KEPT_OUTPUT}

@@ -28,7 +28,7 @@ from pyconsul.state import commands
 from pyconsul.types.catalog_keys import NodeKey, node_key
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest, SessionRequest
 from pyconsul.types.records import Node, Session
-from pyconsul_support.leases import KEPT_OUTPUT, is_lease
+from pyconsul_support.formats.leases import KEPT_OUTPUT, is_lease
 
 _log = logging.getLogger("server")
 RENEWABLE_S = 600.0

@@ -15,7 +15,7 @@ from pyconsul.state import commands
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import Session
 from pyconsul_client.backoff import backoff_delay
-from pyconsul_support.leases import ttl_seconds
+from pyconsul_support.formats.leases import ttl_seconds
 
 TTL_FACTOR = 2
 DESTROY_RETRY_S = 0.25

@@ -11,6 +11,7 @@ from pyconsul_client.caller import PLAIN, Caller, Found, Read, decode
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_support.formats.goregex import Regex
+from pyconsul_support.formats.leases import KEPT_OUTPUT
 
 T = TypeVar("T")
 _ALIVE, _FAILED = 1, 4
@@ -118,7 +119,9 @@ async def matching_nodes(
     try:
         if foreign:
             agents = Read(filter='CheckID == "serfHealth"')
-            names = {one.node for one in (await client.health.state(how=agents)).value}
+            checks = (await client.health.state(how=agents)).value
+            # A node that is kept only for its leases has no agent.
+            names = {one.node for one in checks if one.output != KEPT_OUTPUT}
         else:
             members = await _read(client, "/v1/agent/members", list[Member])
             names = {one.name for one in members if one.status in (_ALIVE, _FAILED)}
