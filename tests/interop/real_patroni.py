@@ -152,7 +152,7 @@ class Database:
 class Site:
     """Three servers and a client with ACLs. The client and one server run Patroni."""
 
-    def __init__(self, stack, folder, network=None, server_settings=None):
+    def __init__(self, stack, folder, network=None):
         secret = str(uuid.uuid4())
         tokens = {"initial_management": secret, "agent": secret}
         settings = {
@@ -162,8 +162,7 @@ class Site:
         }
         self.cluster = Cluster(folder, 3, 1, network=network, settings=settings)
         stack.callback(self.cluster.close)
-        if server_settings is None:
-            server_settings = guide_block("hcl", "keep_leases")
+        server_settings = guide_block("hcl", "keep_leases")
         for node in self.cluster.nodes:
             node.management_token = secret
             own = server_settings if node.server else "leave_on_terminate = true"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 import pytest
+import yaml
 from cluster import Namespaces
 from foreign import needs
-from real_patroni import Site, can_leave_root
+from real_patroni import PATIENCE_S, Site, can_leave_root, guide_block
 
 pytestmark = [
     needs("postgres"),
@@ -28,6 +30,20 @@ def restart_without_failover(site, agents, primary):
     assert primary.failed_writes == failed_writes
 
 
+def stop_with_failover(site, old, new):
+    session, began = site.leader_key()["Session"], time.monotonic()
+    site.stop(old.agent)
+    site.observer.eventually(
+        f"/v1/session/info/{session}", lambda found: not found, PATIENCE_S
+    )
+    # Patroni can retry twice before it demotes the primary. Without keep_leases, the
+    # session ends sooner, and only Patroni's REST API prevents a second primary.
+    dcs = yaml.safe_load(guide_block("yaml", "retry_timeout"))["bootstrap"]["dcs"]
+    assert time.monotonic() - began > 2 * dcs["retry_timeout"]
+    site.wait_until_left(old.agent)  # A client leaves, and autopilot removes a server.
+    site.wait_for_writes(new)
+
+
 def test_restarts_and_stops_of_the_primarys_agent(tmp_path):
     with contextlib.ExitStack() as stack:
         site = Site(stack, tmp_path)
@@ -35,17 +51,13 @@ def test_restarts_and_stops_of_the_primarys_agent(tmp_path):
         restart_without_failover(site, [first.agent], first)
         assert site.primaries == [first.name]
 
-        site.stop(first.agent)
-        site.wait_until_left(first.agent)
-        site.wait_for_writes(second)
+        stop_with_failover(site, first, second)
         site.start(first.agent)
         site.wait_for_replica(first)
         restart_without_failover(site, [second.agent], second)
         assert site.primaries == [first.name, second.name]
 
-        site.stop(second.agent)
-        site.wait_until_left(second.agent)  # Autopilot removes the server.
-        site.wait_for_writes(first)
+        stop_with_failover(site, second, first)
         site.wait_for_service("primary", first)
         assert site.primaries == [first.name, second.name, first.name]
 
@@ -66,12 +78,3 @@ def test_rolling_restarts_and_partitions_of_the_primarys_host(tmp_path):
             site.wait_for_replica(old)
             site.wait_for_service("primary", new)
         assert site.primaries == [first.name, second.name, first.name]
-
-
-@repetition
-def test_without_keep_leases_a_stopped_agent_causes_two_primaries(tmp_path):
-    with contextlib.ExitStack() as stack:
-        site = Site(stack, tmp_path, server_settings="keep_leases = false")
-        site.stop(site.on_client.agent)
-        site.wait_for_writes(site.on_server)
-        assert site.primaries.count(site.on_client.name) > 1
