@@ -42,13 +42,13 @@ def new_token(cluster, name, rules):
     return server.put("/v1/acl/token", {"Policies": [{"Name": name}]})["SecretID"]
 
 
-def begin(cluster, *words, token=None, stderr=subprocess.PIPE):
+def begin(cluster, *words, token=None, stderr=subprocess.PIPE, launcher=()):
     env = {
         "CONSUL_HTTP_ADDR": f"unix://{cluster.clients[0].socket}",
         "CONSUL_HTTP_TOKEN": cluster.token if token is None else token,
     }
     return subprocess.Popen(
-        [*Node.PROGRAM, *words],
+        [*launcher, *Node.PROGRAM, *words],
         env=os.environ | env,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -166,7 +166,7 @@ def test_an_interrupted_node_stays_drained_until_the_printed_command(cluster, tm
 @pytest.mark.parametrize("flags", [(*WEB, "-batch=1"), ("-node=c2", "-wait=10s")])
 def test_a_dropped_terminal_lets_the_current_batch_finish(cluster, tmp_path, flags):
     wait = "for i in $(seq 600); do [ -e go ] || sleep .1; done"
-    command = f"cd {tmp_path}; echo >> started; {wait}; echo done"
+    command = f"cd {tmp_path}; echo >> started; {wait}; printf done"
     ours, theirs = pty.openpty()
     with begin(cluster, "exec", *flags, command, stderr=theirs) as process:
         os.close(theirs)
@@ -179,24 +179,19 @@ def test_a_dropped_terminal_lets_the_current_batch_finish(cluster, tmp_path, fla
     assert "c2: done\n==> c2: finished with exit code 0\n" in out
 
 
-@pytest.mark.parametrize(
-    ("handler", "runs"), [(signal.SIG_IGN, 3), (signal.SIG_DFL, 1)]
-)
-def test_a_hangup_under_nohup_or_with_a_closed_pipe(cluster, tmp_path, handler, runs):
+@pytest.mark.parametrize(("launcher", "runs"), [(["nohup"], 3), ([], 1)])
+def test_a_hangup_under_nohup_or_with_a_closed_pipe(cluster, tmp_path, launcher, runs):
     wait = "for i in $(seq 600); do [ -e go ] || sleep .1; done"
     command = f"cd {tmp_path}; {wait.replace('do ', 'do touch started; ')}; echo >> ran"
-    before = signal.signal(signal.SIGHUP, handler)
-    try:
-        process = begin(cluster, "exec", *WEB, "-batch=1", command)
-    finally:
-        signal.signal(signal.SIGHUP, before)
-    with process:
+    with begin(
+        cluster, "exec", *WEB, "-batch=1", command, launcher=launcher
+    ) as process:
         polling.until((tmp_path / "started").exists)
         process.send_signal(signal.SIGHUP)
         if runs == 1:
             process.stdout.close()
         (tmp_path / "go").touch()
-        assert process.wait(60) == (runs == 1)
+        assert process.wait(60) == (runs == 1), process.stderr.read()
     assert (tmp_path / "ran").read_text() == "\n" * runs
 
 
@@ -215,12 +210,12 @@ def test_a_person_can_cancel_a_drain_of_the_whole_service(cluster, tmp_path):
     assert cluster.servers[0].get("/v1/overrides") == []
 
 
-def test_a_token_for_one_nodes_sessions_can_drain_without_a_warning(cluster):
+def test_a_token_for_one_nodes_sessions_can_take_the_lock(cluster):
     rules = RULES.replace('session_prefix ""', 'session "c1"')
     assert rules != RULES
     flags = (*WEB, "-node=c2", "-drain=0s", "-healthy-for=100ms", "true")
     status, _, err = run(cluster, *flags, token=new_token(cluster, "local", rules))
-    assert (status, "Warning" in err) == (0, False)
+    assert (status, "c2: healthy and resumed" in err) == (0, True)
 
 
 def test_a_reload_applies_the_list_of_commands(cluster):
