@@ -31,11 +31,19 @@ def main():
     ):
         [client] = cluster.clients
         token = application_token(client)
-        with Load(client, token, writers=32, queries=100, rate=options.rate) as load:
-            for number in range(1, options.rounds + 1):
-                stops += [restart(cluster, server) for server in cluster.servers]
-                failed, sent = load.failures.total(), load.requests.total()
-                print(f"round {number}: {failed} of {sent} failed", flush=True)
+        load = Load(client, token, writers=32, queries=100, rate=options.rate)
+        try:
+            with load:
+                for number in range(1, options.rounds + 1):
+                    stops += [restart(cluster, server) for server in cluster.servers]
+                    failed, sent = load.failures.total(), load.requests.total()
+                    print(f"round {number}: {failed} of {sent} failed", flush=True)
+        finally:
+            report(load, stops)
+    return int(bool(load.failures))
+
+
+def report(load, stops):
     for kind, count in sorted(load.requests.items()):
         print(f"{kind}: {load.failed(kind)} of {count} requests failed")
     for (kind, error), count in load.failures.most_common():
@@ -47,7 +55,6 @@ def main():
                 f"{len(times)} stops of a {role}: "
                 f"median {statistics.median(times):.2f} s, longest {max(times):.2f} s"
             )
-    return int(bool(load.failures))
 
 
 if __name__ == "__main__":

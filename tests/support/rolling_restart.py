@@ -69,7 +69,13 @@ def restart(cluster, server):
     stop_s = time.monotonic() - began
     server.start()
     mark = f"/v1/kv/restarted/{uuid.uuid4().hex}"
-    polling.until(lambda: server.request("PUT", mark)[0] == 200, ignored=_ERRORS)
+    polling.until(
+        lambda: server.request("PUT", mark)[0] == 200,
+        server.tail,
+        seconds=180,
+        ignored=_ERRORS,
+        process=server.process,
+    )
     index = server.eventually(mark, bool)[0]["ModifyIndex"]
     server.eventually(
         "/v1/agent/self", lambda me: int(me["Stats"]["raft"]["applied_index"]) >= index
