@@ -34,6 +34,7 @@ _LINKED_FROM_MANUAL = (
     "contrib",
     "tests/README.md",
     "tests/bench/README.md",
+    "tests/operations/README.md",
 )
 
 
