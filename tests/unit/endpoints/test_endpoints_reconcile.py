@@ -423,3 +423,33 @@ def test_outdated_gossip_revives_no_unsynced_node(own_tags, fails_again, statuse
         fleet.server.stop()
 
     run(main)
+
+
+@pytest.mark.parametrize(
+    ("events", "status"),
+    [
+        ("failed join", "passing"),
+        ("leave join", "passing"),
+        ("failed join failed", "critical"),
+        ("failed settle join failed", "critical"),
+    ],
+)
+def test_a_change_that_closely_follows_another_is_not_missed(events, status):
+    statuses = {"join": Status.ALIVE, "failed": Status.FAILED, "leave": Status.LEFT}
+
+    async def main() -> None:
+        fleet = Fleet(client(1))
+        fleet.log.lead(True)
+        await settle()
+        for kind in events.split():
+            if kind == "settle":
+                await settle()
+            else:
+                fleet.tell(kind, client(1, statuses[kind]))
+        await settle()
+        check = fleet.state.get_check("c1", "serfHealth")
+        assert check is not None
+        assert check.status == status
+        fleet.server.stop()
+
+    run(main)

@@ -2,13 +2,15 @@
 
 A member is reconciled when it changes, when this server becomes leader, and every
 minute. Nothing is written if the catalog already matches, and failed writes are retried
-in the next pass. Members wait in a queue that is processed in time slices.
+in the next pass. Members wait in a queue that is processed in time slices. A member
+also waits for the earlier writes to its node, because the state does not show them yet.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from asyncio import Future
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -61,6 +63,10 @@ class MemberReconciler:
         A later change to the same member replaces its pending reconciliation.
         """
         self._is_draining = False
+        self._writes: dict[str, Future[object]] = {}
+        """The last write to each node, until it has been applied."""
+        self._waiting: dict[str, dict[tuple[str, str], Callable[[], None]]] = {}
+        """The reconciliations that wait for those writes."""
         self.pass_times = self.member_times = UNRECORDED
         self._pass_began: float | None = None
         self._alive_ids: set[str] | None = None  # Built on demand, once per change.
@@ -78,6 +84,8 @@ class MemberReconciler:
     def stop(self) -> None:
         """Cancel the periodic reconciliation and discard the queued members."""
         self._queue.clear()
+        self._writes.clear()
+        self._waiting.clear()
         self._returning.stop()
         self._pass_began = None
         self._timer.cancel()
@@ -108,6 +116,7 @@ class MemberReconciler:
     def _enqueue(self, name: str, node_id: str, step: Callable[[], None]) -> None:
         self._returning.cancel(name)
         key = name, node_id
+        self._waiting.get(node_key(name), {}).pop(key, None)
         self._queue[key] = step
         self._queue.move_to_end(key)
 
@@ -119,7 +128,10 @@ class MemberReconciler:
     def _drain(self) -> SlicedWork[None]:
         try:
             while self._queue:
-                _, step = self._queue.popitem(last=False)
+                key, step = self._queue.popitem(last=False)
+                if (node := node_key(key[0])) in self._writes:
+                    self._waiting.setdefault(node, {})[key] = step
+                    continue
                 began = time.perf_counter()
                 try:
                     step()
@@ -332,8 +344,7 @@ class MemberReconciler:
         self._kept.release(name)
         _log.info("deregistering member: member=%s reason=%s", name, reason)
         request = DeregisterRequest(datacenter=options.datacenter, node=name)
-        proposal = propose_deregister(self._server, request, ALLOW_ALL)
-        log_failure(proposal, _log.warning, "failed to reconcile member")
+        self._track(name, propose_deregister(self._server, request, ALLOW_ALL))
 
     def _reap_orphans(self) -> None:
         """Deregister the nodes that have a Serf check but are no longer members."""
@@ -345,8 +356,23 @@ class MemberReconciler:
         self._start_draining()
 
     def _register(self, request: RegisterRequest) -> None:
-        proposal = propose_register(self._server, request, ALLOW_ALL)
+        self._track(request.node, propose_register(self._server, request, ALLOW_ALL))
+
+    def _track(self, name: str, proposal: Future[object]) -> None:
+        """Delay the node's next reconciliation until the state shows this write."""
+        node = node_key(name)
+
+        def resume(_: Future[object]) -> None:
+            if self._writes.get(node) is proposal:
+                del self._writes[node]
+                if waiting := self._waiting.pop(node, None):
+                    self._queue.update(waiting)
+                    self._start_draining()
+
         log_failure(proposal, _log.warning, "failed to reconcile member")
+        if not proposal.done():
+            self._writes[node] = proposal
+            proposal.add_done_callback(resume)
 
 
 def _same_node(node: Node, node_id: str, host: str) -> bool:
