@@ -21,7 +21,7 @@ def _run(fleet, command):
 
     clock = SimpleNamespace(sleep=sleep, current_time=lambda: fleet.now)
     with patch.object(control, "anyio", clock):
-        fleet.ask(call)
+        return fleet.ask(call)
 
 
 def release(fleet):
@@ -31,6 +31,10 @@ def release(fleet):
             await rollout.release(plan, OPERATOR)
 
     _run(fleet, command)
+
+
+def plan_release(fleet):
+    return _run(fleet, lambda rollout, _: rollout.plan_release())
 
 
 def revert(fleet, **target):

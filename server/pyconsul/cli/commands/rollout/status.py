@@ -279,7 +279,7 @@ def _show(overview: Overview, screen: tuple[int, int] | None = None) -> int:
             [
                 printable(host.host)[: max(width - 40, 10)],
                 host.word,
-                "-" if host.version is None else str(host.version),
+                "-" if host.running_version is None else str(host.running_version),
                 "" if host.next_version is None else str(host.next_version),
                 printable(detail),
             ]

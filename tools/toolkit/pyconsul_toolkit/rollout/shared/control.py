@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul_client.errors import ApiError, ClientError
 
+from .failed_values import failed_values
 from .keys import Backend, read_source
 from .ledger import Failure, Shared, shared_keys
 from .next_step import command_line
@@ -88,7 +89,8 @@ class Control:
             plan = await backend.compute(
                 lambda pairs=pairs: plan_release(Overview.of(prefix, pairs), present)
             )
-        return plan
+        failed = await failed_values(backend, plan.overview, plan.marks)
+        return replace(plan, failed=failed)
 
     async def release(self, plan: ReleasePlan, by: Release) -> None:
         """Release a plan. ``by`` has the operator's name and token."""

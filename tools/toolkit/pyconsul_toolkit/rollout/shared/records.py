@@ -142,7 +142,7 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     host: str
     status: HostStatus = "current"
     version: int | None = None
-    """The version that the host runs, or ``None`` if it is unknown."""
+    """The version that the host has accepted, or ``None`` if it is unknown."""
     next_version: int | None = None
     """The version that the host is waiting for or is applying."""
     reason: str = ""
@@ -164,6 +164,11 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     """Whether the host finishes an earlier version before ``next_sources``."""
     is_early: bool = False
     """Whether the host runs a change before its step, for lack of another."""
+
+    @property
+    def running_version(self) -> int | None:
+        """The version that people see. A canary runs one that it has not accepted."""
+        return self.next_version if self.status == "canary" else self.version
 
     @property
     def is_unconfirmed(self) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from .failed_values import FailedValues
 from .groups import is_group
 from .keys import Backend, read_source
 from .overview import Overview, explanation_of
@@ -29,6 +30,7 @@ class ReleasePlan(Struct, frozen=True):
     version: int
     unconfirmed: list[str]
     """The KV sources that the hosts and the operator see differently."""
+    failed: list[FailedValues] = []
 
     @property
     def label(self) -> str:
@@ -61,13 +63,17 @@ class ReleasePlan(Struct, frozen=True):
     @property
     def warnings(self) -> list[str]:
         """The sentences that an operator should read before the release."""
-        failure = self.overview.failure_among({n: m[-1] for n, m in self.marks.items()})
         unread = ", ".join(
             [name for name in self.unconfirmed if name in self.marks][:5]
         )
         secrets = secrets_among(_reported(self.overview)).keys() - self.marks.keys()
         texts = (
-            failure and f"This includes the failed change. {explanation_of(failure)}",
+            *(
+                f"This includes the failed change. {explanation_of(each.failure)} "
+                f"These still have its values: {', '.join(each.names)}. To keep them "
+                "off the hosts, run 'pyconsul rollout revert' first."
+                for each in self.failed
+            ),
             f"The hosts do not report the keys that your token reads in {unread}."
             * bool(unread),
             f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. Hosts "
