@@ -65,6 +65,7 @@ class Fleet:
         has_templates=False,
         requires_mode=False,
         registers=False,
+        drain_s=0,
         has_rollout=True,
         keys=None,
         judge=Judge,
@@ -77,7 +78,7 @@ class Fleet:
         """The values with which a child is now unhealthy, or exits as it starts."""
         self.logins = {}
         """The password of each user in ``extra``, until a rotation revokes it."""
-        self.has_rollout = has_rollout
+        self.has_rollout, self.drain_s = has_rollout, drain_s
         self.has_sites = bool(keys)
         self.has_leader = True
         self.other_sessions = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 
 from rollouts.judge import Violation, is_bad
@@ -28,7 +29,9 @@ class Host:
         """Whether the host is unhealthy whatever it runs."""
         self.needs, self.exits_without = "", True
         """A variable without which this build exits, or else is unhealthy."""
-        self.is_retired = False
+        self.is_retired = self.is_drained = False
+        self.is_in_rotation = False
+        """Whether the check that the tool has registered is passing."""
         self.is_exempt = self.ignores_changes = self.uses_files = False
         self._has_early_files = self._has_accepted = False
         self.cut_until = self.read_at = self._ready_at = -1.0
@@ -235,8 +238,12 @@ class Host:
         is_left_to_check = fleet.check_s and self.running and is_bad(self.running)
         return "" if self.is_healthy or is_left_to_check else "unhealthy"
 
-    def agent_state(self, path):
+    def agent_state(self, path, body):
         """Respond for the agent, whose check runs every ``check_s`` seconds."""
+        if path.startswith("check/update/"):
+            self.is_in_rotation = json.loads(body)["Status"] == "passing"
+        if path.startswith("health/service/"):
+            return {"AggregatedStatus": "maintenance" if self.is_drained else "passing"}
         now, interval = self.fleet.now, self.fleet.check_s
         if path != "checks":
             return {"web": {"ID": "web", "Service": "web"}}

@@ -61,7 +61,7 @@ class Api:
         fleet, (path, query) = self.fleet, _parse(target)
         area, _, rest = path.partition("/")
         if area == "agent":
-            return _response(host.agent_state(rest))
+            return _response(host.agent_state(rest, body))
         if not (fleet.has_leader or "stale" in query):
             return Response(500, {}, b"No cluster leader")
         if area == "kv" and method == "GET":

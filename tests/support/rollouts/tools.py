@@ -183,7 +183,7 @@ class Process:
         block["probe"] = {"interval": f"{fleet.probe_s}s"}
         settings = {"rollout": block, "vault": {"renew_token": False}}
         if fleet.registers:
-            settings["register"] = {"name": "web", "drain": "0s"}
+            settings["register"] = {"name": "web", "drain": f"{fleet.drain_s}s"}
         if not fleet.has_rollout:
             return {name: each for name, each in settings.items() if name != "rollout"}
         return settings | ({"cache": "cache"} if host.has_cache is True else {})

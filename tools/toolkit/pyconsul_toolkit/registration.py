@@ -60,6 +60,11 @@ class Registration:
         """Probes or drains the current child."""
 
     @property
+    def instance_id(self) -> str:
+        """The ID with which the child is registered."""
+        return self._id
+
+    @property
     def is_in_rotation(self) -> bool:
         """Whether the child is ready and the agent has confirmed that."""
         return self.problem == self._published == ""

@@ -57,6 +57,9 @@ class Supervisor:
         """Called with ``True`` when a child starts, and ``False`` when it exits."""
         self.on_reload: Callable[[str, int], Awaitable[None]] | None = None
         """Called before a reload, with its signal's name or command, and the PID."""
+        self.defers_restart: Callable[[], bool] = lambda: False
+        """Called before a change restarts the child. If it returns true, the caller
+        restarts the child later."""
         self.on_drain: Callable[[], None] = self.drained
         """Called to start a drain, if the rules ask for one."""
         self.on_kill: Callable[[], None] = lambda: None
@@ -106,7 +109,13 @@ class Supervisor:
 
     def changed(self, *, force: bool = False) -> None:
         """Reload or restart the child after its splay; ``force`` restarts it now."""
+        if (force or self.core.rules.restarts_on_change) and self.defers_restart():
+            return
         self._do(self.core.changed(self._loop.time(), random.random(), force=force))
+
+    def restart(self) -> None:
+        """Restart the child now, after ``defers_restart`` has delayed that."""
+        self._do(self.core.changed(self._loop.time(), 0.0, force=True))
 
     def send(self, number: int) -> None:
         """Forward a signal to the child."""

@@ -61,6 +61,11 @@ class ChildRules(NamedTuple):
     cleans_up_failure: bool = False
     """Whether the processes that a failed child leaves are stopped before the exit."""
 
+    @property
+    def restarts_on_change(self) -> bool:
+        """Whether a change restarts the child, instead of reloading it."""
+        return not (self.reload_signal or self.runs_command)
+
 
 class Supervision:
     """The state machine that decides when to start, signal and restart a child.

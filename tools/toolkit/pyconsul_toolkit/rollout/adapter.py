@@ -107,10 +107,13 @@ class Adapter(Generic[T]):
         if self.rollout is None or self._plan.rollout is None:
             return
         host, delay = self.rollout.host, self._plan.rollout.max_delay
-        if (lease_s := self.tool.pending_lease()) is None:
+        lease_s, children = self.tool.pending_lease(), self.children
+        if lease_s is None and not children.has_deferred_restart:
             host.own.refresh_by = None
         else:
-            host.refresh(self._now() + min(delay, lease_s * LEASE_SHARE or delay))
+            wait_s = min(delay, (lease_s or 0) * LEASE_SHARE or delay)
+            drains = children.restarts_drain and math.isfinite(delay)
+            host.refresh(self._now() + wait_s, drains=drains)
         self.rollout.wake()
 
     def reload(self) -> None:
@@ -182,6 +185,7 @@ class Adapter(Generic[T]):
         self._tasks.create_task(self._keep_saved(rollout))
         await self._await_admission(rollout)
         self._tasks.create_task(self._await_output())
+        self._tasks.create_task(self._take_turns(rollout))
         await self._complete(rollout)
         await self._propose(rollout)
 
@@ -270,6 +274,27 @@ class Adapter(Generic[T]):
                 await wait_for(self._changed, WAIT_POLL_S)
             else:
                 await asyncio.sleep(POLL_S)
+
+    async def _take_turns(self, rollout: Rollout[T]) -> None:
+        """Request a slot for each restart that new service membership causes."""
+        children, registration = self.children, self._registration
+        if registration is None:
+            return
+        children.takes_turns = lambda: self.tool.has_live_data and rollout.has_session
+        while True:
+            await wait_for(children.restart_deferred, math.inf)
+            failures = rollout.failed_requests
+            while children.has_deferred_restart:
+                # Without traffic there is no drain, and without servers no slot.
+                has_servers = rollout.failed_requests == failures
+                if not (has_servers and registration.is_in_rotation):
+                    children.resume_restarts()
+                elif not children.is_applying:
+                    self.refresh()
+                    await asyncio.sleep(WAIT_POLL_S)
+                else:
+                    await asyncio.sleep(POLL_S)
+            self.refresh()
 
     def _warn(self, text: str) -> None:
         assert self._plan.rollout is not None
@@ -408,6 +433,8 @@ class Adapter(Generic[T]):
             progress = tool.progress()
             if on_trial and (problem := await self._problem()):
                 return progress._replace(problem=problem)
+            if progress.is_over and children.resume_restarts():
+                has_effect |= not on_trial  # That restart says nothing about a change.
             if not on_trial and progress.is_over:
                 children.revive()
             if progress.is_over and children.are_settled:

@@ -33,6 +33,10 @@ class Children:
         self.is_applying = False
         self._workers: dict[tuple[str, int], Workers] = {}
         self._exited = asyncio.Event()
+        self.takes_turns: Callable[[], bool] = lambda: False
+        """Returns whether a restart that would drain the child can wait for a slot."""
+        self._deferred: set[Supervisor] = set()
+        self.restart_deferred = asyncio.Event()
 
     def supervise(self, children: Sequence[Supervisor]) -> None:
         """Use the children of the start or of a reload."""
@@ -48,10 +52,39 @@ class Children:
         if (registration := self._registration) is not None:
             child.core.rules = child.core.rules._replace(drains=True)
             child.on_drain = lambda: registration.drain(child.drained)
+            child.defers_restart = lambda: self._defer(child, registration)
             if child.pid:
                 registration.running(True)
 
+    def _defer(self, child: Supervisor, registration: Registration) -> bool:
+        has_traffic = child.is_settled and registration.is_in_rotation
+        if self.is_applying or not (has_traffic and self.takes_turns()):
+            self._deferred.discard(child)
+            return False
+        self._deferred.add(child)
+        self.restart_deferred.set()
+        return True
+
+    @property
+    def has_deferred_restart(self) -> bool:
+        """Whether a child waits for a slot before it drains and restarts."""
+        return bool(self._deferred)
+
+    @property
+    def restarts_drain(self) -> bool:
+        """Whether new data takes the instance out of rotation."""
+        restarts = (child.core.rules.restarts_on_change for child in self._children)
+        return self._registration is not None and any((*self._deferred, *restarts))
+
+    def resume_restarts(self) -> bool:
+        """Begin the deferred restarts; return whether there were any."""
+        deferred, self._deferred = self._deferred, set()
+        for child in deferred:
+            child.restart()
+        return bool(deferred)
+
     def _running(self, is_running: bool) -> None:
+        self._deferred.clear()  # A new child has the newest files.
         if self._registration is not None:
             self._registration.running(is_running)
         if not is_running:
@@ -73,10 +106,12 @@ class Children:
     def detach(self) -> None:
         """Let the children continue without a rollout and a registration."""
         self.release()
+        self.resume_restarts()
         children, self._children = self._children, ()
         for child in children:
             child.core.rules = child.core.rules._replace(drains=False)
             child.on_running, child.on_drain = lambda _: None, child.drained
+            child.defers_restart = lambda: False
             child.drained()
 
     def begin_fallback(self) -> None:

@@ -43,6 +43,9 @@ from .tool import Tool
 
 T = TypeVar("T")
 
+TURNS_MAX = 4
+"""About how many restarts can follow each other within the default ``max_delay``."""
+
 
 class Host(Generic[T]):
     """Decides when one host applies its data, which it never looks at."""
@@ -59,6 +62,7 @@ class Host(Generic[T]):
         self.rules = rules
         self.session = ""
         """The host's session, which the caller keeps alive and replaces."""
+        self._random, self._must_stagger = random, False
         self._pacing = Pacing(random)
         self._view = View(name)
         key = f"{random.getrandbits(48):012x}"
@@ -199,11 +203,23 @@ class Host(Generic[T]):
         """Report that the rollout's keys might have been restored or deleted."""
         self._pacing.reread()
 
-    def refresh(self, deadline: float) -> None:
-        """Request a refresh, which is applied without a slot at ``deadline``."""
+    def refresh(self, deadline: float, *, drains: bool = False) -> None:
+        """Request a refresh, which is applied without a slot at ``deadline``.
+
+        A refresh that ``drains`` the host does not wait for the slots of a trial.
+        """
         if (pending := self.own.refresh_by) is None:
             pending, self._pacing.is_fresh = deadline, False
-        self.own.refresh_by = min(deadline, pending)
+            self._must_stagger = drains
+        self.own.refresh_by, self.own.refresh_drains = min(deadline, pending), drains
+
+    def _stagger(self, now: float) -> None:
+        """Keep the many hosts that will get no slot from draining at one deadline."""
+        own, hosts = self.own, self._view.hosts
+        if self._must_stagger and hosts and own.refresh_by is not None:
+            self._must_stagger = False
+            if hosts > TURNS_MAX * self.rules.slots(hosts):
+                own.refresh_by -= (own.refresh_by - now) * self._random.random() / 2
 
     def applied(self, *, changed: bool) -> None:
         """Report that an ``Apply`` is in effect, and whether it changed anything."""
@@ -248,6 +264,7 @@ class Host(Generic[T]):
     def tick(self, now: float) -> None:
         """Act on the timers that have expired."""
         own, self._attempt = self.own, None
+        self._stagger(now)
         own.tick(now)
         own.follow(now, self.shared)
         if self._census and now > self._census.taken_at + VALID_S:
@@ -260,7 +277,7 @@ class Host(Generic[T]):
                 self._attempt = attempt
         if self.needs_baseline != own.needs_baseline(self.shared):
             self.needs_baseline = not self.needs_baseline
-            own.condition.is_failing = None
+            own.condition.is_failing, own.could_begin_at = None, now
 
     def _begin(self, now: float, turn: Turn[T]) -> None:
         if turn.was_unhealthy and turn.kind == "change":

@@ -129,6 +129,12 @@ class Rollout(Generic[T]):
         self._logged = ""
         self._measured: object = None
         self._pending_since = self._now()
+        self.failed_requests = 0
+
+    @property
+    def has_session(self) -> bool:
+        """Whether the host can claim a slot."""
+        return bool(self.host.session)
 
     def wake(self) -> None:
         """Act on an event that the caller has reported to ``host``."""
@@ -275,6 +281,8 @@ class Rollout(Generic[T]):
             health = Health(block, self._link, self._registration, self._now, since)
         self._health, self._measured = health, turn
         while True:
+            if host.needs_baseline:
+                host.own.is_in_maintenance = await health.is_in_maintenance()
             is_healthy = await health.measure()
             problem = turn and await self._problem()
             if host.turn is turn and problem:
@@ -322,6 +330,7 @@ class Rollout(Generic[T]):
         except ClientError as error:
             permission = f'key:write on "{self.prefix}/"'
             self._link.failed(f"coordinate at {self.prefix}", error, permission)
+            self.failed_requests += 1
             problem = f"cannot read its state: {error}"
             self.host.unreachable(problem, is_write=isinstance(request, Write))
             self._watch_index, self._is_watching = 0, False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from urllib.parse import quote
 
 import msgspec
 
@@ -27,7 +28,12 @@ class AgentCheck(HealthCheck, frozen=True, kw_only=True):
     timeout: str = ""
 
 
+class _InstanceHealth(msgspec.Struct, rename="pascal"):
+    aggregated_status: str
+
+
 _CHECKS = msgspec.json.Decoder(dict[str, AgentCheck])
+_INSTANCES = msgspec.json.Decoder(_InstanceHealth | list[_InstanceHealth])
 
 
 class AgentChecks:
@@ -120,6 +126,28 @@ class Health:
             if not verdict:
                 return verdict
         return True if registration is None or registration.is_in_rotation else None
+
+    async def is_in_maintenance(self) -> bool:
+        """Return whether an operator has drained the host's instance."""
+        if self._registration is not None:
+            return await self._is_in_maintenance("id", self._registration.instance_id)
+        service = self._block.service
+        return bool(service) and (
+            await self._is_in_maintenance("name", service)
+            or await self._is_in_maintenance("id", service)
+        )
+
+    async def _is_in_maintenance(self, by: str, service: str) -> bool:
+        target = f"/v1/agent/health/service/{by}/{quote(service)}?drains"
+        try:
+            response = await self._link.client.transport.request(
+                "GET", target, within=CHECK_TIMEOUT_S
+            )
+            found = _INSTANCES.decode(response.body)
+        except (ClientError, msgspec.MsgspecError):
+            return False  # Without evidence, the host is a canary like any other.
+        instances = found if isinstance(found, list) else [found]
+        return any(each.aggregated_status == "maintenance" for each in instances)
 
 
 def _seconds(text: str) -> float:

@@ -34,6 +34,9 @@ from .workload import Workload
 
 T = TypeVar("T")
 
+MAINTENANCE_WAIT_S = 30.0
+"""How long a drained host leaves a trial to the hosts that get requests."""
+
 
 class Plan(Struct, Generic[T], frozen=True):
     """A write that the host would make, and what it needs to know first."""
@@ -56,12 +59,12 @@ class Planner(Generic[T]):
         self._view = view
         self._steps = steps
         self._random = random
-        self._session = ""
+        self._session, self._now = "", 0.0
         self._held_by: Failure | None = None
 
     def plan(self, now: float, session: str, attempt: Attempt[T] | None) -> Plan[T]:
         """Return the next write; its goal is the present record if there is none."""
-        own, view, self._session = self._own, self._view, session
+        own, view, self._session, self._now = self._own, self._view, session, now
         shared, turn = view.without_dead(now, session), own.turn
         if own.accepted is not None:
             shared = vouched(shared, own.accepted, own.wanted)
@@ -71,9 +74,12 @@ class Planner(Generic[T]):
             # A restarted member replaces itself, which spares another host the change.
             is_back = is_ready and bool(view.predecessors) and turn is None
             return (is_back and self._changed(shared)) or Plan(shared)
-        is_refreshing = turn and own.is_baking and own.refresh_by is not None
-        if turn and is_refreshing and (plan := self._claimed(shared, turn)):
-            return plan
+        if turn is not None and own.refresh_by is not None:
+            # A lone canary keeps its slot, but must still take turns to drain.
+            is_healthy = bool(turn.trial) and turn.has_passed and not turn.is_over
+            is_due = own.is_baking or (own.refresh_drains and is_healthy)
+            if is_due and (plan := self._claimed(shared, turn, is_refresh=True)):
+                return plan
         if own.is_leading(shared):
             return self._led(now)
         self._steps.stop()
@@ -99,8 +105,8 @@ class Planner(Generic[T]):
             return self._claimed(freed, back) or Plan(shared)
         elif own.accepted is not None and own.refresh_by is not None:
             is_paused = shared.state.paused and own.refresh_by == math.inf
-            refresh = Turn("refresh", own.accepted)
-            return (not is_paused and self._claimed(shared, refresh)) or Plan(shared)
+            plan = self._claimed(shared, Turn("refresh", own.accepted), is_refresh=True)
+            return (not is_paused and plan) or Plan(shared)
         return Plan(shared)
 
     def _led(self, now: float) -> Plan[T]:
@@ -140,8 +146,11 @@ class Planner(Generic[T]):
         if decision.action == "try":
             if (was_unhealthy := self._was_unhealthy(is_forced=False)) is None:
                 return Plan(view.shared)
-            # Only a healthy host can tell whether a change breaks it.
-            return None if was_unhealthy else self._tried(shared, decision.unproven)
+            # Only a healthy host with requests can tell whether a change breaks it.
+            is_early = self._now < own.could_begin_at + MAINTENANCE_WAIT_S
+            if was_unhealthy or (own.is_in_maintenance and is_early and not turn):
+                return None
+            return self._tried(shared, decision.unproven)
         # Only the newest data can be verified.
         is_idle = turn is None and wanted is own.backlog.newest
         undone = self._undone() if is_idle and shared.state.halt else None
@@ -241,7 +250,12 @@ class Planner(Generic[T]):
         )
 
     def _claimed(
-        self, shared: Shared, claim: Turn[T], *, is_urgent: bool = False
+        self,
+        shared: Shared,
+        claim: Turn[T],
+        *,
+        is_urgent: bool = False,
+        is_refresh: bool = False,
     ) -> Plan[T] | None:
         """Plan to take a slot for ``claim``; return ``None`` if none is free."""
         own, view = self._own, self._view
@@ -261,9 +275,14 @@ class Planner(Generic[T]):
                 for session, slot in state.slots.items()
                 if slot.attempt and (slot.attempt == RECHECK) != bool(claim.rechecks)
             }
+        if drains := is_refresh and own.refresh_drains:
+            # The data can name a dead address, so it waits for no trial or attempt.
+            busy -= {
+                s for s, slot in state.slots.items() if slot.number or slot.attempt
+            }
         if len(busy) >= (limit := own.rules.slots(hosts)) and not is_urgent:
             return None
-        number = state.number if claim.trial else 0
+        number = state.number if claim.trial and not drains else 0
         slot = Slot(view.shared.index, number, own.rules.reserved_s, claim.attempt)
         state = replace(state.with_slot(self._session, slot), limit=limit, hosts=hosts)
         return Plan(shared.with_state(state), claim)

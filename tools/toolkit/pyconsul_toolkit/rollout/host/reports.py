@@ -60,9 +60,12 @@ def with_results(
     if turn and is_healthy and turn.trial and trial and trial.limit > 1:
         turn.session = ""
     slot = shared.state.slots.get(turn.session) if turn else None
-    if turn and slot and slot.attempt != turn.attempt:
-        slot = replace(slot, attempt=turn.attempt)
-        shared = shared.with_state(shared.state.with_slot(turn.session, slot))
+    if turn and slot:
+        # After a refresh, the slot belongs to the trial again.
+        number = shared.state.number if is_healthy and turn.trial else 0
+        kept = replace(slot, attempt=turn.attempt, number=slot.number or number)
+        if kept != slot:
+            shared = shared.with_state(shared.state.with_slot(turn.session, kept))
     unused = {session, *holding} - {turn.session if turn else ""}
     return shared.with_state(shared.state.without(unused))
 

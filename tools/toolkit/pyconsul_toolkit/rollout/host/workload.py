@@ -82,6 +82,10 @@ class Workload(Generic[T]):
         """The number of turns of each kind."""
         self.start: Admission[T] | None = None
         self.refresh_by: float | None = None
+        self.refresh_drains = False
+        self.is_in_maintenance = False
+        self.could_begin_at = 0.0
+        """Since when the host could begin its next change."""
         self.has_stopped = False
         self.failure: tuple[int, Failure] | None = None
         """A failure that the host has yet to report, with the ID of its trial."""
