@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / "build/hosts"
-RELEASES = {"0.6": "a8da3de7", "0.5": "36b156e8"}
+RELEASES = {"0.7": "ae46102d", "0.6": "a8da3de7", "0.5": "36b156e8"}
 PREVIOUS = "1ea88dd4"
 """The last release whose unit had a fixed data directory and a built-in sandbox."""
 _PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
