@@ -229,6 +229,12 @@ def test_every_command_names_the_rule(cluster):
     wait_for_ports(cluster, [1, 2])
 
 
+def test_health_names_the_drain_of_a_node_once(cluster):
+    agent = cluster.leader
+    assert cli(agent, f"maint -enable -node={cluster.clients[0].name}")[0] == 0
+    assert cli(agent, "health web")[1].count("Drained by override") == 1
+
+
 def test_a_stored_copy_of_a_drain_fails_the_resume(cluster):
     agent, node = cluster.leader, {"Node": "copied", "Address": "127.0.0.9"}
     agent.request("PUT", "/v1/catalog/register", node | {"Service": {"Service": "db"}})

@@ -106,7 +106,11 @@ def _row(record: Record) -> list[str]:
     checks = cast("list[Record] | None", record.get("Checks")) or []
     address = str(service.get("Address") or node.get("Address"))
     port = cast("int", service.get("Port") or 0)
-    statuses = [(_status(check), check) for check in checks]
+    drains = [
+        c for c in checks if draining_rules(str(c["CheckID"]), str(c.get("Output")))
+    ]
+    # The instance's drain comes last, and also names the rules of its node's drain.
+    statuses = [(_status(c), c) for c in checks if c not in drains[:-1]]
     worst = max(
         (status for status, _ in statuses), key=[*_COLOURS].index, default="passing"
     )
