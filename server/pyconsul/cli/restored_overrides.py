@@ -35,14 +35,9 @@ def stored_rules(chunks: Iterable[bytes]) -> Rules:
     return _by_name(from_plain(one, Override) for one in header.get(HEADER_FIELD, ()))
 
 
-def note_changes(before: Rules, after: Rules | None) -> None:
-    """Print how a restore changed the rules. ``None`` means that this is unknown."""
-    if after is None:
-        note(
-            "Warning: the restore replaced all overrides, and they cannot be listed "
-            "now. Run 'pyconsul override list'."
-        )
-    elif lines := [*_changes(before, after)]:
+def note_changes(before: Rules, after: Rules) -> None:
+    """Print how a restore changed the rules."""
+    if lines := [*_changes(before, after)]:
         note("Warning: the restore replaced the overrides with those in the snapshot:")
         for text in lines:
             note(f"  {text}")

@@ -143,7 +143,7 @@ def _verified(file: BinaryIO) -> SnapshotMeta:
     operand=FILE,
 )
 def _restore(flags: Flags) -> int:
-    from pyconsul.cli.restored_overrides import current_rules, note_changes
+    from pyconsul.cli.restored_overrides import current_rules
 
     (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
@@ -153,8 +153,6 @@ def _restore(flags: Flags) -> int:
         line("Restored snapshot")
         if file.seekable():
             _warn_after_restore(file, tokens, rules)
-        elif rules is not None:
-            note_changes(rules, current_rules(client))
     return 0
 
 
