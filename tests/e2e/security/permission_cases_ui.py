@@ -113,7 +113,7 @@ UI_CASES = [
     Case("GET services/orders/instances/db-node/orders-instance/health-checks"),
     Case("GET services/orders/routing"),
     Case("GET services/orders/tags"),
-    Case("GET overrides", shows="$service_override"),
+    Case("GET overrides", shows="switched"),
     *(
         Case(f"{method} overrides/{path}", body, needs=needs)
         for method, body in (("GET", None), ("POST", {}))
