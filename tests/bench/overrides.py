@@ -1,6 +1,8 @@
 """Measure how quickly a drain reaches HAProxy, and how long a rule stalls a server.
 
-``make bench-overrides`` runs both; ``ARGS=haproxy`` or ``ARGS=stalls`` selects one.
+It also measures the catalog's CPU time without rules, for a comparison of two builds.
+``make bench-overrides`` runs all three. ``ARGS`` selects ``haproxy``, ``stalls`` or
+``no-rules``.
 """
 
 import contextlib
@@ -12,6 +14,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from urllib.request import urlopen
 
 from haproxy_updates import GUIDE, SHORT, balancer
@@ -136,7 +139,44 @@ def bench_stalls():
             server.stop()
 
 
+def bench_no_rules():
+    nodes = [f"n{number}" for number in range(INSTANCES // 5)]
+
+    def deploy(version):
+        services = [{"Service": f"svc{n}", "Tags": [version]} for n in range(5)]
+        register(server.http, [(node, one) for node in nodes for one in services])
+
+    def flip_checks(status):
+        for node in nodes:
+            check = {"CheckID": "svc0", "ServiceID": "svc0", "Status": status}
+            body = {"Node": node, "SkipNodeUpdate": True, "Check": check}
+            server.http("PUT", "/v1/catalog/register", body)
+
+    def read():
+        paths = ["state/any", *(f"service/svc{number}" for number in range(5))]
+        for path in (*paths, *(f"node/{node}" for node in nodes)):
+            server.http("GET", f"/v1/health/{path}")
+
+    used = Counter()
+    with agent() as server:
+        for number in range(10):
+            for name, step in (
+                ("registrations", partial(deploy, f"v{number}")),
+                ("check updates", partial(flip_checks, "critical")),
+                ("health queries", read),
+            ):
+                before = server.cpu_s()
+                step()
+                used[name] += server.cpu_s() - before
+    figures = ", ".join(f"{name} {seconds:.2f}" for name, seconds in used.items())
+    print(f"CPU seconds without rules, for {INSTANCES:,} instances: {figures}")
+
+
 if __name__ == "__main__":
-    benchmarks = {"haproxy": bench_haproxy, "stalls": bench_stalls}
+    benchmarks = {
+        "haproxy": bench_haproxy,
+        "stalls": bench_stalls,
+        "no-rules": bench_no_rules,
+    }
     for selected in sys.argv[1:] or benchmarks:
         benchmarks[selected]()
