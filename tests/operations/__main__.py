@@ -1,7 +1,6 @@
 """Run working days with all features together, and judge what the users saw."""
 
 import argparse
-import collections
 import json
 import math
 import os
@@ -53,7 +52,7 @@ def steps_of(seed, options):
 
 
 def run_seed(seed, options):
-    """Print a seed's result. Return whether it passed, and its known faults."""
+    """Print a seed's result. Return whether it passed."""
     root, started = Path(tempfile.mkdtemp(prefix=f"day-{seed}-")), time.monotonic()
     flags = [f"--seeds={seed}"]
     flags += [f"--{n}={v}" for n in ("steps", "programs") if (v := getattr(options, n))]
@@ -84,7 +83,7 @@ def run_seed(seed, options):
     else:
         shutil.rmtree(root)
     print("\n    ".join(lines), flush=True)
-    return not new, known
+    return not new
 
 
 def main():
@@ -104,13 +103,7 @@ def main():
             return f"This test needs the program {program}."
     with ThreadPoolExecutor(options.jobs) as pool:
         results = list(pool.map(lambda seed: run_seed(seed, options), seeds))
-    found = collections.defaultdict(list)
-    for seed, (_, known) in zip(seeds, results, strict=True):
-        for name in known:
-            found[name].append(str(seed))
-    for name in sorted(found):
-        print(f"expected failure {name}: seeds {', '.join(found[name])}")
-    failed = sum(not has_passed for has_passed, _ in results)
+    failed = results.count(False)
     print(f"{len(seeds) - failed} passed, {failed} failed")
     return int(failed > 0)
 

@@ -6,6 +6,7 @@ take place at that point. Afterwards, the action follows the manual's recovery s
 
 import contextlib
 import functools
+import re
 import signal
 
 from operations import network, rules, users
@@ -261,7 +262,8 @@ def weight_canary(day):
             found = users.haproxy_weights(day).items()
             return all(weights[day.hosts[n].colour] == w for n, w in found)
 
-        rules.eventually(day, f"HAProxy lacks the weights {weights}", have_arrived)
+        if not day.is_haproxy_frozen:
+            rules.eventually(day, f"HAProxy lacks the weights {weights}", have_arrived)
 
     day.run("pyconsul override set -service=web -weight=3 web-stable")
     day.run("pyconsul override set -service=web -tag=green -weight=1 web-canary")
@@ -275,13 +277,17 @@ def weight_canary(day):
 # Deployments
 
 
-def start_exec(day, batch):
+def exec_line(day, selection):
     # The drain is longer than a check needs to fail, as the guide requires.
     drain_s = 3 if day.release.startswith("fragile") else 1
     timeout_s = 4 if day.release.startswith("broken") else 20
-    flags = f"-batch={batch} -drain={drain_s}s -healthy-for=2s"
+    flags = f"{selection} -drain={drain_s}s -healthy-for=2s"
     flags += f" -health-timeout={timeout_s}s {day.deploy_script}"
-    return day.start(f"pyconsul exec -service-name=web {flags}", "exec")
+    return f"pyconsul exec -service-name=web {flags}"
+
+
+def start_exec(day, batch):
+    return day.start(exec_line(day, f"-batch={batch}"), "exec")
 
 
 @contextlib.contextmanager
@@ -300,30 +306,36 @@ def rolling_restart(day, batch, is_repeat=False):
     restarts = ("change_key", "add_cache") if day.has_rollouts else ()
     if any(day.has_overlapped(name, started) for name in restarts):
         must_succeed = False
-    # The run must name a drained host that has left the catalog, and not succeed.
-    if is_repeat and day.has_rollouts and "-node" in output:
-        must_succeed = False
+    # The run names each drained host that has left the catalog, as the guide says.
+    if is_repeat and status == 2 and (lost := re.findall(r"-node=\S*(c\d)", output)):
+        for name in lost:
+            repair(day, day.hosts[name])
+        status, output = day.finish(start_exec(day, batch))
     if must_succeed:
         has_rival = day.has_overlapped(f"deploy_again:{batch}", started)
         run = "repeated" if is_repeat else "concurrent" if has_rival else "single"
         rules.a_good_release_succeeds(day, run, status, output)
     rules.a_deployment_reports_the_truth(day, release, status)
+    if is_repeat and status == 0:
+        rules.no_drain_is_left(day, "a repeated run")
     result["status"] = status
 
 
+def repair(day, host):
+    """Deploy to one host, which also lifts the drains of earlier runs."""
+    status, output = day.attempt(exec_line(day, f"-node='^{host.name}$'"), "exec")
+    if status:
+        day.report("exec", f"the guide's repair ended with {status}: {output}")
+        host.deploy()
+    elif any(name.startswith(f"exec:{host.name}:") for name in rules.rule_names(day)):
+        day.report("exec", "a drain is left after the guide's repair")
+
+
 def repair_hosts(day):
-    """Restart each host that runs a bad release, and then lift the runs' drains."""
+    """Restart each host that runs a bad release, and resume the other hosts."""
     for host in day.clients:
-        if (host.app.directory / "installed").read_text().startswith("good"):
-            continue
-        selection = f"-service-name=web -node='^{host.name}$'"
-        line = f"pyconsul exec {selection} {day.deploy_script}"
-        status, output = day.attempt(line, "exec")
-        if status:
-            day.report("exec", f"the guide's repair ended with {status}: {output}")
-            host.deploy()
-        if not host.absences:
-            day.wait(lambda host=host: day.own_checks_pass(host), DETECTION_S)
+        if not (host.app.directory / "installed").read_text().startswith("good"):
+            repair(day, host)
     for name in rules.rule_names(day):
         if name.startswith("exec:"):
             day.run(f"pyconsul override delete {name}", "exec")
@@ -440,18 +452,23 @@ def change_key_badly(day, quality, recovery):
 @action
 def change_timeout(day, quality):
     """Change the key that HAProxy's template reads. HAProxy rejects a bad value."""
-    file = day.haproxy_directory / "haproxy.cfg"
-    if quality == "bad":
-        day.run("pyconsul kv put app/timeout soon")
-        day.sleep(1)
-        yield
-        if "soon" in file.read_text():
-            day.report("effect", "HAProxy's file has a value that it rejects")
     value = f"{30 + int(day.version('timeout').partition('-')[2])}s"
-    day.run(f"pyconsul kv put app/timeout {value}")
     if quality == "good":
+        day.run(f"pyconsul kv put app/timeout {value}")
         yield
-    rules.eventually(day, "HAProxy lacks a key", lambda: value in file.read_text())
+        rules.haproxy_follows(day, value)
+        return
+    # The manual says that HAProxy keeps its old servers until the key is corrected.
+    with day.excuse("old servers"):
+        day.is_haproxy_frozen = True
+        day.run("pyconsul kv put app/timeout soon")
+        rules.a_rejected_file_is_reported(day)
+        yield
+        if "soon" in (day.haproxy_directory / "haproxy.cfg").read_text():
+            day.report("effect", "HAProxy's file has a value that it rejects")
+        day.run(f"pyconsul kv put app/timeout {value}")
+        rules.haproxy_follows(day, value)
+        day.is_haproxy_frozen = False
 
 
 @action

@@ -19,7 +19,6 @@ from manual_policies import policies, policy
 from typed_docs import blocks
 
 from operations import network
-from operations.expected import KEEP_LEASES
 from operations.journal import Journal
 
 SERVERS = ("s1", "s2", "s3")
@@ -30,6 +29,7 @@ SET_UPS = ("plain", "envconsul", "plain", "template")
 ALERT_FOR_S = 6
 APP = [sys.executable, "-IS", str(Path(__file__).with_name("app.py"))]
 CALLBACK = f"http://{network.ADMIN}:9000"
+TEMPLATE_STATUS = "127.0.0.1:8800"
 EXEC_GUIDE = "docs/how-to/use/exec.md"
 ROLLOUT_GUIDE = "docs/how-to/tools/rollouts.md"
 READ_ALL = """
@@ -41,6 +41,7 @@ key_prefix "day/" { policy = "write" }
 session_prefix "" { policy = "write" }
 """
 SERVER_SETTINGS = """
+keep_leases = true
 performance { raft_multiplier = 3 }
 autopilot { server_stabilization_time = "1s", min_quorum = 3 }
 """
@@ -97,7 +98,7 @@ class Host:
         shutil.copytree(self.day.root / "shops" / source, self.config)
         settings = 'retry_interval = "1s"\n'
         if self.is_server:
-            settings += SERVER_SETTINGS + "keep_leases = true\n" * KEEP_LEASES
+            settings += SERVER_SETTINGS
         else:
             settings += "disable_remote_exec = false\n"
             settings += f'remote_exec_commands = [["{self.day.deploy_script}"]]\n'
@@ -202,6 +203,8 @@ class Day(Journal):
         self.units, self.alerts, self.tokens = [], [], {}
         self.deploy_script = root / "deploy-web"
         self.users = self.spare = None
+        self.is_haproxy_frozen = False
+        """While HAProxy rejects its new file, it keeps its old servers."""
         self.rush = threading.Event()
         """While it is set, the writers do not pause."""
         network.create()
@@ -346,6 +349,7 @@ class Day(Journal):
 
     def _start_haproxy(self):
         words = ["pyconsul-template", "-config=haproxy.hcl"]
+        words.append(f"-status-addr={TEMPLATE_STATUS}")
         tool = self.front.unit("template", words, "haproxy")
         directory = self.haproxy_directory = tool.directory
         reload = f"test ! -e haproxy.pid || kill -{signal.SIGUSR2:d} $(cat haproxy.pid)"

@@ -5,8 +5,8 @@ import itertools
 import re
 import threading
 
-from operations.day import ALERT_FOR_S
-from operations.users import READERS
+from operations import network, users
+from operations.day import ALERT_FOR_S, FRONT, TEMPLATE_STATUS
 
 PROPAGATION_S = 10
 """The limit for a change, which the manual calls immediate, to reach every reader."""
@@ -60,7 +60,7 @@ def eventually(day, text, condition, seconds=PROPAGATION_S):
 
 def readers_use(day, name, hosts, seconds=PROPAGATION_S):
     """Wait until each reader sends requests to at least one of these hosts."""
-    for reader in READERS[name]:
+    for reader in users.readers(day, name):
         text = f"{reader.__name__} does not use a healthy instance of {name}"
         eventually(day, text, lambda r=reader: r(day, name) & hosts, seconds)
 
@@ -89,7 +89,7 @@ def readers_avoid(day, name, hosts, why, seconds=PROPAGATION_S):
                 day.report("effect", text.replace("still", "again"))
                 return
 
-    for reader in READERS[name]:
+    for reader in users.readers(day, name):
         event = threading.Event()
         threads.append((day.spawn(observe, reader, event), event))
     for _, event in threads:
@@ -100,6 +100,33 @@ def readers_avoid(day, name, hosts, why, seconds=PROPAGATION_S):
         has_ended.set()
         for thread, _ in threads:
             thread.join()
+
+
+def template_health(day):
+    with network.on(FRONT):
+        return network.fetch(TEMPLATE_STATUS, "/health")[0]
+
+
+def a_rejected_file_is_reported(day):
+    text = "the template tool's /health hides a rejected file"
+    eventually(day, text, lambda: template_health(day) == 503)
+    line = f"pyconsul-template status -status-addr={TEMPLATE_STATUS}"
+    status, output = day.attempt(line, None)
+    if status != 14 or "timeout server" not in output:
+        day.report("effect", f"`status` does not explain a rejected file: {output}")
+
+
+def haproxy_follows(day, value):
+    """Wait until HAProxy has a key's value and the healthy servers."""
+    file = day.haproxy_directory / "haproxy.cfg"
+
+    def has_servers():
+        return users.haproxy(day, "web") == users.health_api(day, "web")
+
+    eventually(day, "HAProxy lacks a key", lambda: value in file.read_text())
+    eventually(day, "HAProxy keeps old servers after a key's change", has_servers)
+    text = "the template tool's /health fails with a valid key"
+    eventually(day, text, lambda: template_health(day) == 200)
 
 
 def a_good_release_succeeds(day, run, status, output):

@@ -74,10 +74,11 @@ class Users:
             status, text = "no response", error
         if status == 500:
             _, release, mode, *_ = text.split()
-            labels = ["application", release, mode]
+            labels = ["application", "old servers", release, mode]
             self._fail("request", labels, start, f"500 from {release} {mode}")
         elif status != 200:
-            self._fail("request", ["application", "outage"], start, status)
+            labels = ["application", "old servers", "outage"]
+            self._fail("request", labels, start, status)
 
     def look_up(self):
         start = self.day.now()
@@ -214,3 +215,8 @@ READERS = {
     "live.web": (dns, check_tags),
     "db": (dns, health_api),
 }
+
+
+def readers(day, name):
+    """Return the readers that must follow a service's health."""
+    return [r for r in READERS[name] if not (r is haproxy and day.is_haproxy_frozen)]
