@@ -112,7 +112,7 @@ def a_rejected_file_is_reported(day):
     eventually(day, text, lambda: template_health(day) == 503)
     line = f"pyconsul-template status -status-addr={TEMPLATE_STATUS}"
     status, output = day.attempt(line, None)
-    if status != 14 or "timeout server" not in output:
+    if status != 14 or "check haproxy -c" not in output:
         day.report("effect", f"`status` does not explain a rejected file: {output}")
 
 

@@ -19,6 +19,8 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
+from envconsul_process import put
+from rollouts.hosts import PREFIX, until_statuses
 from running_agent import RunningAgent, free_port
 from scale import sampled, scaled
 from template_process import Start, run, until
@@ -402,3 +404,24 @@ def test_wrong_addresses(tmp_path: Path) -> None:
         done = run(tmp_path, "-config=c.json")
         assert done.returncode == 15
         assert words in done.stderr
+
+
+@pytest.mark.parametrize("early", sampled([True, False], 0))
+def test_a_rollout_holds_back_only_a_rejected_key(
+    make: Make, start: Start, agent: RunningAgent, early: bool
+) -> None:
+    scene = make()
+    socket_keys = {"haproxy_socket": str(scene.socket), "servers_before_check": early}
+    rollout = {"lock": PREFIX, "healthy": {"stable": "0s"}}
+    (scene.folder / "rollout.json").write_text(json.dumps({"rollout": rollout}))
+    start(write(scene, **socket_keys), "-config=rollout.json")
+    until_statuses(agent, "current")
+    put(agent, timeout="soon")
+    until_statuses(agent, "failed")
+    scene.register("c", scene.backend("c"))
+    agent.put("/v1/agent/service/deregister/a")
+    until("the servers follow", lambda: scene.answers() == {"b", "c"})
+    until("the file follows", lambda: "server a " not in scene.config.read_text())
+    assert "timeout server 20s" in scene.config.read_text()
+    put(agent, timeout="25s")
+    until("the key follows", lambda: "timeout server 25s" in scene.config.read_text())
