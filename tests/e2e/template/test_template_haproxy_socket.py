@@ -406,6 +406,7 @@ def test_wrong_addresses(tmp_path: Path) -> None:
         assert words in done.stderr
 
 
+@pytest.mark.grants("key:write", "session:write")
 @pytest.mark.parametrize("early", sampled([True, False], 0))
 def test_a_rollout_holds_back_only_a_rejected_key(
     make: Make, start: Start, agent: RunningAgent, early: bool
