@@ -20,7 +20,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = "docs/README.md"
-DESIGN_INDEX = "docs/design/README.md"
+DESIGN_INDEX = "docs/design/contents.md"
+"""A ``README.md`` there would have the same address as ``docs/design.md``."""
 _LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:)([^)#\s]+)[^)\s]*\)")
 _CODE = re.compile(r"^ *```.*?^ *```$", re.M | re.S)
 
@@ -76,7 +77,8 @@ def navigation(root: Path) -> list[dict[str, Any]]:
                 continue
             listed.add(target)
             path = target.relative_to(root).as_posix()
-            if target.name == "README.md" and target.is_relative_to(index.parent):
+            is_index = target.name == "README.md" or path == DESIGN_INDEX
+            if is_index and target.is_relative_to(index.parent):
                 rows = re.findall(r"^\| \[.*?\)", target.read_text("utf-8"), re.M)
                 yield {label: [path, *entries(target, "\n".join(rows))]}
             else:

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 INDEX = ROOT / "docs/README.md"
 MANUAL = sorted((ROOT / "docs").rglob("*.md"))
 CONTRIBUTORS = [ROOT / "tests/README.md", ROOT / "tests/bench/README.md"]
-DESIGN_INDEX = ROOT / "docs/design/README.md"
+DESIGN_INDEX = ROOT / "docs/design/contents.md"
 
 
 def prose(page: Path) -> str:
