@@ -193,7 +193,9 @@ class Load:
         if number % 4 == 3:
             service = {"Service": f"watched-{number}", "Tags": [value]}
             node = {"Node": "external", "Address": "127.0.0.1", "Service": service}
-            self._must("PUT", "catalog/register", node)
+            self._must(
+                "PUT", "catalog/register", node | {"Datacenter": self._datacenter}
+            )
         else:
             flags = int(value == "after")
             self._must("PUT", f"kv/app/watched/{number}?flags={flags}")
