@@ -303,7 +303,7 @@ def rolling_restart(day, batch, is_repeat=False):
     if day.is_excused(["cluster"], started, day.now()):
         must_succeed = False
     # A finished node that restarts for another reason stops the run.
-    restarts = ("change_key", "add_cache") if day.has_rollouts else ()
+    restarts = ["change_key", *["add_cache"] * (day.set_up == "template")]
     if any(day.has_overlapped(name, started) for name in restarts):
         must_succeed = False
     # The run names each drained host that has left the catalog, as the guide says.
@@ -325,7 +325,9 @@ def repair(day, host):
     """Deploy to one host, which also lifts the drains of earlier runs."""
     status, output = day.attempt(exec_line(day, f"-node='^{host.name}$'"), "exec")
     if status:
-        day.report("exec", f"the guide's repair ended with {status}: {output}")
+        # No release passes its check on a host whose disk is full.
+        if host.is_intact:
+            day.report("exec", f"the guide's repair ended with {status}: {output}")
         host.deploy()
     elif any(name.startswith(f"exec:{host.name}:") for name in rules.rule_names(day)):
         day.report("exec", "a drain is left after the guide's repair")
