@@ -42,6 +42,7 @@ def secured_cluster(folder, program=None, **options):
         "tls": {"internal_rpc": tls},
         "encrypt": base64.b64encode(os.urandom(32)).decode(),
         "disable_update_check": True,
+        "ports": {"grpc_tls": -1},  # Each Consul server would open port 8503.
     }
     cluster = Cluster(folder, 3, 1, settings=settings, **options)
     for node in cluster.nodes:
