@@ -111,7 +111,7 @@ class Report:
         """Show how long the current step can still take, and what it waits for."""
         is_new = detail not in ("", self._detail)
         self._detail = detail or self._detail
-        left = f"{max(math.ceil(seconds), 0)}s left"
+        left = f"{max(math.ceil(round(seconds, 3)), 0)}s left"
         self._step = printable(f"{self._title} ({left}): {self._detail}")
         if is_new and self._plan.is_verbose:
             self.note(self._step)
