@@ -850,7 +850,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
         ),
         Step(
             "exec -service-name=consul -filter='Node.Node == n1' -batch=25% -drain=10s "
-            "-healthy-for=30s -health-timeout=1m -dry-run uptime",
+            "-healthy-for=30s -health-timeout=1m -allow-outage -dry-run uptime",
             out=(
                 "Batch  Node  Health",
                 "1      n1    passing",

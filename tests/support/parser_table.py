@@ -125,6 +125,7 @@ class Parser:
 
 NOT_PARSERS = {
     "formats/__init__": "is empty",
+    "formats/leases": "classifies sessions, and leaves their TTL to durations",
     "formats/sockaddr_attributes": "computes the attributes of interfaces",
     "formats/yaml_dump": "only writes",
 }

@@ -240,6 +240,7 @@ def test_a_newcomer_replaces_the_peer_at_its_address() -> None:
         fleet.log.configuration = peers(1, 2, 3)
         fleet.log.lead(True)
         fleet.tell("update", server(3, id=node_id(33)))
+        await settle()  # The new leader's write to that node comes first.
         await settle()
         configuration = fleet.log.configuration
         assert configuration.get(node_id(3)) is None
