@@ -8,6 +8,7 @@ from pyconsul.cli.main import main
 from pyconsul_client.options import from_flags
 from pyconsul_client.queries import Queries
 from pyconsul_client.records import AgentService, CatalogNode, HealthCheck, ServiceEntry
+from pyconsul_support.formats.leases import KEPT_OUTPUT
 from pyconsul_watch.alerts import cli
 from pyconsul_watch.alerts.health import HealthSource
 from pyconsul_watch.alerts.health_rules import HealthRules, parse_minimums
@@ -276,6 +277,15 @@ def test_flags_choose_when_to_forget_and_where_to_record(tmp_path, monkeypatch):
     assert read("-forget-after=100s", f"-state-dir={tmp_path}") == (tmp_path, [175])
     directory, forgotten = read("-forget-after=0")
     assert (directory.parts[-2:], forgotten) == (("pyconsul", "alerts"), [])
+
+
+@pytest.mark.parametrize(("status", "count"), [("passing", 0), ("critical", 2)])
+def test_a_node_that_is_kept_for_its_leases_counts_as_absent(status, count):
+    before = [check("n", status=status, check_id="serfHealth")]
+    kept = [check("n", check_id="serfHealth", output=KEPT_OUTPUT)]
+    log = messages({0: before, 50: kept})
+    assert log == messages({0: before, 50: []})
+    assert len(log) == count
 
 
 def test_maintenance_does_not_end_an_outage():

@@ -25,6 +25,7 @@ from .health_rules import (
     NO_INSTANCES,
     HealthRules,
     failing_checks,
+    has_left,
     judge_nodes,
     judge_service,
 )
@@ -156,7 +157,10 @@ class HealthSource(Source):
                 # The list also omits a node that the token can no longer read.
                 query = replace(self._client.queries.checks(), path=f"/v1/health/{id}")
                 used.append(view := views.get(query))
-                has_checks = any(not check.service_id for check in view.data or ())
+                has_checks = any(
+                    not check.service_id and not has_left(check)
+                    for check in view.data or ()
+                )
                 if view.error or not view.ready:
                     conditions[id] = None
                 elif has_checks:

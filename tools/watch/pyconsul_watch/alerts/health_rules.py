@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from pyconsul_client.records import HealthCheck, ServiceEntry
+from pyconsul_support.formats.leases import KEPT_OUTPUT
 
 from .core import CRITICAL, Condition, Failure
 
@@ -70,6 +71,14 @@ class HealthRules(msgspec.Struct, frozen=True, kw_only=True):
         return not self.services or name in self.services or name in self.minimums
 
 
+def has_left(check: HealthCheck) -> bool:
+    """Return whether a check marks a node that stays only until its leases end.
+
+    Such a node counts as absent, as it would be without ``keep_leases``.
+    """
+    return check.check_id == "serfHealth" and check.output == KEPT_OUTPUT
+
+
 def failing_checks(
     checks: Collection[HealthCheck],
     statuses: Collection[str],
@@ -87,6 +96,7 @@ def failing_checks(
         for check in checks
         if check.status in statuses
         and not check.check_id.startswith(_MAINTENANCE)
+        and not has_left(check)
         and (
             paused.isdisjoint(((check.node, ""), (check.node, check.service_id)))
             or (not check.service_id and check.node in down_nodes)
