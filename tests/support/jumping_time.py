@@ -34,6 +34,15 @@ class JumpingLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.jumping.now
 
+    def run_in_executor(self, executor, func, *args):
+        """Call the function at once: the clock would jump while a thread works."""
+        future = self.create_future()
+        try:
+            future.set_result(func(*args))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
 
 def run(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a test's coroutine in jumping time."""
