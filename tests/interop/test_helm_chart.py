@@ -85,7 +85,8 @@ def test_values_admit_other_peers_and_ports_or_remove_the_policies():
 
 
 def test_memory_follows_the_sizing_table():
-    manual = (ROOT / "docs/performance.md").read_text().replace(",", "")
+    pages = "docs/performance.md", "tests/bench/README.md"
+    manual = "".join((ROOT / page).read_text() for page in pages).replace(",", "")
     rows = re.findall(r"^\| (\d+) \| \d+ \| [^|]+ core \| (\d+) MiB", manual, re.M)
     assert len(rows) >= 3
     for agents, used in rows:
