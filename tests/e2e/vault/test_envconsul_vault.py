@@ -112,9 +112,10 @@ def test_a_missing_secret_ends_a_run_that_has_no_child(configure, start):
 
 
 def test_renew_token_renews_without_any_secret(consul, vault, configure, start):
-    token = vault.ask("PUT", "auth/token/create", ttl="4s", policies=["app"])["auth"]
+    token = vault.ask("PUT", "auth/token/create", ttl="20s", policies=["app"])["auth"]
     config = configure({"token": token["client_token"], "renew_token": True})
-    tool = start(config, "-prefix=app", "-log-level=debug", "sleep", "60")
+    flags = ["-prefix=app", f"-consul-token={consul.token}", "-log-level=debug"]
+    tool = start(config, *flags, "sleep", "60")
     tool.said("renewed the Vault token")
     tool.end()
 
