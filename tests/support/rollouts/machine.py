@@ -131,6 +131,12 @@ class Host:
         if self.running and not self.is_cut_off:
             self.process.call(self.process.hang_up)
 
+    def fail_check(self):
+        """Let the agent's check fail now. Its next run is a whole interval later."""
+        now, interval = self.fleet.now, self.fleet.check_s
+        self._health.append((now - 0.001, False))
+        self._phase, self._failed_at = now % interval / interval, now
+
     def crash_child(self):
         if self.running:
             self.process.call(self.process.child.crash)

@@ -252,3 +252,30 @@ def test_restarted_hosts_run_with_current_membership_in_any_state(seed):
         assert fleet.run(MAX_DELAY, lambda c=count: backends(fleet) == {f"db{c}"})
     assert not any(host.exits for host in fleet.hosts)
     assert all(host.running[APP] for host in fleet.hosts[::2])
+
+
+def host_behind_a_failure(tool):
+    """Return a fleet with a failed change, and a host that has not tried it."""
+    fleet = Fleet(3, RULES, has_caches=True, check_s=30, tools=[tool])
+    halt(fleet)
+    failed = fleet.shared.state.failed_host
+    return fleet, next(host for host in fleet.hosts if host.name != failed)
+
+
+@pytest.mark.parametrize("tool", [EnvconsulProcess, TemplateProcess])
+def test_a_checks_result_from_before_a_start_causes_no_early_attempt(tool):
+    fleet, host = host_behind_a_failure(tool)
+    host.stop(is_graceful=True, back_in=1)
+    host.fail_check()
+    fleet.run(90)
+    assert host.core.own.begun["change"] == 0
+    assert host.running[APP] == ("good 0",)
+
+
+def test_a_host_whose_check_keeps_failing_after_a_start_makes_an_attempt():
+    fleet, host = host_behind_a_failure(EnvconsulProcess)
+    host.stop(is_graceful=True, back_in=1)
+    for _ in range(50):
+        host.fail_check()
+        fleet.run(1)
+    assert host.core.own.begun["change"] == 1

@@ -230,12 +230,15 @@ class Host(Generic[T]):
         if not turn.has_effect:
             self.own.finish(turn)
 
-    def measured(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health; ``None`` if it is unknown."""
+    def measured(self, now: float, is_healthy: bool | None, lag_s: float = 0.0) -> None:
+        """Report the host's health; ``None`` if it is unknown.
+
+        A failure can be up to ``lag_s`` seconds old.
+        """
         if not self.needs_health:
             return
         if (turn := self.turn) is None:
-            self.own.condition.measured(now, is_healthy)
+            self.own.condition.measured(now, is_healthy, lag_s)
         elif turn.probed(now, is_healthy, self.rules):
             self.own.fail(now, "it became unhealthy during the canary period")
         elif turn.has_passed and not (turn.trial or turn.is_over):

@@ -288,7 +288,7 @@ class Rollout(Generic[T]):
             if host.turn is turn and problem:
                 host.failed(self._now(), problem)
             elif host.turn is turn:
-                host.measured(self._now(), is_healthy)
+                host.measured(self._now(), is_healthy, health.lag_s)
             state = self._record.health
             if is_healthy and not (turn or state or host.is_behind):
                 await asyncio.sleep(IDLE_PROBE_S)

@@ -51,6 +51,8 @@ class AgentChecks:
         self._applied_at = applied_at
         self._recovered = {own_check}
         self._failing: set[str] = set()
+        self.lag_s = 0.0
+        """How long the checks that failed in the last verdict need to run again."""
 
     def verdict(
         self,
@@ -59,7 +61,7 @@ class AgentChecks:
         checks: Mapping[str, AgentCheck],
     ) -> bool | None:
         """Return whether the checks pass, or ``None`` while a result might be old."""
-        block, is_stale = self._block, False
+        block, is_stale, self.lag_s = self._block, False, 0.0
         instances = {k for k, s in services.items() if block.service in (k, s.service)}
         for key, check in checks.items():
             if key != block.check and (
@@ -71,7 +73,10 @@ class AgentChecks:
             elif key in self._failing:
                 self._recovered.add(key)
             if key not in self._recovered:
-                is_stale |= now - self._applied_at < self._period(check)
+                period = self._period(check)
+                is_stale |= now - self._applied_at < period
+                if check.status != PASSING:
+                    self.lag_s = max(self.lag_s, period)
         if is_stale:
             return None
         return is_passing(services, checks, service=block.service, check=block.check)
@@ -100,10 +105,12 @@ class Health:
         self._checks = AgentChecks(block, applied_at, own_check)
         self.problem = ""
         """The result of the last failed probe, for the log."""
+        self.lag_s = 0.0
+        """How old the last failure can be, if it came from a check of the agent."""
 
     async def measure(self) -> bool | None:
         """Return whether the host is healthy, or ``None`` if the agent cannot tell."""
-        block, registration = self._block, self._registration
+        block, registration, self.lag_s = self._block, self._registration, 0.0
         if registration is not None and registration.is_draining:
             return None  # A stop or a reload says nothing about the change.
         self.problem = (registration and await registration.measure()) or await probe(
@@ -123,6 +130,7 @@ class Health:
             verdict = self._checks.verdict(asked_at, services, checks)
             if verdict is False:
                 self.problem = f"{block.check or block.service} is not passing"
+                self.lag_s = self._checks.lag_s
             if not verdict:
                 return verdict
         return True if registration is None or registration.is_in_rotation else None

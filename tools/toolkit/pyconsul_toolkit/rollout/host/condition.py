@@ -44,8 +44,11 @@ class Condition:
         if health != "failing":
             self.failing_since = math.inf
 
-    def measured(self, now: float, is_healthy: bool | None) -> None:
-        """Report the host's health; ``None`` if it is unknown."""
+    def measured(self, now: float, is_healthy: bool | None, lag_s: float = 0.0) -> None:
+        """Report the host's health; ``None`` if it is unknown.
+
+        A failure can be up to ``lag_s`` seconds old, and so predate the child's start.
+        """
         is_healthy = not self.crashes and is_healthy
         self.is_failing = is_healthy is False
         if self.is_failing:
@@ -54,7 +57,7 @@ class Condition:
             return
         self._first_at = min(self._first_at, now)
         self._healthy_since = min(self._healthy_since, now) if is_healthy else math.inf
-        grace_s = self._rules.timeout_s if self.health else CONFIRM_S
+        grace_s = self._rules.timeout_s + lag_s if self.health else CONFIRM_S
         if now - self._healthy_since >= self._stable_s:
             self.reset("")
         elif not is_healthy and now - self._first_at >= grace_s:
