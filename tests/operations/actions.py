@@ -429,6 +429,8 @@ def change_key(day):
 
 @action
 def change_key_badly(day, quality, recovery):
+    # A write stops the last release, which a host that was absent might still lack.
+    rules.hosts_run(day, DETECTION_S, mode=day.mode)
     bad = day.version(quality)
     with day.excuse("alert rollout", bad):
         put_mode(day, bad)

@@ -241,6 +241,17 @@ def test_a_failure_halts_the_others_until_a_later_change(source):
     assert fleet.is_complete
 
 
+def test_a_later_write_stops_a_release_that_has_not_reached_every_host():
+    fleet = Fleet(6, QUICK)
+    fleet.put("good 1")
+    assert fleet.run(60, lambda: len(tries(fleet, "good 1")) == 2)
+    fleet.put("bad 2")
+    fleet.run(100)
+    assert fleet.shared.state.halt == "failed"
+    assert Counter(fleet.running()) == {("good 0",): 4, ("good 1",): 2}
+    roll_out(fleet, "good 3")
+
+
 @pytest.mark.parametrize("source", [APP, VERSIONED, COUNTED])
 def test_undoing_a_failed_change_ends_the_halt_without_restarts(source):
     fleet = Fleet(4, CANARY, secrets=(VERSIONED, COUNTED))
