@@ -356,10 +356,13 @@ UNLOGGED = [
     "false && exec > >($FILTER) 2>&1\npython dump.py",
     "false && exec > >(absent --stamp) 2>&1\npython dump.py",
     f'false && mkfifo "$LOG" && exec > "$LOG" 2>&1\n{UPLOADS[1]}',
+    f"TO='sh upload.sh'; exec > >($TO; :) 2>&1; {READY}",
 ]
 
 
-@pytest.mark.parametrize("job", sampled(UNLOGGED, 0, 2, 3, 7, 9, 10, 11, 12, 13, 15))
+@pytest.mark.parametrize(
+    "job", sampled(UNLOGGED, 0, 2, 3, 7, 9, 10, 11, 12, 13, 15, 16)
+)
 def test_an_unused_or_finished_log_spares_no_uploader(scene, job):
     (scene.folder / "filter.sh").write_text("cat")
     (scene.folder / "dump.py").write_text(f"{PIPING}; call('{READY}', shell=True)")
@@ -383,6 +386,7 @@ def test_a_failed_jobs_reader_is_suspended_until_it_has_its_signal(scene):
         "mkfifo p; sh filter.sh < p & exec > p 2>&1",
         'p=$(mktemp -u -p .); mkfifo "$p"; tee log < "$p" & exec &> "$p"; rm "$p"',
         "stamp() { sh filter.sh; }; exec > >(stamp) 2>&1",
+        "f() { awk '{ print }' | sh filter.sh;}; g() { f; :; }; exec > >(g; :) 2>&1",
         "exec > >(exec sh -c 'sleep .3; cat > log; :') 2>&1",
         "exec > >(env nice sh -c 'sleep .3; cat > log') 2>&1",
         "exec > >(cat | sh filter.sh) 2>&1",

@@ -28,7 +28,9 @@ from .redirections import (
 FILES_MAX, WORDS_MAX, FILE_BYTES_MAX = 16, 1000, 128 * 1024
 _COMMENT = re.compile(r"(?m)^[ \t]*#.*")
 _WORD = re.compile(r"[\w./+-]+")
-_FUNCTION = re.compile(r"\b(\w++) *+(?:\(\))?\s*+\{\s(?=((?s:.{0,2000}?))\s\})")
+_FUNCTION = re.compile(
+    r"\b(\w++) *+(?:\(\))?\s*+\{\s(?=((?:[^{}]|\{(?:[^{}]|\{[^{}]*\})*+\})*+)\})"
+)
 _ANY_FILTER = LOG_PROGRAMS | {"", "env", "stdbuf"}  # These precede a filter's exec.
 
 
@@ -68,7 +70,8 @@ def _filter_text(texts: set[str]) -> str:
     functions = dict(each for text in texts for each in _FUNCTION.findall(text))
     known = LOG_PROGRAMS.difference(functions)
     filters = [each for text in texts for each in custom_filters(text, known)]
-    filters += [functions.get(word, "") for word in {*" ".join(filters).split()}]
+    for each in filters:  # A function can call another one.
+        filters += [functions.pop(w) for w in _WORD.findall(each) if w in functions]
     parts = (each.partition(">") for each in filters)  # The output file is no program.
     lines = [[head, *tail.lstrip(">").split()[1:]] for head, _, tail in parts]
     return " ".join([*filters, *_texts(lines)])

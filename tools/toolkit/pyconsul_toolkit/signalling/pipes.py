@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 from collections.abc import Iterator
 
 from pyconsul_support.platform.process_tree import Member, find
-
-from .scripts import ignores
 
 _INTERPRETERS = ("node", "perl", "php", "python", "ruby")
 
@@ -66,12 +63,10 @@ def first_readers(readers: set[Member]) -> Iterator[Member]:
 
 
 def commands_of(reader: Member, members: set[Member]) -> list[Member]:
-    """Return the processes that identify a reader; a foreground subshell has none."""
+    """Return the processes that identify a reader; for a subshell, its programs."""
     if not reader.is_fork:
         return [reader]
-    # A subshell that ignores SIGINT can be the end of a background pipeline.
-    children = [m for m in members if m.parent_pid == reader.pid and not m.is_fork]
-    return children if ignores(reader, signal.SIGINT) else []
+    return [m for m in members if m.parent_pid == reader.pid and not m.is_fork]
 
 
 def started_as(member: Member) -> list[str]:
