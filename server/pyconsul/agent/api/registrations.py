@@ -394,7 +394,7 @@ class Registrations:
             self._configured_services.discard(removed_id)
             for check in self.local.checks_of(removed_id):
                 self._remove_check(check.check_id)
-            self._token_origins.services.pop(removed_id, None)
+            self._token_origins.by_user.pop((StoredService, removed_id), None)
             self._store.drop_service(removed_id)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
@@ -550,7 +550,7 @@ class Registrations:
         self.local.remove_check(check_id)
         self._freezes.remove(check_id)
         self._check_tags.check_removed(check_id)
-        self._token_origins.checks.pop(check_id, None)
+        self._token_origins.by_user.pop((StoredCheck, check_id), None)
         self._store.drop_check(check_id)
 
     def update_ttl(

@@ -33,6 +33,9 @@ _POLL_S = 2.0
 _LAST_CHARACTER = "\U0010ffff"
 _Origin = Literal["default", "own", "both"] | None
 """Whose token a registration has, or ``None`` if its file does not record that."""
+_KINDS = StoredService, StoredCheck
+_User = tuple[type[StoredService | StoredCheck], str]
+"""The kind and the ID of a registration."""
 
 
 def with_origin(
@@ -47,11 +50,10 @@ def with_origin(
 
 
 class TokenOrigins:
-    """The origin of the token of each registration from the API, by its ID."""
+    """The origin of the token of each registration from the API."""
 
     def __init__(self) -> None:
-        self.services: dict[str, _Origin] = {}
-        self.checks: dict[str, _Origin] = {}
+        self.by_user: dict[_User, _Origin] = {}
         self.earlier: set[str] = set()
         """The earlier default tokens whose registrations wait for the move."""
         self.had_same_reads: set[str] = set()
@@ -68,9 +70,9 @@ class TokenOrigins:
             if record.has_own_token:
                 origin = "own" if record.was_default_token is False else "both"
             if isinstance(record, StoredService):
-                self.services[record.service.id] = origin
+                self.by_user[StoredService, record.service.id] = origin
             else:
-                self.checks[record.check.check_id] = origin
+                self.by_user[StoredCheck, record.check.check_id] = origin
 
 
 class DefaultTokenFollower:
@@ -96,7 +98,7 @@ class DefaultTokenFollower:
 
     def use(self, token: str) -> bool:
         """Note the default token; return whether the caller must start ``run``."""
-        if self._token not in ("", token) and any(self._users(self._token)):
+        if self._token not in ("", token) and self._users(self._token):
             self._earlier.add(self._token)
         self._token = token
         self._earlier.discard(token)
@@ -137,20 +139,22 @@ class DefaultTokenFollower:
             due = users if before is None else self._users(old, origins=("default",))
             keeps_reads = before is None or _reads_all_of(authz, before)
             can_move = keeps_reads and (before is None or _reads_all_of(before, authz))
-            if not any(users) or (can_move and due == users):
+            if not users or (can_move and due == users):
                 self._earlier.discard(old)
             if can_move:
                 if old not in self._origins.had_same_reads:
                     self._origins.had_same_reads.add(old)
                     self._saved.discard(old)
-                await self._move(*due, old, new, authz)
+                await self._move(due, old, new, authz)
             elif keeps_reads and old in self._origins.had_same_reads:
-                await self._move(*self._users(old, origins=(None,)), old, new, authz)
+                await self._move(self._users(old, origins=(None,)), old, new, authz)
             if before is not None and keeps_reads:
-                await self._move(*self._denied(old, before), old, new, authz)
+                unknown = self._users(old, origins=(None,))
+                denied = {u for u in unknown if not self._can_register(before, u)}
+                await self._move(denied, old, new, authz)
             if old in self._earlier - self._saved:
                 self._saved.add(old)
-                await self._save(*self._users(old), old, old)
+                await self._save(self._users(old), old, old)
 
     async def _resolved(self, token: str) -> Authorizer:
         result = self._resolve(token)
@@ -162,65 +166,46 @@ class DefaultTokenFollower:
 
     def _users(
         self, token: str, origins: Container[_Origin] = ("default", "both", None)
-    ) -> tuple[set[str], set[str]]:
-        services, checks = self._local.users_of(token)
-        file_services, file_checks = self._from_files()
-        services = [k for k in services if self._origins.services.get(k) in origins]
-        checks = [k for k in checks if self._origins.checks.get(k) in origins]
-        return (
-            {key for key in services if key not in file_services},
-            {key for key in checks if key not in file_checks},
-        )
-
-    def _denied(self, token: str, authz: Authorizer) -> tuple[set[str], set[str]]:
-        """Return the users of unknown origin that their token cannot register."""
-        services, checks = self._users(token, origins=(None,))
-        return (
-            {key for key in services if not self._can_register(authz, key)},
-            {key for key in checks if not self._can_register_check(authz, key)},
-        )
+    ) -> set[_User]:
+        ids, file_ids = self._local.users_of(token), self._from_files()
+        return {
+            (kind, key)
+            for kind, keys, from_files in zip(_KINDS, ids, file_ids, strict=True)
+            for key in keys
+            if key not in from_files
+            and self._origins.by_user.get((kind, key)) in origins
+        }
 
     async def _move(
-        self,
-        services: set[str],
-        checks: set[str],
-        old: str,
-        new: str,
-        authz: Authorizer,
+        self, users: set[_User], old: str, new: str, authz: Authorizer
     ) -> None:
-        services = {key for key in services if self._can_register(authz, key)}
-        checks = {key for key in checks if self._can_register_check(authz, key)}
-        if not (services or checks):
+        users = {user for user in users if self._can_register(authz, user)}
+        if not users:
             return
+        services, checks = ({key for of, key in users if of is kind} for kind in _KINDS)
         self._local.replace_token(services, checks, old, new)
-        known = self._origins
-        for origins, keys in ((known.services, services), (known.checks, checks)):
-            origins.update({k: "default" for k in keys if origins.get(k) == "both"})
+        origins = self._origins.by_user
+        origins.update({u: "default" for u in users if origins.get(u) == "both"})
         self._on_change()
-        await self._save(services, checks, old, new)
+        await self._save(users, old, new)
 
-    async def _save(
-        self, services: set[str], checks: set[str], old: str, new: str
-    ) -> None:
+    async def _save(self, users: set[_User], old: str, new: str) -> None:
         same = old in self._origins.had_same_reads
-        for kind, keys in ((StoredService, services), (StoredCheck, checks)):
-            for key in keys:
-                await self._store.replace_token(
-                    kind, key, old, new, had_same_reads=same
-                )
+        for kind, key in users:
+            await self._store.replace_token(kind, key, old, new, had_same_reads=same)
 
-    def _can_register(self, authz: Authorizer, service_id: str) -> bool:
-        service = self._local.service(service_id)
+    def _can_register(self, authz: Authorizer, user: _User) -> bool:
+        kind, key = user
+        if kind is StoredCheck:
+            check = self._local.check(key)
+            if check is None or not check.service_id:
+                return authz.node_write(self._local.options.node)
+            key = check.service_id
+        service = self._local.service(key)
         if service is None:
             return False
         proxied = service.proxy_config.destination_service_name or service.service
         return authz.service_write(service.service) and authz.service_write(proxied)
-
-    def _can_register_check(self, authz: Authorizer, check_id: str) -> bool:
-        check = self._local.check(check_id)
-        if check is not None and check.service_id:
-            return self._can_register(authz, check.service_id)
-        return authz.node_write(self._local.options.node)
 
 
 def _reads_all_of(new: Authorizer, old: Authorizer) -> bool:
