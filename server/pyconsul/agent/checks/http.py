@@ -37,6 +37,7 @@ _DEFAULT_HEADERS = {
     "User-Agent": "Consul Health Check",
     "Accept": "text/plain, text/*, */*",
 }
+_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 _BRACKETED_IPV4 = re.compile(r"^(\w+://)\[([\d.]+)\]")
 _PLAIN = "/?%:@!$&'()*+,;=~[]-._"
 _PRIVATE = ("authorization", "cookie", "cookie2", "www-authenticate")
@@ -105,9 +106,7 @@ class HttpProbe(Probe):
         visited: list[str] = []
         while response.location:
             if len(visited) == MAX_REDIRECTS:
-                raise ValueError(
-                    f"{_error_prefix(method, url)}: stopped after 10 redirects"
-                )
+                raise _error(method, url, "stopped after 10 redirects")
             visited.append(url)
             location = quote(response.location, _PLAIN + "#", errors="surrogateescape")
             url = urljoin(url, location)
@@ -128,12 +127,12 @@ class HttpProbe(Probe):
         if response is None:
             host = urlsplit(self._current_url).netloc.rpartition("@")[2]
             what = f"dial tcp {host}: i/o timeout"
-        return "critical", f"{_error_prefix(self._method, self._current_url)}: {what}"
+        return "critical", str(_error(self._method, self._current_url, what))
 
     def _result(self, response: CheckResponse) -> tuple[str, str]:
         status = response.status
         text = response.body.decode("utf-8", "replace")
-        reason = response.reason or _phrase(status)
+        reason = response.reason or _PHRASES.get(status, "")
         url = hide_password(self._url)
         verdict, problem = "passing", ""
         if status not in (self._expected_status or range(200, 300)):
@@ -178,11 +177,8 @@ class HttpProbe(Probe):
         response = await self._send(hop, method, url)
         status = response.status
         is_rejected = status // 100 == 4 if visited else status in _HEADER_REJECTIONS
-        is_final = method not in _SAFE_METHODS or status in (
-            429,
-            *self._expected_status,
-        )
-        if is_rejected and not is_final:
+        is_final = status in (429, *self._expected_status)
+        if is_rejected and method in _SAFE_METHODS and not is_final:
             second = self._hop(url, method, body, visited, as_consul=True)
             if second.request != hop.request:
                 with suppress(ValueError):
@@ -203,7 +199,7 @@ class HttpProbe(Probe):
             can_repeat = was_reached and self._can_repeat(method)
             if can_repeat and (retried := await self._send_http2(hop, method)):
                 return retried
-            raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
+            raise _error(method, url, str(error)) from None
         rejections = _HTTP1_REJECTIONS if method in _SAFE_METHODS else _UNPROCESSED
         if response.status in rejections.difference(self._expected_status):
             return await self._send_http2(hop, method) or response
@@ -255,12 +251,9 @@ class HttpProbe(Probe):
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         if parts.scheme not in ("http", "https"):
-            text = f'unsupported protocol scheme "{parts.scheme}"'
-            raise ValueError(f"{_error_prefix(method, url)}: {text}")
+            raise _error(method, url, f'unsupported protocol scheme "{parts.scheme}"')
         if not (authority := _authority(url)):
-            raise ValueError(
-                f"{_error_prefix(method, url)}: http: no Host in request URL"
-            )
+            raise _error(method, url, "http: no Host in request URL")
         try:
             port = parts.port or (443 if secure else 80)
         except ValueError:
@@ -362,13 +355,6 @@ class _Hop(NamedTuple):
     proxy: Proxy | None = None
 
 
-def _error_prefix(method: str, url: str) -> str:
-    """Return the method and URL as they appear in Go's HTTP error messages."""
-    return f'{method.title()} "{hide_password(url)}"'
-
-
-def _phrase(status: int) -> str:
-    try:
-        return HTTPStatus(status).phrase
-    except ValueError:
-        return ""
+def _error(method: str, url: str, text: str) -> ValueError:
+    """Return an error that names the method and URL as Go's HTTP client does."""
+    return ValueError(f'{method.title()} "{hide_password(url)}": {text}')
