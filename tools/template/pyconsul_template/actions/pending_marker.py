@@ -81,10 +81,9 @@ class _Marker:
         if (path := self.state_file) is None or not prepare_write(os.environ, path):
             return False
         try:
-            with suppress(FileExistsError):
-                path.touch(exist_ok=False)  # An exclusive create follows no link.
-        except OSError:
-            return False
+            path.touch(exist_ok=False)  # An exclusive create follows no link.
+        except OSError as error:
+            return isinstance(error, FileExistsError)
         return True
 
     def has_lasting_state_file(self) -> bool:
@@ -197,11 +196,10 @@ def resume(plan: TemplatePlan) -> bool:
 
 def remove(plan: TemplatePlan) -> None:
     """Remove the markers of ``plan``, if it has any."""
+    hide(plan)
     for marker in _markers(plan):
         attributes.remove(marker.directory, marker.attribute)
         attributes.remove_time_mark(marker.output, marker.attribute)
-        with suppress(OSError):
-            marker.subdirectory.rmdir()
         if marker.state_file:
             with suppress(OSError):
                 marker.state_file.unlink()

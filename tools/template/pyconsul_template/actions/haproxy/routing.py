@@ -43,11 +43,6 @@ class Missing(NamedTuple):
     configurations: Set[Path] = frozenset()
     """The related files that are known to be configurations."""
 
-    @property
-    def needs_reload(self) -> bool:
-        """Whether a reload would add one of the backends."""
-        return bool(self.now - self.after_reload)
-
 
 def map_values(old: bytes, new: bytes) -> Values:
     """Compare two versions of a map."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -90,9 +90,7 @@ class HeldFiles:
         """Whether a file is a map, an ACL file or a certificate, once that is known."""
         self._held: dict[Path, _Update] = {}
         self._applied: dict[Path, _Update] = {}
-        self._preferred = PreferredReloads(scheduler)
-        self._fallbacks: dict[Path, _Update] = {}
-        """The update that replaces each preferred reload if necessary."""
+        self.preferred = PreferredReloads[_Update](scheduler)
         self._partial: dict[Path, tuple[str, bytes]] = {}
         """A worker's PID and its content of a map that waits for a reload."""
         self._replaced_commands: set[Command] = set()
@@ -155,7 +153,7 @@ class HeldFiles:
     def forget(self, path: Path) -> None:
         """Drop the update of a file that a later render has removed or created."""
         self._held.pop(path, None)
-        self._preferred.forget(path)
+        self.preferred.forget(path)
         self._partial.pop(path, None)
         self._applied.pop(path, None)
 
@@ -182,7 +180,7 @@ class HeldFiles:
         for path, update in list(self._applied.items()):
             if new_workers.get(update.change.plan.haproxy, update.pid) != update.pid:
                 if path in self._held:  # The map's other entries are withheld.
-                    await self._deliver(update)
+                    await self._deliver(update, routing.Missing())
                 else:
                     self._held[path], update.renders = self._applied.pop(path), {}
         # A map comes last, because it must not join another file's reload unchecked.
@@ -206,11 +204,7 @@ class HeldFiles:
                 self.remove_marker(update.change.plan)
 
     async def _deliver(
-        self,
-        update: _Update,
-        missing: routing.Missing | None = None,
-        *,
-        can_reload: bool = True,
+        self, update: _Update, missing: routing.Missing, *, can_reload: bool = True
     ) -> None:
         """Apply a file at run time, or else schedule its command."""
         plan, path = update.change.plan, update.change.target.path
@@ -220,23 +214,22 @@ class HeldFiles:
         try:
             if self._joins_reload(update.change):
                 raise ReloadRequiredError("pending", PENDING)
-            if await self._preferred.kept_pid(path):
+            if await self.preferred.kept_pid(path):
                 can_reload = False  # Frequent changes must not keep postponing it.
             content = update.new
-            if has_command and missing and missing.needs_reload:
-                content = None if can_reload else await _running_part(update, missing)
+            if has_command and (later := missing.now - missing.after_reload):
+                content = None if can_reload else await _running_part(update, later)
             await self._apply(update, content, can_reload)
         except ReloadRequiredError as error:
             if error.reason == "certificate" and not can_reload:
                 update.state.unrenewed[path] = await pid_at(plan.haproxy), str(error)
             reason = error.reason if can_reload else ""
-            change = await self._preferred.track(update.change, reason)
-            self._fallbacks[path] = update
+            change = await self.preferred.track(update.change, reason, update)
             is_safe = loaded_files.is_pem(update.old, update.new)
             await fall_back(self._scheduler, update.state, error, is_safe=is_safe)
             self._scheduler.changed(change)
         else:
-            self._preferred.forget(path)
+            self.preferred.forget(path)
             update.state.unrenewed.pop(path, None)
             self._applied[path] = update
             if content is not None and content != update.new:
@@ -244,20 +237,16 @@ class HeldFiles:
 
     async def after_commands(self, *, at_end: bool) -> None:
         """Apply the files whose preferred reload has failed or has had no effect."""
-        self._fallbacks = {
-            p: u for p, u in self._fallbacks.items() if p in self._preferred
-        }
         held = {path for path, update in self._held.items() if not update.withheld}
-        for path in self._preferred.due(held, at_end=at_end):
-            update = self._fallbacks[path]
+        for path, update in self.preferred.due(held, at_end=at_end):
             try:
-                pid = await self._preferred.kept_pid(path)
+                pid = await self.preferred.kept_pid(path)
             except ReloadRequiredError:
                 pid = ""
                 # The file might have stopped HAProxy, and then needs its rollback.
                 if update.change.plan.command in self._commands.errors:
                     self._scheduler.changed(update.change)
-            self._preferred.forget(path)
+            self.preferred.forget(path)
             if pid:
                 await self._replace_reload(update, pid)
 
@@ -438,10 +427,6 @@ class HeldFiles:
         """Return when each held file stops waiting for other templates."""
         return [update.until for update in self._held.values()]
 
-    def reload_deadlines(self) -> list[float]:
-        """Return when each file stops waiting for a preferred reload."""
-        return self._preferred.deadlines()
-
     def watched(self) -> Iterator[tuple[str, str]]:
         """Yield the socket and the worker's PID of each recent update."""
         now = anyio.current_time()
@@ -450,8 +435,8 @@ class HeldFiles:
             yield update.change.plan.haproxy, update.pid
 
 
-async def _running_part(update: _Update, missing: routing.Missing) -> bytes:
-    """Return a map without the entries whose backend needs a reload."""
-    later = routing.Missing(after_reload=missing.now - missing.after_reload)
+async def _running_part(update: _Update, later: Set[bytes]) -> bytes:
+    """Return a map without the entries of the backends that a reload adds later."""
+    missing = routing.Missing(after_reload=later)
     without = routing.without_missing
-    return await asyncio.to_thread(without, update.old, update.new, later)
+    return await asyncio.to_thread(without, update.old, update.new, missing)

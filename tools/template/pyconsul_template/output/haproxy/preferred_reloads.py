@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import anyio
 from msgspec import Struct
@@ -22,36 +23,38 @@ from pyconsul_template.actions.haproxy.verification import process_of
 from pyconsul_template.output.haproxy.reloads import Scheduler, purpose_of
 from pyconsul_template.settings.plans import TemplatePlan
 
+T = TypeVar("T")
 
-class _Reload(Struct):
+
+class _Reload(Struct, Generic[T]):
     plan: TemplatePlan
     process: tuple[str, str]
     """The HAProxy process that the reload must replace."""
     until: float
+    update: T
+    """The update that replaces the reload if necessary."""
 
 
-class PreferredReloads:
+class PreferredReloads(Generic[T]):
     """The preferred reloads that have been scheduled, by their files."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler, self._commands = scheduler, scheduler.commands
-        self._reloads: dict[Path, _Reload] = {}
-
-    def __contains__(self, path: Path) -> bool:
-        return path in self._reloads
+        self._reloads: dict[Path, _Reload[T]] = {}
 
     def forget(self, path: Path) -> None:
         """Stop waiting for the reload of a file."""
         self._reloads.pop(path, None)
 
-    async def track(self, change: Change, reason: str) -> Change:
+    async def track(self, change: Change, reason: str, update: T) -> Change:
         """Return the change to schedule; a preferred reload's failure is tolerated."""
         plan, path = change.plan, change.target.path
         process = await self._process_to_replace(plan, reason)
         self.forget(path)
         if process is None:
             return change
-        self._reloads[path] = _Reload(plan, process, anyio.current_time() + RELOAD_S)
+        until = anyio.current_time() + RELOAD_S
+        self._reloads[path] = _Reload(plan, process, until, update)
         tolerant = replace(plan, rolls_back=False, command_error_fatal=False)
         return replace(change, plan=tolerant)
 
@@ -78,7 +81,7 @@ class PreferredReloads:
         is_kept = reload and await self._process(reload.plan) == reload.process
         return reload.process[0] if reload and is_kept else ""
 
-    def due(self, held: set[Path], *, at_end: bool) -> Iterator[Path]:
+    def due(self, held: set[Path], *, at_end: bool) -> Iterator[tuple[Path, T]]:
         """Yield the files whose reload has failed or has had its time."""
         commands, scheduler = self._commands, self._scheduler
         for path, reload in self._reloads.items():
@@ -95,7 +98,7 @@ class PreferredReloads:
             ):
                 reload.until = now + RELOAD_S
             elif has_failed or at_end or now >= reload.until:
-                yield path
+                yield path, reload.update
 
     def deadlines(self) -> list[float]:
         """Return when each file stops waiting for its reload."""

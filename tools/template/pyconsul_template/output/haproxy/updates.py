@@ -260,7 +260,7 @@ class HaproxyUpdates:
         """Return when a file stops waiting, or a failed check is repeated."""
         now = anyio.current_time()
         times = [at for at in self._files.deadlines() if at > now]
-        times += self._files.reload_deadlines()
+        times += self._files.preferred.deadlines()
         times += [
             early.retry_at
             for early in self._early.values()
