@@ -2,12 +2,16 @@
 
 import json
 import socket
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from random import Random
 
 import pytest
 from foreign import eventually
 from scale import scaled
+from site_certificates import SiteCa
 
 from pyconsul.testing import run_cluster
 
@@ -63,6 +67,41 @@ def test_expectations_stay_on_the_agent(agents):
     # Consul drops a stored check whose definition has an unknown field.
     [file] = Path(client._spec.data_dir, "checks").glob("?" * 64)
     assert "Expected" not in str(json.loads(file.read_text())["ChkType"])
+
+
+@pytest.fixture
+def gateway(tmp_path):
+    """The application at web.test is down, and other TLS names get a default site."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response_only(503 if self.connection.sni == "web.test" else 200)
+            self.end_headers()
+
+    (tmp_path / "site.pem").write_text("".join(SiteCa().issue("web.test")))
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(tmp_path / "site.pem")
+    context.sni_callback = lambda sock, name, _: setattr(sock, "sni", name)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"https://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+def test_a_default_site_hides_no_outage_even_after_a_restart(agents, gateway):
+    _, client = agents
+
+    def first_result():
+        checks = client.wait_for("/v1/agent/checks", lambda c: c["c"]["Output"], WAIT_S)
+        return checks["c"]["Status"], ": 503 " in checks["c"]["Output"]
+
+    check = {"name": "c", "http": gateway, "interval": "1s"}
+    check |= {"tls_server_name": "web.test.", "tls_skip_verify": True}
+    client.request("PUT", "/v1/agent/check/register", check)
+    before = first_result()
+    client.restart()
+    assert [before, first_result()] == [("critical", True)] * 2
 
 
 def test_a_shared_check_id_is_logged_with_both_services(agents):

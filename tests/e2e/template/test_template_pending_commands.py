@@ -204,9 +204,16 @@ def test_a_new_state_directory_counts_as_a_container(start, configure, tmp_path)
     assert [tool.process.wait(60) for tool in runs] == [14, 14, 0, 14]
 
 
-def test_an_explicitly_fatal_command_fails_each_single_run(start, configure, tmp_path):
-    configure("false", on_command_error="exit")
-    runs = (start("-once", "-config=c.json", HOME=str(tmp_path / n)) for n in "abcd")
+@pytest.mark.parametrize(
+    ("flags", "settings"),
+    [(["-command-error-fatal"], {}), ([], {"on_command_error": "exit"})],
+)
+def test_an_explicitly_fatal_command_fails_each_single_run(
+    start, configure, tmp_path, flags, settings
+):
+    configure("false", **settings)
+    arguments = "-once", "-config=c.json", *flags
+    runs = (start(*arguments, HOME=str(tmp_path / n)) for n in "abcd")
     assert [tool.process.wait(60) for tool in runs] == [14] * 4
 
 

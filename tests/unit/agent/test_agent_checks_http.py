@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from pyconsul.agent.checks.dial import ClientTls
+from pyconsul.agent.checks.factory import make_probe
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
 from pyconsul.agent.checks.http_response import (
@@ -29,6 +30,7 @@ from pyconsul.agent.checks.http_response import (
     CheckResponse,
 )
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
+from pyconsul.config.definitions import CheckDefinition
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -343,7 +345,8 @@ def test_a_default_site_for_the_dotted_name_does_not_hide_an_outage(tmp_path, al
         server.sni_callback = route
         async with serving(respond, server) as (port, _):
             settings = {"tls_skip_verify": True, "tls_server_name": "web.test."}
-            return await once(HttpProbe(f"https://127.0.0.1:{port}/", 5, 9, **settings))
+            check = CheckDefinition(http=f"https://127.0.0.1:{port}/", **settings)
+            return await once(make_probe(check, 9, ClientTls(), lambda: None))
 
     assert (idle_time.run(run())[0], {*names}) == ("critical", {"web.test"})
 
