@@ -173,7 +173,7 @@ class Child:
     @property
     def running(self) -> bool:
         """Whether the child is still running."""
-        return self._status() is None
+        return self.status is None
 
     def send_signal(self, number: int, *, whole: bool = True) -> None:
         """Signal the child's group, or only the child if ``whole`` is false.
@@ -201,12 +201,13 @@ class Child:
 
         The status is -N if signal N killed the child.
         """
-        while (status := self._status()) is None:
+        while (status := self.status) is None:
             await child_io.wait_for_exit(self.pid, lambda: not self.running)
         return status
 
-    def _status(self) -> int | None:
-        """Return the exit status (``None`` if running) without reaping the child."""
+    @property
+    def status(self) -> int | None:
+        """The exit status, or ``None`` while the child runs. This does not reap it."""
         return processes.peek_status(self._popen)
 
     async def finish(

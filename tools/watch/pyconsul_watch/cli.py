@@ -12,6 +12,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote, urlencode
 
@@ -31,7 +32,7 @@ from pyconsul_client.errors import (
     SettingsError,
     ends_single_read,
 )
-from pyconsul_client.oneshot import request
+from pyconsul_client.oneshot import READ_TIMEOUT, request
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.formats.govalues import parse_bool
 from pyconsul_support.runtime.startup import loading
@@ -69,6 +70,8 @@ Usage: pyconsul watch [options] [child...]
 
 POST_TIMEOUT = 10.0
 """Consul's default timeout for HTTP handlers, in seconds."""
+FIRST_READ_S = 10.0
+"""Seconds after which ``-once`` leaves a slow read to the runner, which retries it."""
 
 
 def _run(flags: Flags) -> int:
@@ -116,7 +119,17 @@ def _run_single(
         return fail_to_query(error, read_permission(spec.path))
     except KeyboardInterrupt:
         return 0
-    return _watch(flags, options, [_plan(flags, spec, params, options.token)])
+    plan = _plan(flags, spec, params, options.token)
+    if plan.argv and flags.switch("once") and not flags.text("state-file"):
+        with loading():
+            from .once import run_once
+
+        read = partial(_send, options, (plan.path, plan.params), FIRST_READ_S)
+        timeout = flags.seconds("handler-timeout")
+        status = run_once(plan, read, timeout, diff=flags.switch("diff"))
+        if status is not None:
+            return status
+    return _watch(flags, options, [plan])
 
 
 def _run_files(flags: Flags) -> int:
@@ -266,19 +279,20 @@ def _fetch_once(
             sleep(delay)
 
 
+def _send(options: Options, read: Request, timeout: float = READ_TIMEOUT) -> Reply:
+    target = quote(read[0], safe="/-._~!$&'()*+,=:@")
+    if params := ((*read[1], ("stale", "")) if options.stale else read[1]):
+        target += "?" + urlencode(params, quote_via=quote)
+    return request("GET", target, options=options, timeout=timeout)
+
+
 def _get(
     path: str, options: Options, query: Params = (), *, rejects_hidden: bool = False
 ) -> bytes | None:
-    def send(read: Request) -> Reply:
-        target = quote(read[0], safe="/-._~!$&'()*+,=:@")
-        if params := ((*read[1], ("stale", "")) if options.stale else read[1]):
-            target += "?" + urlencode(params, quote_via=quote)
-        return request("GET", target, options=options)
-
     read = path, query
-    status, headers, body = reply = send(read)
+    status, headers, body = reply = _send(options, read)
     for probe in first_probes(read, reply) if rejects_hidden else ():
-        if not probe_passes(*send(probe)):
+        if not probe_passes(*_send(options, probe)):
             raise HiddenError
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)

@@ -34,6 +34,15 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     diff: Difference | None = None
     """With ``-diff``, the payload of any other watch."""
 
+    def environment(self) -> dict[str, str]:
+        """Return the variables that a handler command gets."""
+        event = {"CONSUL_EVENT": self.event} if self.event else {}
+        return {"CONSUL_INDEX": str(self.index), **event}
+
+    def input(self) -> bytes:
+        """Return the standard input of a handler command."""
+        return self.text.encode() + b"\n"
+
 
 class ChangeFilter:
     """Turns the successive results of one watch into handler invocations."""

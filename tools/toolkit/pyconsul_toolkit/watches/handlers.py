@@ -10,6 +10,9 @@ from pyconsul_client.process import Child, Runner, Tail
 
 from .change_filter import Invocation
 
+STOP_GRACE = 5.0
+"""Seconds that a handler has to exit after the signal that stops the watch."""
+
 
 class HandlerResult(msgspec.Struct, frozen=True):
     """The result of one handler invocation."""
@@ -59,14 +62,11 @@ class CommandHandler:
 
     async def call(self, call: Invocation) -> HandlerResult:
         """Run the command for one change and wait for it to exit."""
-        env = {"CONSUL_INDEX": str(call.index)}
-        if call.event:
-            env["CONSUL_EVENT"] = call.event
         tail = Tail() if self._capture else None
         outcome = await self._runner.run(
             self._argv,
-            stdin=call.text.encode() + b"\n",
-            env=env,
+            stdin=call.input(),
+            env=call.environment(),
             timeout=self._timeout or None,
             output=tail,
             sweep=False,

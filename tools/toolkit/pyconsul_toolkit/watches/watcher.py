@@ -33,7 +33,7 @@ from pyconsul_support.limits import Limit
 
 from .change_filter import ChangeFilter, Invocation
 from .debounce import Burst
-from .handlers import HandlerResult
+from .handlers import STOP_GRACE, HandlerResult
 from .payload import event_index, shape
 
 if TYPE_CHECKING:
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from .handlers import Handler
     from .plans import WatchPlan
 
-STOP_GRACE = 5.0
-"""Seconds that a handler has to exit after the signal that stops the watch."""
 QUEUE_MAX = Limit(1000, "watch_changes")
 """Changes queued for a watch handler; at the limit, the last two are merged."""
 
