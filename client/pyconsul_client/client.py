@@ -17,7 +17,6 @@ from .errors import ArgumentError, OptionsError
 from .http.responses import error_of
 from .locks import CLOCK_CHECK_S, Lock, LockRules, Waiters, lead, now
 from .options import Options, resolve
-from .queries import Queries
 from .transport import HttpTransport, Transport
 
 if TYPE_CHECKING:
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from .api.txn import TxnApi
     from .lock_keys import Claim
     from .mesh.connect import Connect
+    from .queries import Queries
     from .records import KVPair
     from .registration import Registration
 
@@ -103,8 +103,7 @@ class Client:
                 )
         self.options = options
         self.transport: Transport = transport or HttpTransport(self.options)
-        self.queries = Queries(self.options.datacenter, strict=True)
-        """Builds the queries that a ``Views`` can watch."""
+        self._datacenter = options.datacenter
         self._caller = Caller(self.transport, self.options, seconds("timeout", timeout))
         self._service = service
         self._alarms = Alarms(now, CLOCK_CHECK_S)
@@ -129,6 +128,13 @@ class Client:
         await self.transport.aclose()
 
     # These groups are imported on first use, so that the tools start quickly.
+
+    @cached_property
+    def queries(self) -> Queries:
+        """Builds the queries that a ``Views`` can watch."""
+        from .queries import Queries
+
+        return Queries(self._datacenter, strict=True)
 
     @cached_property
     def kv(self) -> KVApi:

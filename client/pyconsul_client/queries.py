@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import cache
 from typing import TYPE_CHECKING, Any, Generic
 from urllib.parse import quote
 
@@ -131,31 +132,29 @@ def decode(query: Query, status: int, body: bytes) -> Any:
     if status == 404:
         return None
     try:
-        return _DECODERS[query.kind](body)
+        data = _decoder(query.kind).decode(body)
     except msgspec.MsgspecError as error:
         raise ProtocolError(f"{query.path}: {error}") from error
+    if query.kind is Kind.KV_PAIR:
+        return data[0] if data else None
+    if query.kind is Kind.SERVICE:
+        _share_nodes(data or ())
+    return data
 
 
-def _decode_pair(body: bytes) -> Any:
-    pairs: list[KVPair] | None = _PAIRS.decode(body)
-    return pairs[0] if pairs else None
-
-
-def _decode_entries(body: bytes) -> list[ServiceEntry] | None:
-    """Decode service instances, sharing one node object among those on a node.
+def _share_nodes(entries: Iterable[ServiceEntry]) -> None:
+    """Share one node object among the service instances on a node.
 
     This saves memory. With 1,000 services on 100 nodes, duplicate node objects would
     take a fifth of the total.
     """
-    entries = _ENTRIES.decode(body)
-    for entry in entries or ():
+    for entry in entries:
         node = entry.node
         known = _nodes.get(node.id or node.node)
         if known == node:
             force_setattr(entry, "node", known)
             continue
         _nodes.put(node.id or node.node, node)
-    return entries
 
 
 NODE_CACHE_BYTES = Limit(16 << 20, "client_node_cache_bytes")
@@ -165,23 +164,25 @@ emptied and fills again.
 About 10,000 ordinary nodes fit.
 """
 _nodes = BoundedDict[str, CatalogNode](NODE_CACHE_BYTES)
-_ENTRIES = msgspec.json.Decoder(list[ServiceEntry] | None)
-_PAIRS = msgspec.json.Decoder(list[KVPair] | None)
-_NAMES = msgspec.json.Decoder(list[str] | None)
-_SERVICES = msgspec.json.Decoder(dict[str, list[str]] | None)
-_DECODERS: dict[Kind, Callable[[bytes], Any]] = {
-    Kind.KV_PAIR: _decode_pair,
-    Kind.KV_PAIRS: _PAIRS.decode,
-    Kind.KV_KEYS: _NAMES.decode,
-    Kind.SERVICES: _SERVICES.decode,
-    Kind.SERVICE: _decode_entries,
-    Kind.NODES: msgspec.json.Decoder(list[CatalogNode] | None).decode,
-    Kind.NODE: msgspec.json.Decoder(NodeServices | None).decode,
-    Kind.DATACENTERS: _NAMES.decode,
-    Kind.CHECKS: msgspec.json.Decoder(list[HealthCheck] | None).decode,
-    Kind.EVENTS: msgspec.json.Decoder(list[UserEvent] | None).decode,
-    Kind.JSON: msgspec.json.Decoder().decode,
+_TYPES: dict[Kind, Any] = {
+    Kind.KV_PAIR: list[KVPair] | None,
+    Kind.KV_PAIRS: list[KVPair] | None,
+    Kind.KV_KEYS: list[str] | None,
+    Kind.SERVICES: dict[str, list[str]] | None,
+    Kind.SERVICE: list[ServiceEntry] | None,
+    Kind.NODES: list[CatalogNode] | None,
+    Kind.NODE: NodeServices | None,
+    Kind.DATACENTERS: list[str] | None,
+    Kind.CHECKS: list[HealthCheck] | None,
+    Kind.EVENTS: list[UserEvent] | None,
+    Kind.JSON: Any,
 }
+
+
+@cache
+def _decoder(kind: Kind) -> msgspec.json.Decoder[Any]:
+    # Creating all decoders at once would delay the start of every tool.
+    return msgspec.json.Decoder(_TYPES[kind])
 
 
 class Queries:

@@ -22,13 +22,12 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Protocol
 
 import anyio
 import anyio.lowlevel
 
-from .blocking.overflow import OverflowPolls
 from .errors import (
     ConnectionRefusedByLimitError,
     ProtocolError,
@@ -61,6 +60,8 @@ from .options import Options
 
 if TYPE_CHECKING:
     import ssl
+
+    from .blocking.overflow import OverflowPolls
 
 _log = logging.getLogger("pyconsul_client")
 
@@ -185,7 +186,6 @@ class HttpTransport:
         """The current limit of connections for blocking queries."""
         self.trims: int = 0
         """The number of times that rejected connections have lowered ``max_lanes``."""
-        self.overflow = OverflowPolls(self.fetch)
         self.http2 = Http2Pool(
             stream_connector(options, lambda: self._tls("h2")),
             self._headers,
@@ -193,6 +193,13 @@ class HttpTransport:
             max_connections=self.max_lanes,
             is_enabled=http2,
         )
+
+    @cached_property
+    def overflow(self) -> OverflowPolls:
+        """Polls for the queries that get no lane; most programs never need it."""
+        from .blocking.overflow import OverflowPolls
+
+        return OverflowPolls(self.fetch)
 
     async def request(
         self,

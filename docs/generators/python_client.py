@@ -154,12 +154,12 @@ def _attributes(kind: type) -> Iterator[tuple[str, str, str]]:
                 text
             ):
                 yield name, name, text
-            case ast.FunctionDef(name, decorator_list=[ast.Name("property")]):
+            case ast.FunctionDef(
+                name, decorator_list=[ast.Name("property" | "cached_property")]
+            ):
                 assert node.returns is not None
-                yield (
-                    name,
-                    f"{name}: {ast.unparse(node.returns)}",
-                    ast.get_docstring(node) or "",
-                )
+                # The API groups have their own sections.
+                if not (result := ast.unparse(node.returns)).endswith("Api"):
+                    yield name, f"{name}: {result}", ast.get_docstring(node) or ""
             case _:
                 pass

@@ -7,16 +7,25 @@ Consul 1.10.11 CLI.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
-from importlib import import_module
-from typing import TYPE_CHECKING, NoReturn
+from pyconsul_support.runtime.startup import loading
 
-import click
+with loading():
+    import sys
+    from collections.abc import Sequence
+    from importlib import import_module
+    from typing import TYPE_CHECKING, NoReturn
 
-from pyconsul_client.commandline import HELP, Command, did_you_mean, exit_process, run
-from pyconsul_support.platform.service import run_program
-from pyconsul_support.system.terminal import escape_terminal_output
+    import click
+
+    from pyconsul_client.commandline import (
+        HELP,
+        Command,
+        did_you_mean,
+        exit_process,
+        run,
+    )
+    from pyconsul_support.platform.service import run_program
+    from pyconsul_support.system.terminal import escape_terminal_output
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -19,6 +19,8 @@ UNUSED_BY_TEMPLATES = """
     difflib pyconsul_client.api pyconsul_support.formats.goregex
     pyconsul_template.actions.haproxy pyconsul_template.data.dedup
     pyconsul_template.status pyconsul_toolkit.supervisor
+    pyconsul_template.ctmpl.library pyconsul_template.ctmpl.spew
+    pyconsul_template.ctmpl.sprig pyconsul_template.output.atomic_dirs
 """
 
 
@@ -65,8 +67,12 @@ def test_rendering_once_imports_no_optional_feature(
 @pytest.mark.parametrize(
     ("command", "libraries", "unused"),
     [
-        ("lock a true", EVENT_LOOP, "pyconsul_client.view"),
-        ("watch -once -type=key -key=a true", EVENT_LOOP, "pyconsul_client.api"),
+        ("lock a true", EVENT_LOOP, "pyconsul_client.queries"),
+        (
+            "watch -once -type=key -key=a true",
+            {"anyio", "msgspec"},
+            "pyconsul_client.client",
+        ),
         ("watch -once -type=key -key=a", set(), "pyconsul_client.client"),
         ("kv put a 1", set(), "pyconsul_client.client"),
     ],

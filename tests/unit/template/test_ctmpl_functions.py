@@ -11,7 +11,7 @@ from ctmpl_fixture import FixtureViews, render
 
 from pyconsul_support.formats.sockaddr import Interface
 from pyconsul_support.system import interfaces
-from pyconsul_template.ctmpl import functions
+from pyconsul_template.ctmpl.library import plugins
 from pyconsul_template.errors import TemplateError
 
 
@@ -187,6 +187,6 @@ def test_sockaddr_finds_the_loopback_interface() -> None:
 
 
 def test_a_plugin_is_stopped_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(functions, "PLUGIN_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(plugins, "PLUGIN_TIMEOUT_S", 0.05)
     with pytest.raises(TemplateError, match="timed out"):
         render('{{plugin "sleep" "30"}}')

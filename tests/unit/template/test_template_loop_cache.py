@@ -10,7 +10,7 @@ from template_fakes import FakeViews, entry, pair
 
 from pyconsul_client.queries import Queries
 from pyconsul_template.ctmpl import template as go
-from pyconsul_template.ctmpl.functions import Environment, function_table
+from pyconsul_template.ctmpl.functions import Environment, FunctionTable
 from pyconsul_template.ctmpl.lookups import GoLookups
 from pyconsul_template.ctmpl.loop_cache import cacheable_lookup
 from pyconsul_template.ctmpl.nodes import Branch
@@ -195,7 +195,7 @@ def loop_of(text: str) -> Branch:
         file_root=None,
         execute=lambda name, value: "",
     )
-    tree = parse(text, function_table(environment), "{{", "}}")
+    tree = parse(text, FunctionTable(environment), "{{", "}}")
     [loop] = [node for node in tree.body if isinstance(node, Branch)]
     return loop
 

@@ -28,7 +28,6 @@ from pyconsul_template.ctmpl.nodes import (
     Variable,
 )
 from pyconsul_template.data.pending import PENDING, joined
-from pyconsul_template.functions import balancers
 
 LIST_LOOKUPS = frozenset(
     ("service", "safeService", "connect", "services", "nodes", "tree", "safeTree")
@@ -49,7 +48,7 @@ PURE_FUNCTIONS = frozenset(
 """Pure functions, whose result depends only on their arguments."""
 _TRACKED_FUNCTIONS = PURE_FUNCTIONS.union(
     LIST_LOOKUPS,
-    balancers.NAMES,
+    ("haproxyServers", "nginxServers", "hostPort", "serverName"),
     ("key", "keyExists", "keyOrDefault", "ls", "safeLs", "node"),
 )
 """Functions whose result depends only on their arguments and on recorded queries."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -22,6 +22,9 @@ from pyconsul_template.ctmpl.values import (
 )
 from pyconsul_template.ctmpl.verbs import go_syntax
 from pyconsul_template.errors import GoExecError
+
+if TYPE_CHECKING:
+    from pyconsul_template.ctmpl.functions import Entries, Environment
 
 
 def dump(*values: Any) -> str:
@@ -86,3 +89,12 @@ FORMATTERS: dict[str, tuple[Callable[..., str], str]] = {
 For each name, such as ``dump``, ``spew_sdump`` returns the text and ``spew_dump``
 prints it to stdout.
 """
+
+
+def functions(environment: Environment) -> Entries:
+    """Return the ``spew`` functions, which are the same for every template."""
+    table: Entries = {}
+    for name, (formatter, kinds) in FORMATTERS.items():
+        table[f"spew_s{name}"] = formatter, kinds
+        table[f"spew_{name}"] = to_stdout(formatter), kinds
+    return table

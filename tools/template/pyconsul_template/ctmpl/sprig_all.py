@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_template.ctmpl import helpers
 from pyconsul_template.ctmpl.sprig import TABLE as COMMON
 from pyconsul_template.errors import UnavailableFunction
+
+if TYPE_CHECKING:
+    from pyconsul_template.ctmpl.functions import Entries, Environment
 
 _TEXTS = {
     "hello": ("hello", ""),
@@ -171,3 +174,12 @@ def _table() -> dict[str, Entry]:
 
 TABLE = _table()
 """Maps each sprig function name to its implementation and parameter types."""
+
+
+def functions(environment: Environment) -> Entries:
+    """Return the sprig functions of one Go template, under their prefixed names."""
+    table = {f"sprig_{name}": entry for name, entry in TABLE.items()}
+    for name in GENERATORS:
+        apply, kinds = TABLE[name]
+        table[f"sprig_{name}"] = environment.generated.stable(name, apply), kinds
+    return table

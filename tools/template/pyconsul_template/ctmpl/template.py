@@ -10,7 +10,7 @@ from pyconsul_support.system.text_file import decoded
 from pyconsul_template.ctmpl.calls import Function, checked_call
 from pyconsul_template.ctmpl.compiler import Program, compile_tree
 from pyconsul_template.ctmpl.errors import GoSyntaxError
-from pyconsul_template.ctmpl.functions import Environment, function_table
+from pyconsul_template.ctmpl.functions import Environment, FunctionTable
 from pyconsul_template.ctmpl.lookups import GoLookups
 from pyconsul_template.ctmpl.methods import call_method
 from pyconsul_template.ctmpl.nodes import Tree
@@ -51,8 +51,8 @@ class GoTemplate(CompiledTemplate):
             execute=self._execute,
             modifications=self._modifications,
         )
-        # The table is large, so only the functions that the template calls are kept.
-        functions = function_table(self._environment)
+        # The table can be large, so only the functions that are called are kept.
+        functions = FunctionTable(self._environment)
         self._program = self._compiled(functions)
         self._bodies = self._loaded(self._program, functions)
 
@@ -68,7 +68,7 @@ class GoTemplate(CompiledTemplate):
         """Return the template errors that can be found without data."""
         from pyconsul_template.ctmpl.lint import find_errors
 
-        functions = function_table(self._environment)
+        functions = FunctionTable(self._environment)
         unavailable = {
             name: function.apply.reason
             for name, function in functions.items()

@@ -10,7 +10,8 @@ HIDDEN = "the message is hidden because it might contain a secret"
 EMPTY_SEQUENCE = r"No (first|last) item, sequence was empty\."
 """Matches Jinja2's error for an item of an empty list, such as a service at zero."""
 
-_WITHOUT_VALUES = re.compile(
+# The patterns are compiled on first use, because most runs have no error.
+_WITHOUT_VALUES = (
     r"(error calling \w+: )?("
     r"nil pointer evaluating interface \{\}\.\w+"
     r"|can't evaluate field \w+ in type [\w*.\[\]{} ]+( \(did you mean \w+\?\))?"
@@ -26,9 +27,9 @@ _WITHOUT_VALUES = re.compile(
     r")"
 )
 """Messages that quote only the template's own text, type names and file names."""
-_ARGUMENT = re.compile(r"""(["`][\w.\-]+\s*=)(?:\\.|[^"`\\])*""")
+_ARGUMENT = r"""(["`][\w.\-]+\s*=)(?:\\.|[^"`\\])*"""
 """Matches a ``"name=value"`` argument in the template action that an error quotes."""
-_CALL = re.compile(r"error calling \w+: ")
+_CALL = r"error calling \w+: "
 
 
 def redacted(error: BaseException, text: str) -> str:
@@ -42,13 +43,13 @@ def redacted(error: BaseException, text: str) -> str:
     message = str(error)
     if not message or not text.endswith(message):
         return HIDDEN
-    location = _ARGUMENT.sub(r"\1...", text.removesuffix(message))
+    location = re.sub(_ARGUMENT, r"\1...", text.removesuffix(message))
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, SourceError) or getattr(cause, "is_safe", False):
             return location + message
         cause = cause.__cause__
-    if _WITHOUT_VALUES.fullmatch(message):
+    if re.fullmatch(_WITHOUT_VALUES, message):
         return location + message
-    call = _CALL.match(message)
+    call = re.match(_CALL, message)
     return f"{location}{call[0] if call else ''}{HIDDEN}"

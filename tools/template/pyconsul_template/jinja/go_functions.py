@@ -41,7 +41,7 @@ def plugin(name: str, *args: Any) -> Any:
     A program runs without a shell, for at most 30 seconds, and whitespace around its
     output is stripped.
     """
-    from pyconsul_template.ctmpl.functions import plugin
+    from pyconsul_template.ctmpl.library.plugins import plugin
 
     return plugin(name, *args)
 

@@ -31,7 +31,6 @@ from pyconsul_template.errors import (
     RunError,
     WriteError,
 )
-from pyconsul_template.output.atomic_dirs import AtomicDirs
 from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.transaction import FileTransaction
 from pyconsul_template.output.variables import Variables
@@ -44,6 +43,7 @@ from pyconsul_template.settings.plans import (
 )
 
 if TYPE_CHECKING:
+    from pyconsul_template.output.atomic_dirs import AtomicDirs
     from pyconsul_template.output.for_each import Ledger
     from pyconsul_template.output.haproxy.updates import HaproxyUpdates
 
@@ -76,7 +76,12 @@ class Delivery:
         self.writer = Writer(settings, self.commands, print_dry)
         self.variables = Variables(settings, states)
         self.groups = Groups(settings.groups, once=settings.once)
-        self._atomic_dirs = AtomicDirs(settings, states, self.commands)
+        self._atomic_dirs: AtomicDirs | None = None
+        if settings.atomic_dirs:
+            from pyconsul_template.output import atomic_dirs
+
+            self._atomic_dirs = atomic_dirs.AtomicDirs(settings, states, self.commands)
+        self._directory_plans = self._atomic_dirs.plans() if self._atomic_dirs else {}
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
         """What the pending changes require of the children: none, a reload or a
@@ -99,7 +104,7 @@ class Delivery:
         Their files are already written, so no render would run them. A change follows
         its destination, because the reload might have corrected the command.
         """
-        plans = (*self._settings.templates, *self._atomic_dirs.plans().values())
+        plans = (*self._settings.templates, *self._directory_plans.values())
         by_destination = {plan.destination: plan for plan in plans}
         by_command = {plan.command: plan for plan in plans}
         for change in last.commands.unapplied():
@@ -115,7 +120,7 @@ class Delivery:
 
     def _resume_command(self, plan: TemplatePlan) -> None:
         """Schedule a template's command if it had not succeeded before a restart."""
-        plan = self._atomic_dirs.plans().get(plan.atomic_dir, plan)
+        plan = self._directory_plans.get(plan.atomic_dir, plan)
         if (target := plan.target) is None or not pending_marker.resume(plan):
             return
         if all(
@@ -127,7 +132,7 @@ class Delivery:
 
     def command_error(self, plan: TemplatePlan) -> str:
         """Return why the command of a template or its ``atomic_dir`` failed, if so."""
-        command = self._atomic_dirs.plans().get(plan.atomic_dir, plan).command
+        command = self._directory_plans.get(plan.atomic_dir, plan).command
         return self.commands.errors.get(command, "") if command else ""
 
     async def deliver(self, index: int, made: Rendered | RenderedFiles) -> None:
@@ -193,7 +198,7 @@ class Delivery:
                 changes = transaction.stage_writes(plan, output.writes)
                 transaction.commit(partial(self.variables.accept, output, now))
             return changes
-        if not is_dry and self._atomic_dirs.accept(output, now):
+        if not is_dry and self._atomic_dirs and self._atomic_dirs.accept(output, now):
             return []
         if isinstance(made, RenderedFiles):
             return await self._deliver_items(output, made)
@@ -250,7 +255,7 @@ class Delivery:
         now = anyio.current_time()
         if self._haproxy:
             await self._haproxy.release(timers, now)
-        for holder in (self._atomic_dirs, self.groups):
+        for holder in filter(None, (self._atomic_dirs, self.groups)):
             for change in await holder.release(timers, now):
                 self.queue_child_action(change)
                 self.commands.add(change)
@@ -278,7 +283,7 @@ class Delivery:
 
     def _next_output(self, timers: Timers) -> float | None:
         holders = self.variables, self._atomic_dirs, self.groups
-        times = [holder.next_timer(timers) for holder in holders]
+        times = [holder.next_timer(timers) for holder in holders if holder]
         times.append(self.commands.next_retry())
         if self._children_started:
             times.append(self._child_quiescence.due_at(timers))

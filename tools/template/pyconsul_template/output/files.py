@@ -17,10 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import secrets
-import shutil
 import stat
-import tempfile
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -163,6 +160,8 @@ def _create_temporary(
             or not can_be_written
         ):
             raise
+        import tempfile  # Like shutil, it loads three compression libraries.
+
         directory = Path(tempfile.mkdtemp(prefix="pyconsul-template-"))
         temporary = directory / final.name
         temporary.touch(0o600)
@@ -263,7 +262,7 @@ def _keep_backup(staged: TemporaryOutput, *, in_place: bool) -> None:
     if existing_files.BLOCKS_REPLACEMENT:
         replace_file(backup, path.read_bytes())
         return
-    made = path.with_name(f".{path.name}.{secrets.token_hex(6)}.bak")
+    made = path.with_name(f".{path.name}.{os.urandom(6).hex()}.bak")
     try:
         if in_place:
             raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
@@ -271,6 +270,8 @@ def _keep_backup(staged: TemporaryOutput, *, in_place: bool) -> None:
     except OSError as error:
         if error.errno not in (*_NO_RENAME, errno.EPERM, errno.EMLINK):
             raise
+        import shutil
+
         try:
             shutil.copy2(path, made)
         except OSError as failure:

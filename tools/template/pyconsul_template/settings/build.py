@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import atexit
-import contextlib
 import os
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -337,23 +334,11 @@ def _options(values: Values) -> Options:
     except OptionsError as error:
         raise ConfigError(f"consul: {error}") from error
     if options.ca_data:
+        from pyconsul_template.settings.ca_file import write_ca_file
+
         # Commands get the CA through an environment variable, which needs a file path.
-        options.ca_file, options.ca_data = _write_ca_file(options.ca_data), ""
+        options.ca_file, options.ca_data = write_ca_file(options.ca_data), ""
     return options
-
-
-def _write_ca_file(certificates: str) -> str:
-    """Write certificates to a private file that is deleted at exit; return its path."""
-    descriptor, name = tempfile.mkstemp(prefix="pyconsul-template-", suffix=".pem")
-    with open(descriptor, "w", encoding="ascii", errors="replace") as file:
-        file.write(certificates)
-
-    def remove() -> None:
-        with contextlib.suppress(OSError):
-            os.unlink(name)
-
-    atexit.register(remove)
-    return name
 
 
 def parse_template_flag(text: str) -> dict[str, Any]:

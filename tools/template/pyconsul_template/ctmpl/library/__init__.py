@@ -1,0 +1,1 @@
+"""The helper functions of consul-template, which a template loads on first use."""
