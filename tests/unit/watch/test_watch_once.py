@@ -6,6 +6,7 @@ import signal
 import pytest
 from watch_process import KEY, PAIR, Command, put, until
 
+STOPPED = "The watch was stopped before it had finished.\n"
 LOOP = "while :; do sleep 0.05; done"
 
 
@@ -56,13 +57,13 @@ def test_the_timeout_stops_the_command(once):
 
 
 @pytest.mark.parametrize("name", ["INT", "TERM"])
-def test_a_stop_signal_is_forwarded_and_is_no_failure(once, name):
+def test_a_stop_signal_is_forwarded_and_is_no_success(once, name):
     script = f"exec 2>&-; trap 'echo {name}; exit 3' {name}; echo ready; {LOOP}"
     with once(*KEY, script) as command:
         command.until("ready")
         command.process.send_signal(signal.Signals[f"SIG{name}"])
         error = "Error executing handler: exit status 3\n"
-        assert ending(command) == (0, f"ready\n{name}\n", error)
+        assert ending(command) == (1, f"ready\n{name}\n", error + STOPPED)
 
 
 def test_a_command_that_ignores_the_stop_signal_is_terminated(once):
@@ -70,4 +71,13 @@ def test_a_command_that_ignores_the_stop_signal_is_terminated(once):
     with once(*KEY, script) as command:
         command.until("ready")
         command.process.send_signal(signal.SIGINT)
-        assert ending(command) == (0, "ready\nTERM\n", "")
+        assert ending(command) == (1, "ready\nTERM\n", STOPPED)
+
+
+def test_a_stop_before_the_first_result_is_no_success(agent, tmp_path):
+    agent.put("/v1/kv/w", b"No cluster leader", status=500)
+    with Command(tmp_path, "-once", *KEY, "echo called") as command:
+        command.until("Watch errored", command.err)
+        command.process.terminate()
+        status, output, errors = ending(command)
+        assert (status, output, errors.endswith(STOPPED)) == (1, "", True)

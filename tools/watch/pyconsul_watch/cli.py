@@ -46,6 +46,7 @@ from .messages import (
     fail_to_connect,
     fail_to_query,
     print_stderr,
+    stopped_status,
 )
 from .output import render
 
@@ -118,7 +119,7 @@ def _run_single(
     except ClientError as error:
         return fail_to_query(error, read_permission(spec.path))
     except KeyboardInterrupt:
-        return 0
+        return stopped_status(once=flags.switch("once"))
     plan = _plan(flags, spec, params, options.token)
     if plan.argv and flags.switch("once") and not flags.text("state-file"):
         with loading():
@@ -150,7 +151,7 @@ def _start_from_files(flags: Flags) -> int:
     except ClientError as error:
         return fail_to_query(error)
     except KeyboardInterrupt:
-        return 0
+        return stopped_status(once=flags.switch("once"))
     return _watch(flags, options, plans, reload=lambda: _from_files(flags))
 
 
@@ -353,7 +354,7 @@ def _watch(
     try:
         return anyio.run(run_watches, plans, setup, reload)
     except KeyboardInterrupt:
-        return 0
+        return stopped_status(once=flags.switch("once"))
     finally:
         if seen is not None:
             seen.close()

@@ -95,7 +95,7 @@ _HANDLING = (
     Flag(
         "once",
         "Exit after the first result is printed or handled, with status 1 if the "
-        "handler failed.",
+        "handler failed or a signal stopped the watch.",
         BOOL,
     ),
     Flag("skip-first", "Do not handle the initial result, only later changes.", BOOL),

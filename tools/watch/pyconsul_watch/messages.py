@@ -48,3 +48,11 @@ def fail_to_connect(error: BaseException) -> int:
 def fail_to_query(error: BaseException, permission: str = "") -> int:
     """Report that a request to the agent failed, and return exit status 1."""
     return fail_with_advice(f"Error querying Consul agent: {error}", error, permission)
+
+
+def stopped_status(*, once: bool) -> int:
+    """Return the exit status of a watch that a signal has stopped.
+
+    The next command of a script must not take an interrupted ``-once`` for a success.
+    """
+    return fail("The watch was stopped before it had finished.") if once else 0

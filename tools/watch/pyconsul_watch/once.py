@@ -28,7 +28,7 @@ from pyconsul_support.runtime.lifecycle import Lifecycle
 from pyconsul_toolkit.watches.change_filter import ChangeFilter, Invocation
 from pyconsul_toolkit.watches.handlers import STOP_GRACE
 
-from .messages import fail
+from .messages import fail, stopped_status
 
 if TYPE_CHECKING:
     from pyconsul_client.blocking.trust import Reply
@@ -58,7 +58,7 @@ def run_once(
     except ClientError:
         return None
     except KeyboardInterrupt:
-        return 0
+        return stopped_status(once=True)
 
 
 def _invocation(plan: WatchPlan, reply: Reply, *, diff: bool) -> Invocation | None:
@@ -101,12 +101,9 @@ def _handle(
     else:
         outcome = Outcome(anyio.run(child.stop), timed_out=True)
         if stop_at < timeout_at:
-            return 0
-    if outcome.ok:
-        return 0
-    status = fail(f"Error executing handler: {outcome}")
-    # A handler that the stop signal has killed is not a failure.
-    return status if stop_at == math.inf else 0
+            return stopped_status(once=True)
+    status = 0 if outcome.ok else fail(f"Error executing handler: {outcome}")
+    return status if stop_at == math.inf else stopped_status(once=True)
 
 
 def _feed(descriptor: int, data: bytes) -> None:

@@ -26,6 +26,7 @@ from pyconsul_toolkit.watches.runner import Watches
 from pyconsul_toolkit.watches.watcher import Watcher, WatchOptions
 
 from .json_lines import LineHandler, standard_output
+from .messages import stopped_status
 from .seen_events import SeenFile, handler_hash
 from .supervised_handler import SupervisedHandler
 
@@ -227,6 +228,8 @@ async def run_watches(
             daemon.systemd.ready()
         daemon.systemd.stopping()
         await command.aclose()
+    if daemon.stopped.done():
+        return stopped_status(once=setup.how.once) or command.status
     return command.status
 
 
