@@ -14,18 +14,24 @@ _WORKERS = "pgrep -n -P $(systemctl show -P MainPID haproxy)"
 @pytest.fixture
 def coloured(dc):
     """Make c1 blue and c2 a green canary, whose responses have a header."""
-    if "tags" not in dc.hosts["c1"].run("cat /etc/pyconsul/web.hcl"):
-        for name, tags in ("c1", '"blue"'), ("c2", '"green", "canary"'):
-            dc.hosts[name].run(f"""
-                sed -i '/^ *port = 8080/a tags = [{tags}]' /etc/pyconsul/web.hcl
-                systemctl reload pyconsul
-            """)
+    for name, tags in ("c1", '"blue"'), ("c2", '"green", "canary"'):
+        dc.hosts[name].run(f"""
+            sed -i '/^ *port = 8080/a tags = [{tags}]' /etc/pyconsul/web.hcl
+            systemctl reload pyconsul
+        """)
+    if "x-colour" not in dc.hosts["c2"].run("cat /etc/web.cfg"):
         dc.hosts["c2"].run("""
             sed -i '/http-request return/s/$/ hdr x-colour green/' /etc/web.cfg
             systemctl restart envconsul@web
         """)
-        wait_for_green(dc, HAPROXY, range(20, 81))
-    return dc
+    wait_for_green(dc, HAPROXY, range(20, 81))
+    yield dc
+    # With these tags, a later drain would warn that it takes the last blue instance.
+    for host in dc.clients:
+        host.run("""
+            sed -i '/^tags = /d' /etc/pyconsul/web.hcl
+            systemctl reload pyconsul
+        """)
 
 
 def wait_for_green(dc, address, percentages):
