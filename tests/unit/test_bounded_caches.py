@@ -33,6 +33,7 @@ types/wire_fields.py wire_fields
 pyconsul_support/formats/sockaddr_attributes.py rfc_networks
 pyconsul_client/arguments.py warn_once
 pyconsul_support/outbound.py _warn_once
+pyconsul_client/queries.py _decoder
 pyconsul_client/transport.py _contexts
 pyconsul_toolkit/agent_link.py _logged_at
 
