@@ -31,7 +31,11 @@ FAST = Settings(
 )
 # The first leader must stay in office, even if a slow disk delays the responses.
 PATIENT = Settings(
-    election_timeout=2.0, heartbeat_interval=0.1, lease_timeout=1.8, cache_entries=8
+    election_timeout=2.0,
+    heartbeat_interval=0.1,
+    lease_timeout=1.8,
+    cache_entries=8,
+    founding_spread=0.1,  # The first election need not wait for the timeout.
 )
 
 
