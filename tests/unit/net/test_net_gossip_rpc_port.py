@@ -102,6 +102,10 @@ async def two() -> AsyncIterator[tuple[Server, Server]]:
         async with asyncio.timeout(20):
             yield first, second
     finally:
+        # asyncio leaks a connection that it accepts while its listener is closed.
+        await first.pool.stop()
+        await second.pool.stop()
+        await asyncio.sleep(0.01)
         await first.stop()
         await second.stop()
 
