@@ -61,6 +61,8 @@ MASKS = {
         r'<td class="num">.*?</tr>',
         r'<section class="beside".*?</section>',
     ],
+    # A new coordinate does not refresh a cached page.
+    "/ui/dc1/nodes/*": [r'<section aria-labelledby="near">.*?</section>'],
     "/ui/dc*": [r'data-as="RTT">[^<]*'],
     "/ui/dc1/cluster/datacenters": [r'<h2 id="map">.*?</section>'],
     # Each server records the time at which it applied a change.
