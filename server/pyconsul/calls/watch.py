@@ -43,7 +43,11 @@ _outages = WeakValueDictionary[tuple[int, str], Outage]()
 async def await_call(caller: Caller, method: str, args: Any) -> Reply:
     """Call an RPC method and wait for its reply; raises ``ConsulError``."""
     reply = caller.call(method, args)
-    return reply if isinstance(reply, Reply) else await reply
+    try:
+        return reply if isinstance(reply, Reply) else await reply
+    finally:
+        # A failed future refers to this frame through its error's traceback.
+        del reply
 
 
 def default_backoff(random: Random | None = None) -> Backoff:

@@ -2,9 +2,11 @@
 
 import gc
 import time
+import uuid
 from collections import Counter
 
-from lifecycles import run_cycles
+import pytest
+from lifecycles import Connection, run_cycles
 from scale import scaled
 
 from pyconsul.acl import weak_cache
@@ -33,6 +35,16 @@ def count_objects():
     )
 
 
+def use_unknown_tokens(address, count):
+    """The lookups fail, as they do for a token that was deleted while it was in use."""
+    connection = Connection(address)
+    with connection.socket:
+        for _ in range(count):
+            connection.send(uuid.uuid4(), "GET /v1/agent/self")
+            with pytest.raises(OSError, match="ACL not found"):
+                connection.receive()
+
+
 def test_no_kind_of_object_accumulates(monkeypatch):
     monkeypatch.setattr(weak_cache, "RECENT_MAX", 2)
     monkeypatch.setattr(acl_cache, "_STALE_MAX", 4)
@@ -46,6 +58,7 @@ def test_no_kind_of_object_accumulates(monkeypatch):
         def count_after(cycles):
             for _ in range(cycles // 10):
                 run_cycles(address, ROOT, 10)
+                use_unknown_tokens(address, 10)
             for _ in range(4):  # Caches evict old entries when they get new ones.
                 time.sleep(0.3)
                 run_cycles(address, ROOT, 2)
