@@ -6,6 +6,7 @@ take place at that point. Afterwards, the action follows the manual's recovery s
 
 import contextlib
 import functools
+import math
 import re
 import signal
 
@@ -44,6 +45,17 @@ def agent_is_down(day, host):
             stack.enter_context(day.excuse("alert cluster", linger=20))
         with day.excuse(f"agent {host.name}"):
             yield
+
+
+@contextlib.contextmanager
+def can_reserve_a_slot(day, host):
+    """A host that is lost during its turn keeps its slot, also after a restart."""
+    if not day.has_rollouts or host.is_server:
+        yield
+        return
+    day.slots_free_at = math.inf
+    yield
+    day.slots_free_at = day.clock() + rules.RESERVATION_S
 
 
 # Planned work on hosts
@@ -107,6 +119,7 @@ def power_off(day, name, how):
     idle = drain(day, name, "node") if how == "drained" else maintenance(day, name)
     with contextlib.ExitStack() as stack, idle:
         stack.enter_context(agent_is_down(day, host))
+        stack.enter_context(can_reserve_a_slot(day, host))
         host.absences.append("off")
         host.power_off()
         day.wait(lambda: day.has_failed(host), DETECTION_S)
@@ -184,7 +197,8 @@ def outage(day, host, why, begin):
     lasting = [f"agent {host.name}", f"alert {host.name}"]
     if host.is_server:
         lasting += ["connections", "alert cluster"]
-    with day.excuse(*lasting), contextlib.ExitStack() as stack:
+    slot = can_reserve_a_slot(day, host)
+    with day.excuse(*lasting), slot, contextlib.ExitStack() as stack:
         with day.excuse("cluster" if host.is_server else "application"):
             begin()
             stack.enter_context(absent(day, host, why, DETECTION_S))

@@ -205,6 +205,8 @@ class Day(Journal):
         self.users = self.spare = None
         self.is_haproxy_frozen = False
         """While HAProxy rejects its new file, it keeps its old servers."""
+        self.slots_free_at = 0.0
+        """Until this time, a lost host might still reserve a slot of the rollout."""
         self.rush = threading.Event()
         """While it is set, the writers do not pause."""
         network.create()

@@ -12,6 +12,8 @@ PROPAGATION_S = 10
 """The limit for a change, which the manual calls immediate, to reach every reader."""
 DETECTION_S = 45
 """The limit for gossip to declare a host failed, or for the servers to recover."""
+RESERVATION_S = 70
+"""How long a slot stays reserved: 5 s, the timeout, the drain and ``stable``."""
 RELAPSE_S = 4
 """How long a reader may return to an old result, as it can after a stale read."""
 
@@ -178,11 +180,17 @@ def a_release_names_the_failed_value(day, preview):
         day.report("rollout", "`release -dry-run` does not name the failed value")
 
 
+def slot_wait_s(day):
+    """Return how much longer a rollout can take, because a host was lost."""
+    return min(max(day.slots_free_at - day.clock(), 0), RESERVATION_S)
+
+
 def hosts_run(day, seconds, **wanted):
     def differs(host):
         state = host.state()
         return not state or any(getattr(state, k) != v for k, v in wanted.items())
 
+    seconds += slot_wait_s(day)
     text = f"not every host runs with {wanted}"
     eventually(day, text, lambda: not any(map(differs, day.serving)), seconds)
 
@@ -253,7 +261,11 @@ def everything_is_healthy(day):
     hosts_run(day, DETECTION_S, mode=day.mode, ok=True)
     if day.has_rollouts:
         status = "pyconsul rollout status rollouts/web"
-        if not day.wait(lambda: "complete" in day.attempt(status, "rollout")[1], 30):
+
+        def is_complete():
+            return "complete" in day.attempt(status, "rollout")[1]
+
+        if not day.wait(is_complete, 30 + slot_wait_s(day)):
             day.report("recovery", "the rollout is not complete")
     if not day.wait(lambda: not open_alerts(day), DETECTION_S):
         day.report("recovery", f"an alert stays open: {open_alerts(day)[0]['summary']}")

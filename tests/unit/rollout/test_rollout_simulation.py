@@ -153,6 +153,18 @@ def test_a_fix_does_not_wait_for_a_killed_canary_that_has_returned():
     assert fleet.run(2 * SESSION_TTL + 10, lambda: tries(fleet, "good 2"))
 
 
+def test_a_host_that_loses_power_in_its_turn_is_updated_after_its_reservation():
+    rules = replace(QUICK, timeout_s=60, stable_s=5)
+    fleet = Fleet(3, rules, has_caches=True)
+    canary(fleet, "good 1")
+    assert fleet.run(60, lambda: fleet.running().count(("good 1",)) == 2)
+    [host] = fleet.applying
+    host.stop(is_graceful=False, back_in=10)
+    fleet.run(rules.reserved_s - 5)
+    assert len(tries(fleet, "good 1")) == 2
+    assert fleet.run(40, lambda: fleet.all_run("good 1") and fleet.is_complete)
+
+
 def test_a_host_that_is_cut_off_keeps_its_slot_until_its_verdict():
     fleet = Fleet(3, replace(QUICK, timeout_s=8 * SESSION_TTL))
     first = canary(fleet, "bad 1")
