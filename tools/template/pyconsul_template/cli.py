@@ -1,9 +1,9 @@
 """The entry point of the ``pyconsul-template`` command.
 
-The exit status is 0 after success or a stop signal. With ``-exit-code-compat``, a stop
-signal gives 12 instead. Invalid flags give 13. A template error, a failed command or
-missing data gives 14, and an invalid configuration gives 15. With ``-exec``, the tool
-exits with the child's status when the child exits.
+The exit status is 0 after success or a stop signal. With ``-exit-code-compat`` or an
+unfinished ``-once``, a stop signal gives 12 instead. Invalid flags give 13. A template
+error, a failed command or missing data gives 14, and an invalid configuration gives 15.
+With ``-exec``, the tool exits with the child's status when the child exits.
 """
 
 from __future__ import annotations

@@ -334,7 +334,10 @@ class Service:
             if self._daemon.stopped.done():
                 log.info("stopped")
                 self._daemon.systemd.stopping()
-                status = await self._stop_children(self._stop_status())
+                # A script must not continue as if the files had been written.
+                is_unfinished = self._settings.once and not self._has_rendered(work)
+                status = STOPPED if is_unfinished else self._stop_status()
+                status = await self._stop_children(status)
                 # A script must not mistake an interrupted child for a successful one.
                 is_interrupted = self._daemon.stopped.result() == signal.SIGINT
                 if is_interrupted and any(c.has_failed for c in children):
@@ -346,6 +349,10 @@ class Service:
                     return await self._stop_children(status)
             if reload.done():
                 return None
+
+    def _has_rendered(self, work: asyncio.Task[int]) -> bool:
+        has_child = any(child.is_started for child in self._children)
+        return has_child or (work.done() and work.result() == OK)
 
     async def _wait_for_other_children(self) -> None:
         """Wait for the remaining children to exit after SIGTERM has ended one of them.
