@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 from urllib.parse import quote, unquote, urlencode
 
 import msgspec
@@ -13,9 +13,8 @@ from .advice import is_single_key
 from .arguments import checked_path, duration, warn_once
 from .blocking.trust import Trust, trust_of
 from .errors import ArgumentError, ProtocolError
-from .http.responses import Response, error_of
+from .http.responses import REQUEST_TIMEOUT, Response, error_of
 from .options import Options
-from .transport import REQUEST_TIMEOUT, Transport
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -80,11 +79,31 @@ call_timeout = ContextVar[float]("call_timeout", default=0.0)
 """The timeout of the current ``SyncClient`` call, which overrides every other."""
 
 
+class Requester(Protocol):
+    """The part of a transport that API calls need."""
+
+    async def request(
+        self,
+        method: str,
+        target: str,
+        *,
+        body: bytes = b"",
+        headers: Mapping[str, str] | None = None,
+        within: float = REQUEST_TIMEOUT,
+    ) -> Response:
+        """Send an HTTP request to the agent and return the response.
+
+        ``target`` is the URL path with its query string, and ``within`` is the timeout
+        in seconds. Raises TransportError if the request fails.
+        """
+        ...
+
+
 class Caller:
     """Sends API requests and converts the responses to values or exceptions."""
 
     def __init__(
-        self, transport: Transport, options: Options, timeout: float = REQUEST_TIMEOUT
+        self, transport: Requester, options: Options, timeout: float = REQUEST_TIMEOUT
     ) -> None:
         self._timeout = timeout
         self._transport = transport

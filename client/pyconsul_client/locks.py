@@ -59,6 +59,12 @@ The clock is checked repeatedly because timers stop while a machine is suspended
 """
 BLOCKING_WAIT_S = 15.0
 """Wait time in seconds of the blocking queries that watch the lock."""
+BRIEF_S = 0.25
+"""Seconds after which a holder begins to watch its key.
+
+Consul counts the connection of a cancelled blocking query until its wait ends, so a
+lock that is held only briefly must not start one.
+"""
 THREAD_CHECK_S = 0.02
 HOLDER_RENEWAL = 0.2
 """The fraction of the TTL after which a holder renews its session.
@@ -178,7 +184,7 @@ class Lock:
         self._rules = rules or LockRules()
         self._clock = clock
         self._lease = Lease(0.0, 0.0)
-        self._renew_at = 0.0
+        self._renew_at = self._held_at = 0.0
         self._renewal_error = ""
         self.was_allowed = False
         """Whether ACLs allowed an attempt during the last ``acquire``."""
@@ -361,6 +367,16 @@ class Lock:
                 await self._release(0.0)
         return self._held
 
+    def adopt(self, session: str, sent_at: float, fence: int = 0) -> None:
+        """Use a session with this lock's TTL that was requested at ``sent_at``.
+
+        With a ``fence``, the session already holds the lock, so run ``watch`` next.
+        """
+        ttl, self.session, self.fence = self._rules.ttl, session, fence
+        self._lease, self._held_at = Lease(ttl, sent_at), sent_at
+        self._held = self._is_claimed = self.was_allowed = bool(fence)
+        self._renew_at = sent_at + ttl * (HOLDER_RENEWAL if fence else WAITER_RENEWAL)
+
     async def _acquire(self, wait_s: float | None) -> bool:
         self._held = False
         if isinstance(wait_s, str):
@@ -540,6 +556,7 @@ class Lock:
         else:
             self.cause, self.fence = None, outcome.index
             self._held = self._is_claimed = True
+            self._held_at = self._clock()
             self._renew_at -= self._rules.ttl * (WAITER_RENEWAL - HOLDER_RENEWAL)
         return outcome.index
 
@@ -553,9 +570,7 @@ class Lock:
         return error.retryable and (limit is None or failures <= limit)
 
     async def _observe(self) -> str:
-        # Consul counts the connection of a cancelled blocking query until its wait
-        # ends, so a lock that is held only briefly must not start one.
-        await anyio.sleep(CLOCK_CHECK_S / 4)
+        await anyio.sleep(max(self._held_at + BRIEF_S - self._clock(), 0))
         failures = index = 0
         while True:
             try:

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Mapping
-from typing import BinaryIO
+from collections.abc import Coroutine, Iterator, Mapping
+from typing import Any, BinaryIO, TypeVar
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .options import Options, resolve
+
+T = TypeVar("T")
 
 MAX_HEAD = 64 * 1024
 MAX_BODY = 256 * 1024 * 1024
@@ -23,6 +25,16 @@ CONNECT_TIMEOUT = 30.0
 READ_TIMEOUT = 11 * 60.0
 """Read timeout in seconds; it covers the longest blocking query and its jitter."""
 _REDIRECTS = frozenset((301, 302, 307, 308))
+
+
+def without_loop(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that blocks instead of suspending itself."""
+    try:
+        work.send(None)
+    except StopIteration as stop:
+        return stop.value
+    work.close()
+    raise RuntimeError(f"{work.__qualname__} needs an event loop")
 
 
 def request(

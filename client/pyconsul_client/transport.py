@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Protocol
 import anyio
 import anyio.lowlevel
 
+from .caller import Requester
 from .errors import (
     ConnectionRefusedByLimitError,
     ProtocolError,
@@ -56,6 +57,7 @@ from .http.fetch_pool import FetchPool, FetchRequest
 from .http.http1_pool import IdleConnections, Slots
 from .http.http2_pool import Http2Pool
 from .http.responses import MAX_REDIRECTS, REDIRECTS, Response, redirect_target
+from .http.responses import REQUEST_TIMEOUT as REQUEST_TIMEOUT
 from .options import Options
 
 if TYPE_CHECKING:
@@ -84,7 +86,6 @@ LIMIT_HINT = 100
 
 Above it, a connection that closes without a response is assumed to have hit that limit.
 """
-REQUEST_TIMEOUT = 60.0
 USER_AGENT = "pyconsul-client"
 
 
@@ -109,24 +110,8 @@ class Lane(Protocol):
         ...
 
 
-class Transport(Protocol):
+class Transport(Requester, Protocol):
     """The interface through which ``Client`` sends requests; tests can replace it."""
-
-    async def request(
-        self,
-        method: str,
-        target: str,
-        *,
-        body: bytes = b"",
-        headers: Mapping[str, str] | None = None,
-        within: float = REQUEST_TIMEOUT,
-    ) -> Response:
-        """Send an HTTP request to the agent and return the response.
-
-        ``target`` is the URL path with its query string, and ``within`` is the timeout
-        in seconds. Raises TransportError if the request fails.
-        """
-        ...
 
     async def fetch(self, target: str, within: float) -> Response:
         """Send a GET request that is not a blocking query, and return the response.

@@ -19,6 +19,7 @@ MAX_HEAD = 64 * 1024
 """Maximum size in bytes of a response's status line and headers."""
 CONNECT_TIMEOUT = 30.0
 """Timeout in seconds for the TCP connection and the TLS handshake together."""
+REQUEST_TIMEOUT = 60.0
 MAX_REDIRECTS = 5
 REDIRECTS = frozenset((301, 302, 307, 308))
 MAX_ERROR_TEXT = 4096

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -82,6 +83,27 @@ def start_watchdog(pid: int, grace_s: float) -> Process:
 
     argv, flags = command(pid, grace_s)
     return Popen(argv, 0, stdin=PIPE, creationflags=flags, start_new_session=True)
+
+
+def extend_watchdog(watchdog: Process, seconds: float) -> None:
+    """Let the child run for some seconds from now, even if this process stalls."""
+    from .watchdog import clock
+
+    _tell(watchdog, f"{clock() + seconds:.3f}")
+
+
+def stop_watchdog(watchdog: Process) -> None:
+    """End a watchdog without any effect on the child, and reap it."""
+    with watchdog:
+        # On Windows, killing a launcher might leave the interpreter running.
+        _tell(watchdog, "done")
+        watchdog.kill()
+
+
+def _tell(watchdog: Process, line: str) -> None:
+    assert watchdog.stdin is not None
+    with suppress(OSError):  # The watchdog has just exited.
+        watchdog.stdin.write(f"{line}\n".encode())
 
 
 def peek_status(child: Popen[bytes]) -> int | None:

@@ -114,6 +114,17 @@ def set_handler(number: int, handler: Any) -> Any:
     return signal.signal(number, handler)
 
 
+@contextmanager
+def handling(numbers: Iterable[int], handler: Any) -> Generator[None]:
+    """Set the handler of these signals until the block ends."""
+    before = {number: set_handler(number, handler) for number in set(numbers)}
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            set_handler(number, previous)
+
+
 def add_handler(
     loop: AbstractEventLoop, number: int, callback: Callable[..., object], *args: object
 ) -> None:

@@ -22,13 +22,16 @@ UNUSED_BY_TEMPLATES = """
     pyconsul_template.ctmpl.library pyconsul_template.ctmpl.spew
     pyconsul_template.ctmpl.sprig pyconsul_template.output.atomic_dirs
 """
+# On a busy machine, these time limits would start the event loop.
+PATIENT_LOCK = "from pyconsul_watch import lock_start as m; m.SHORT_S = m.TIMEOUT_S = 6"
 
 
-def modules_of(agent, module, function, *arguments):
+def modules_of(agent, module, function, *arguments, first=""):
     """Run an entry point in a new interpreter, and return the imported modules."""
     code = (
         "import atexit, sys\n"
         "atexit.register(lambda: print(*sys.modules))\n"
+        f"{first}\n"
         f"from {module} import {function}\n"
         f"{function}()"
     )
@@ -51,14 +54,18 @@ def libraries_in(modules):
         ("in.j2", '{{ key_or_default("none", "1") }}', {"jinja2"}, "ctmpl"),
     ],
 )
+@pytest.mark.parametrize(
+    ("command", "loop"),
+    [("", {"anyio", "msgspec"}), (":true", {"uvloop", *EVENT_LOOP})],
+)
 def test_rendering_once_imports_no_optional_feature(
-    agent, tmp_path, name, text, libraries, other_language
+    agent, tmp_path, name, text, libraries, other_language, command, loop
 ):
     (tmp_path / name).write_text(text)
-    flags = "-once", f"-template={tmp_path / name}:{tmp_path / 'out'}"
+    flags = "-once", f"-template={tmp_path / name}:{tmp_path / 'out'}{command}"
     modules = modules_of(agent, "pyconsul_template.cli", "main", *flags)
     assert (tmp_path / "out").read_text() == "1"
-    assert libraries_in(modules) == {"click", "uvloop", *EVENT_LOOP, *libraries}
+    assert libraries_in(modules) == {"click", *loop, *libraries}
     assert not modules & {*UNUSED.split(), *UNUSED_BY_TEMPLATES.split()}
     assert f"pyconsul_template.{other_language}" not in modules
 
@@ -67,7 +74,8 @@ def test_rendering_once_imports_no_optional_feature(
 @pytest.mark.parametrize(
     ("command", "libraries", "unused"),
     [
-        ("lock a true", EVENT_LOOP, "pyconsul_client.queries"),
+        ("lock a true", {"msgspec"}, "pyconsul_client.transport"),
+        ("lock -n=2 a true", EVENT_LOOP, "pyconsul_client.queries"),
         (
             "watch -once -type=key -key=a true",
             {"anyio", "msgspec"},
@@ -78,7 +86,8 @@ def test_rendering_once_imports_no_optional_feature(
     ],
 )
 def test_a_command_imports_no_optional_feature(agent, command, libraries, unused):
-    modules = modules_of(agent, "pyconsul.cli.main", "program", *command.split())
+    words, first = command.split(), PATIENT_LOCK * command.startswith("lock")
+    modules = modules_of(agent, "pyconsul.cli.main", "program", *words, first=first)
     assert libraries_in(modules) == {"click", *libraries}
     assert not modules & {*UNUSED.split(), unused}
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import signal
 import time
-from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from pyconsul_client.oneshot import without_loop
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.lifecycle import Lifecycle
@@ -132,8 +132,7 @@ class Runner:
 
         startup = Startup(state, Blocking(state.config.options), on_wait)
         try:
-            with suppress(StopIteration):
-                startup.fetch_required().send(None)
+            without_loop(startup.fetch_required())
         except _NeedsLoopError:
             return False
         return True

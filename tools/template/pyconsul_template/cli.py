@@ -15,15 +15,16 @@ with loading():
     import json
     import logging
     import os
+    import signal
     import sys
-    from collections.abc import Coroutine, Sequence
-    from typing import TYPE_CHECKING, Any
+    from collections.abc import Callable, Sequence
+    from typing import TYPE_CHECKING
 
     import msgspec
 
     from pyconsul_client.commandline import exit_process
     from pyconsul_client.commandline import run as run_command
-    from pyconsul_support.platform.event_loop import new_event_loop
+    from pyconsul_support.platform import signals
     from pyconsul_support.platform.service import run_program
     from pyconsul_support.runtime.exits import FAILED, OK, ToolError
     from pyconsul_support.system.journal import print_error
@@ -37,6 +38,7 @@ with loading():
 
 if TYPE_CHECKING:
     from pyconsul_template.data.source import ViewsLike
+    from pyconsul_template.once import Handover
 
 log = logging.getLogger("pyconsul_template")
 
@@ -143,8 +145,6 @@ def _render(call: ToolArguments) -> int:
         from pyconsul_template.data.from_file import load_data_file
 
         given = load_data_file(settings.data)
-    with loading():
-        from pyconsul_template.service import serve
 
     def log_in(settings: Settings) -> Settings:
         if given is None:
@@ -152,7 +152,40 @@ def _render(call: ToolArguments) -> int:
         return settings
 
     with Logins() as logins:
-        return _run_loop(serve(log_in(settings), lambda: log_in(load()), given))
+        return _start(log_in(settings), lambda: log_in(load()), given)
+
+
+def _start(
+    settings: Settings, load: Callable[[], Settings], given: ViewsLike | None
+) -> int:
+    """Run without an event loop if that is possible, and otherwise with one."""
+    with loading():
+        from pyconsul_template.once import Handover, is_simple, run_once
+
+    if not is_simple(settings):
+        return _serve(settings, load, given, None)
+    numbers = (settings.kill_signal, settings.reload_signal, *signals.ALWAYS_STOP)
+    numbers += (signal.SIGTERM,) if settings.kill_signal else ()
+    handover = Handover()
+    with signals.handling(filter(None, numbers), handover.on_signal):
+        status = run_once(settings, handover)
+        return _serve(settings, load, given, handover) if status is None else status
+
+
+def _serve(
+    settings: Settings,
+    load: Callable[[], Settings],
+    given: ViewsLike | None,
+    handover: Handover | None,
+) -> int:
+    with loading():
+        import asyncio
+
+        from pyconsul_support.platform.event_loop import new_event_loop
+        from pyconsul_template.service import serve
+
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(serve(settings, load, given, handover))
 
 
 def _status(call: ToolArguments) -> int:
@@ -172,13 +205,6 @@ def _status(call: ToolArguments) -> int:
     else:
         print(overview(status), end="")
     return FAILED if status.problem else OK
-
-
-def _run_loop(work: Coroutine[Any, Any, int]) -> int:
-    import asyncio
-
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(work)
 
 
 class _Template(Tool):

@@ -36,6 +36,7 @@ from pyconsul_template.data.source import ViewsLike
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import ConfigError, RunError, TemplateError
 from pyconsul_template.logs import set_up
+from pyconsul_template.once import Handover
 from pyconsul_template.output.dry_run import print_to_stdout
 from pyconsul_template.settings.files import config_files
 from pyconsul_template.settings.plans import NONE, ChildPlan, Settings
@@ -58,17 +59,20 @@ QUIET_S = 0.2
 
 
 async def serve(
-    settings: Settings, load: Callable[[], Settings], given: ViewsLike | None = None
+    settings: Settings,
+    load: Callable[[], Settings],
+    given: ViewsLike | None = None,
+    handover: Handover | None = None,
 ) -> int:
     """Render the templates until the tool finishes or stops; return its exit status.
 
     ``load`` rereads the configuration for a reload, and raises ``ConfigError`` or
     ``TemplateError`` if it is invalid. ``given`` is static data that templates read
-    instead of querying a Consul agent.
+    instead of querying a Consul agent. ``handover`` is from a run without a loop.
     """
     try:
         with Daemon(settings.pid_file) as daemon:
-            return await Service(daemon, settings, load, given).run()
+            return await Service(daemon, settings, load, given, handover).run()
     except PidFileError as error:
         log.error("%s: %s", settings.pid_file, error.reason)
         return FAILED
@@ -96,8 +100,10 @@ class Service:
         settings: Settings,
         load: Callable[[], Settings],
         given: ViewsLike | None,
+        handover: Handover | None = None,
     ) -> None:
         self._daemon = daemon
+        self._handover = handover or Handover()
         self._static_data = given
         self._settings = settings
         self._load = load
@@ -121,6 +127,8 @@ class Service:
         """Serve the status page and render the templates; return the exit status."""
         daemon = self._daemon
         self._handle_signals()
+        for number in tuple(self._handover.signals):
+            signal.raise_signal(number)
         self._watch_config()
         try:
             async with (
@@ -371,6 +379,7 @@ class Service:
     async def _apply_settings(self, settings: Settings) -> None:
         """Apply reloaded settings, replacing the children whose settings changed."""
         self._settings = settings
+        self._handover.responses.clear()  # The agent or the token might have changed.
         self._watch_config()
         try:
             set_up(settings)
@@ -501,6 +510,7 @@ class Service:
             conn = None
         if conn is None:
             conn = self._connection = Connection(settings, self._changed, self.failed)
+            conn.transport.responses = self._handover.responses
             conn.views.inherit(results)
             await conn.wait_open()
         return conn

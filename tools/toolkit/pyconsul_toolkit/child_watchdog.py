@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import suppress
 
 import anyio
 
@@ -22,17 +21,20 @@ async def keep_watchdog(
     grace_s: float,
     warn: Callable[[str], object],
     seconds_left: Callable[[], float] = lambda: math.inf,
+    running: processes.Process | None = None,
 ) -> None:
     """Replace the watchdog of the child ``pid`` whenever it exits, until cancelled.
 
     ``seconds_left`` says how long the child may run if this process stalls. The call
     returns if watchdogs do not stay running, or if one exits when no time is left.
+    ``running`` is a watchdog that the caller has already started.
     """
     failures = 0
     while failures < STARTS and seconds_left() > 0:
         started_at = clock()
         try:
-            await _run(pid, grace_s, seconds_left)
+            guard, running = running or processes.start_watchdog(pid, grace_s), None
+            await _run(guard, seconds_left)
         except OSError as error:
             warn(f"Cannot start the watchdog: {reason_of(error)}")
         else:
@@ -41,21 +43,16 @@ async def keep_watchdog(
         failures = failures + 1 if clock() - started_at < STEADY_S else 0
 
 
-async def _run(pid: int, grace_s: float, seconds_left: Callable[[], float]) -> None:
-    with processes.start_watchdog(pid, grace_s) as guard:
+async def _run(guard: processes.Process, seconds_left: Callable[[], float]) -> None:
+    try:
         assert guard.stdin is not None
         child_io.prepare(guard.stdin)
-        try:
-            while guard.poll() is None:
-                if (left := seconds_left()) > 0:
-                    with suppress(OSError):  # The watchdog has just exited.
-                        guard.stdin.write(f"{clock() + left:.3f}\n".encode())
-                with anyio.move_on_after(TICK_S if math.isfinite(left) else None):
-                    await child_io.wait_for_exit(
-                        guard.pid, lambda: guard.poll() is not None
-                    )
-        finally:
-            # On Windows, killing a launcher might leave the interpreter running.
-            with suppress(OSError):
-                guard.stdin.write(b"done\n")
-            guard.kill()
+        while guard.poll() is None:
+            if (left := seconds_left()) > 0:
+                processes.extend_watchdog(guard, left)
+            with anyio.move_on_after(TICK_S if math.isfinite(left) else None):
+                await child_io.wait_for_exit(
+                    guard.pid, lambda: guard.poll() is not None
+                )
+    finally:
+        processes.stop_watchdog(guard)

@@ -65,6 +65,7 @@ class Settings:
         prefix, *words = flags.operands
         self.options = options
         self.prefix = prefix.removeprefix("/").rstrip("/")
+        self.key = f"{self.prefix}/.lock".removeprefix("/")
         command = shell.join_operands(words)
         self.signal_target = flags.text("signal-target")
         self.argv = shell.user_argv(command) if flags.switch("shell") else words
@@ -101,23 +102,35 @@ def _run(flags: Flags) -> int:
             raise ApiError(status, body[:4096].decode(errors="replace").strip())
     except ClientError as error:
         return fail_to_query(error, read_permission("/v1/agent/self"))
-    # Imported lazily, because asyncio and the client dominate the startup time.
-    with loading():
-        import anyio
-
-        from pyconsul_support.runtime.reaper import reap_orphans
-
-        from .lock_run import run
-
-    sys.stdout.flush()
-    reap_orphans()
     try:
-        return anyio.run(run, Settings(flags, options))
+        return _hold(Settings(flags, options))
     except OptionsError as error:
         return fail_to_connect(error)
     except KeyboardInterrupt:
         # SIGINT arrived before the handler was installed or after it was removed.
         return 128 + signal.SIGINT
+
+
+def _hold(settings: Settings) -> int:
+    # The imports are lazy, because the client and asyncio dominate the startup time.
+    with loading():
+        from pyconsul_support.platform import signals
+        from pyconsul_support.runtime.reaper import reap_orphans
+
+        from .lock_start import STOP_SIGNALS, Start
+
+    sys.stdout.flush()
+    reap_orphans()
+    start = Start(settings)
+    with signals.handling(STOP_SIGNALS, start.on_signal):
+        if (status := start.run()) is not None:
+            return status
+        with loading():
+            import anyio
+
+            from .lock_run import run
+
+        return anyio.run(run, settings, start)
 
 
 def timeout_of(flags: Flags) -> float:

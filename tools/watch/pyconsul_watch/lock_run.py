@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import signal
-import subprocess
-import sys
 from typing import TYPE_CHECKING
 
 import anyio
@@ -17,16 +14,17 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.locks import LockRules
 from pyconsul_client.process import Outcome, start_failure
-from pyconsul_support.platform import processes, signals
+from pyconsul_support.platform import signals
 from pyconsul_support.platform.foreground import lend_terminal
 from pyconsul_support.platform.service import is_windows_service
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.exits import FAILED, ToolError
 from pyconsul_toolkit.child_watchdog import keep_watchdog
-from pyconsul_toolkit.supervised_child import ChildProcess, Program
+from pyconsul_toolkit.supervised_child import ChildProcess
 from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 
+from .lock_start import GRACE_S, STOP_SIGNALS, TTL_S, Start, spawn
 from .messages import fail, fail_with_advice
 
 if TYPE_CHECKING:
@@ -34,31 +32,34 @@ if TYPE_CHECKING:
 
     from .lock import Settings
 
-GRACE_S = 5.0
-"""Seconds the child has between SIGTERM and SIGKILL."""
 CHILD_FAILED = 2
 
 
-async def run(settings: Settings) -> int:
-    """Acquire the lock, run the child command under it, and return the exit status."""
-    rules = LockRules(retries=settings.retries)
+async def run(settings: Settings, start: Start | None = None) -> int:
+    """Acquire the lock, run the child command under it, and return the exit status.
+
+    ``start`` has the session, the child and the signals from before the event loop.
+    """
+    start = start or Start(settings)
+    rules = LockRules(ttl=TTL_S, retries=settings.retries)
     if not settings.verbose:
         # The final error names its cause, and cron would mail every passing one.
         logging.getLogger("pyconsul_client.locks").addHandler(logging.NullHandler())
     async with Client(options=settings.options) as client:
         prefix, limit = settings.prefix, settings.limit
         if limit == 1:
-            key = f"{prefix}/.lock".removeprefix("/")
-            what = f"lock at path: {key}"
-            lock = client.lock(key, name=settings.name, rules=rules)
+            what = f"lock at path: {settings.key}"
+            lock = client.lock(settings.key, name=settings.name, rules=rules)
         else:
             what = f"semaphore (limit {limit}) at prefix: {prefix}"
             lock = client.semaphore(prefix, limit, name=settings.name, rules=rules)
-        holder, loop = LockHolder(settings, lock), asyncio.get_running_loop()
+        holder, loop = LockHolder(settings, lock, start), asyncio.get_running_loop()
         with contextlib.ExitStack() as handlers:
-            for number in (signal.SIGINT, signal.SIGTERM):
+            for number in STOP_SIGNALS:
                 signals.add_handler(loop, number, holder.on_stop_signal, number)
                 handlers.callback(signals.remove_handler, loop, number)
+            for number in tuple(start.signals):
+                signal.raise_signal(number)
             holder.say(f"Setting up {what}")
             return await holder.run()
 
@@ -70,8 +71,15 @@ def _warn(text: str) -> None:
 class LockHolder:
     """Holds a lock for as long as a child process runs."""
 
-    def __init__(self, settings: Settings, lock: Lock) -> None:
+    def __init__(
+        self, settings: Settings, lock: Lock, start: Start | None = None
+    ) -> None:
         self._settings = settings
+        self._start = start = start or Start(settings)
+        if start.session:
+            # Without a child, another attempt decides whether the lock is held.
+            fence = start.fence if start.process else 0
+            lock.adopt(start.session, start.sent_at, fence)
         self._lock = lock
         self._acquiring = anyio.CancelScope()
         self._releasing = anyio.CancelScope()
@@ -106,6 +114,11 @@ class LockHolder:
 
     async def run(self) -> int:
         """Acquire the lock, run the child and clean up; return the exit status."""
+        status = None if self._start.process else await self._acquire()
+        return await self._hold() if status is None else status
+
+    async def _acquire(self) -> int | None:
+        """Return the exit status if the lock was not acquired."""
         self.say("Attempting lock acquisition")
         acquired = False
         try:
@@ -130,6 +143,9 @@ class LockHolder:
                 return 0
             status = fail("Shutdown triggered or timeout during lock acquisition")
             return fail(f"Lock acquisition failed: {cause}") if cause else status
+        return None
+
+    async def _hold(self) -> int:
         outcome = Outcome(None)
         async with anyio.create_task_group() as group:
             group.start_soon(self._watch)
@@ -171,7 +187,7 @@ class LockHolder:
                 await self._lock.close()
 
     async def _run_child(self) -> Outcome:
-        if not self._lock.held:
+        if not (self._lock.held or self._start.process):
             return Outcome(None, reason="the lock was lost before it could start")
         self.say("Starting handler")
         errors: list[str] = []
@@ -196,18 +212,10 @@ class LockHolder:
 
     def _spawn(self) -> ChildProcess:
         settings = self._settings
-        sys.stdout.flush()
         try:
-            process = processes.popen(
-                settings.argv,
-                env=os.environ | {"CONSUL_LOCK_HELD": "true"},
-                stdin=None if settings.stdin else subprocess.DEVNULL,
-                keeps_terminal=True,
-            )
+            self._process = self._start.process or spawn(settings)
         except (OSError, ValueError) as error:
             raise ToolError(FAILED, start_failure(settings.argv[0], error)) from error
-        program = Program(settings.argv, signal_target=settings.signal_target)
-        self._process = ChildProcess(process, program, has_group=True)
         # After a loss, the next holder could start during any additional time.
         self._process.can_delay_kill = lambda: self._lock.held and not self._lost
         return self._process
@@ -219,8 +227,8 @@ class LockHolder:
 
     async def _guard(self, pid: int) -> None:
         """Keep a watchdog running. Without one, the child could outlive the lock."""
-        lock = self._lock
-        await keep_watchdog(pid, GRACE_S, fail, lambda: lock.left if lock.held else 0)
+        lock, running = self._lock, self._start.watchdog
+        await keep_watchdog(pid, GRACE_S, fail, lambda: lock.left, running)
         if self._lock.held:
             self._lost = "its watchdog does not stay running"
             self._over.set()

@@ -46,7 +46,7 @@ def run_once(
     in seconds, or 0 for no limit.
     """
     try:
-        with _handling(_STOPS, signal.default_int_handler):
+        with signals.handling(_STOPS, signal.default_int_handler):
             call = _invocation(plan, read(), diff=diff)
             if call is None:
                 return None
@@ -112,22 +112,12 @@ def _feed(descriptor: int, data: bytes) -> None:
 
 
 @contextmanager
-def _handling(numbers: tuple[int, ...], handler: object) -> Generator[None]:
-    before = {number: signals.set_handler(number, handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, previous in before.items():
-            signals.set_handler(number, previous)
-
-
-@contextmanager
 def _waking() -> Generator[signals.Wakeup]:
     """Queue the stop signals and the command's exit, instead of being interrupted."""
     with closing(signals.Wakeup()) as wakeup:
         before = signal.set_wakeup_fd(wakeup.fileno())
         try:
-            with _handling((*_STOPS, signals.SIGCHLD), _ignore):
+            with signals.handling((*_STOPS, signals.SIGCHLD), _ignore):
                 yield wakeup
         finally:
             signal.set_wakeup_fd(before)

@@ -14,6 +14,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,6 @@ from msgspec.structs import replace
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
 from pyconsul_template.actions import pending_marker
-from pyconsul_template.actions.health import HealthGate
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, OutputError, RunError
 from pyconsul_template.settings.commands import CHECK_FILE
@@ -38,6 +38,7 @@ from pyconsul_template.settings.plans import (
 
 if TYPE_CHECKING:
     from pyconsul_template.actions.haproxy.client import Haproxy
+    from pyconsul_template.actions.health import HealthGate
 
 log = logging.getLogger("pyconsul_template")
 
@@ -105,8 +106,7 @@ class Commands:
         self._due: dict[Command, _ScheduledCommand] = {}
         self._rolled_back: dict[Command, set[str]] = {}
         """The destinations that are out of date because of each command's rollback."""
-        self.gate = HealthGate(settings.options)
-        """Blocks commands until the service that was last reloaded is healthy."""
+        self._options = settings.options
         self._haproxies: dict[str, Haproxy] = {}
         self._child_delay_s = _child_delay(settings)
         self.errors: dict[Command, str] = {}
@@ -118,6 +118,13 @@ class Commands:
         """The number of failed runs."""
         self.ran_at: dict[Command, float] = {}
         """The wall-clock time at which each command last succeeded."""
+
+    @cached_property
+    def gate(self) -> HealthGate:
+        """Blocks commands until the service that was last reloaded is healthy."""
+        from pyconsul_template.actions.health import HealthGate  # It needs asyncio.
+
+        return HealthGate(self._options)
 
     def add(self, change: Change, error: str = "") -> None:
         """Schedule the command for a file change; ``error`` is its earlier failure."""

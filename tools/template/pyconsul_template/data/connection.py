@@ -16,19 +16,19 @@ from typing import Any
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.client import Client
+from pyconsul_client.errors import TransportError
+from pyconsul_client.http.responses import Response
 from pyconsul_client.options import Options
 from pyconsul_client.queries import Query
 from pyconsul_client.transport import HttpTransport
-from pyconsul_client.view import Rules, Views
+from pyconsul_client.view import Views
 from pyconsul_support.system.file_watcher import stamp
 from pyconsul_template.data.source import describe
 from pyconsul_template.settings.plans import Settings
+from pyconsul_template.settings.query_rules import renders_once, view_rules
 
 log = logging.getLogger("pyconsul_template")
 
-ONCE_POLL_S = 1.0
-POLL_S = 10.0
-"""Seconds between polls of queries that cannot block, such as the datacenter list."""
 RESERVED_CONNECTIONS = 8
 """Maximum number of connections reserved for non-blocking requests."""
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
@@ -48,11 +48,6 @@ def connection_key(settings: Settings) -> tuple[Any, ...]:
     return (*values, *files, _lanes(settings), view_rules(settings), is_shared)
 
 
-def renders_once(settings: Settings) -> bool:
-    """Return whether ``-once`` or ``-explain`` makes the tool exit after one render."""
-    return settings.once or settings.explain
-
-
 def _lanes(settings: Settings) -> int | None:
     # A single render needs no blocking queries. With zero lanes, the views fetch once
     # and poll for missing data.
@@ -62,21 +57,19 @@ def _lanes(settings: Settings) -> int | None:
     return max(1, limit - RESERVED_CONNECTIONS, limit // 2) if limit else None
 
 
-def view_rules(settings: Settings) -> Rules:
-    """Return the timeout, retry and consistency settings for blocking queries."""
-    on_denied = "keep" if settings.keep_hidden else "accept"
-    on_denied = "error" if settings.error_on_denied_lookup else on_denied
-    return Rules(
-        keep_hidden=settings.keep_hidden,
-        on_denied=on_denied,
-        on_denied_without_token=on_denied,
-        poll_interval=ONCE_POLL_S if renders_once(settings) else POLL_S,
-        wait=settings.block_query_wait,
-        stale=settings.max_stale > 0,
-        max_stale=settings.max_stale,
-        backoff_base=settings.consul.retry.backoff,
-        backoff_cap=settings.consul.retry.max_backoff,
-    )
+class _Transport(HttpTransport):
+    """Does not repeat the requests that were sent before the event loop started."""
+
+    def __init__(self, options: Options, max_lanes: int | None) -> None:
+        super().__init__(options, max_lanes)
+        self.responses: dict[str, Response | TransportError] = {}
+
+    async def fetch(self, target: str, within: float) -> Response:
+        """Use the earlier result of a read, only once, or else send the read."""
+        earlier = self.responses.pop(target, None)
+        if isinstance(earlier, TransportError):
+            raise earlier
+        return earlier or await super().fetch(target, within)
 
 
 class Connection:
@@ -94,7 +87,7 @@ class Connection:
         with any query that fails and its error.
         """
         self.key = connection_key(settings)
-        self.transport = HttpTransport(settings.options, _lanes(settings))
+        self.transport = _Transport(settings.options, _lanes(settings))
         self.client = Client(options=settings.options, transport=self.transport)
         warnings = OmissionWarnings(lambda text: log.warning("%s", text))
         self.views = Views(

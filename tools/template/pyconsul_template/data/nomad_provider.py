@@ -15,12 +15,12 @@ from pyconsul_client.queries import Query
 from pyconsul_client.view import Rules, View, ViewCore
 from pyconsul_support.settings.schema import Block
 from pyconsul_support.system.file_watcher import stamp
-from pyconsul_template.data.connection import renders_once, view_rules
 from pyconsul_template.data.nomad_lookups import NomadQuery
 from pyconsul_template.data.nomad_transport import NomadTransport
 from pyconsul_template.data.providers import Listener
 from pyconsul_template.data.source import QueryResult, StoredResult
 from pyconsul_template.settings.plans import Settings
+from pyconsul_template.settings.query_rules import renders_once, view_rules
 
 
 class _Request(Query, frozen=True):

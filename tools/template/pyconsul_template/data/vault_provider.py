@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 
 from pyconsul_client.queries import Query
-from pyconsul_template.data.connection import renders_once
 from pyconsul_template.data.providers import Listener
 from pyconsul_template.data.source import StoredResult
 from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.settings.plans import Settings, TemplatePlan
+from pyconsul_template.settings.query_rules import renders_once
 from pyconsul_toolkit.vault.errors import MissingSecretError, RejectedError
 from pyconsul_toolkit.vault.manager import SecretManager
 from pyconsul_toolkit.vault.records import Request

@@ -1,0 +1,159 @@
+"""The event loop of ``pyconsul lock`` adopts what the command has begun without it."""
+
+import random
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import polling
+import psutil
+import pytest
+
+pytestmark = pytest.mark.open_agent
+
+LOCK = (sys.executable, "-m", "pyconsul.cli.main", "lock")
+LOOP = "echo $$; while :; do sleep 0.02; done"
+
+
+@pytest.fixture
+def lock(agent, tmp_path):
+    """Start the command. ``code`` first changes the module ``lock_start``."""
+    started = []
+
+    def start(*words, code=""):
+        program = "from pyconsul_watch import lock_start as start\n"
+        program += f"{code}\nfrom pyconsul.cli.main import program; program()"
+        command = (sys.executable, "-c", program, "lock") if code else LOCK
+        address = f"-http-addr=127.0.0.1:{agent.ports['http']}"
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        started.append(
+            subprocess.Popen([*command, address, *words], cwd=tmp_path, **pipes)
+        )
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+def read(agent, path):
+    return agent.request("GET", path)[1] or []
+
+
+def assert_free(agent):
+    assert read(agent, "/v1/session/list") == read(agent, "/v1/kv/job/?recurse") == []
+
+
+def ending(process):
+    output = process.communicate(timeout=60)[0]
+    return process.returncode, output
+
+
+NEVER = "start.SHORT_S = 60; start.TIMEOUT_S = 6"
+"""The loop starts only for a signal or a failure, however busy the machine is."""
+
+
+@pytest.mark.parametrize("code", [NEVER, "start.SHORT_S = 0"])
+def test_the_childs_status_and_the_cleanup(agent, lock, code):
+    child = lock("job", "echo $CONSUL_LOCK_HELD", code=code)
+    assert ending(child) == (0, "true\n")
+    child = lock("-child-exit-code", "job", "exit 3", code=code)
+    assert ending(child) == (2, "Error running handler: exit status 3\n")
+    assert_free(agent)
+
+
+@pytest.mark.parametrize("name", ["INT", "TERM"])
+def test_a_signal_before_the_loop_reaches_the_child(agent, lock, name):
+    script = f"exec 2>&-; trap '' TERM; trap 'echo {name}; exit 0' {name}; {LOOP}"
+    process = lock("job", script, code=NEVER)
+    process.stdout.readline()
+    process.send_signal(signal.Signals[f"SIG{name}"])
+    assert ending(process) == (0, f"{name}\n")
+    assert_free(agent)
+
+
+def test_no_child_starts_after_a_signal_during_the_attempt(agent, lock):
+    code = """import signal
+attempt = start.Mutex.attempt
+def interrupted(*arguments):
+    start.Mutex.attempt = attempt
+    signal.raise_signal(signal.SIGTERM)
+    return attempt(*arguments)
+start.Mutex.attempt = interrupted"""
+    error = "Shutdown triggered or timeout during lock acquisition\n"
+    assert ending(lock("job", "echo started", code=code)) == (1, error)
+    # The lock was released, so it has no lock delay.
+    assert ending(lock("-skip-if-held", "job", "echo next")) == (0, "next\n")
+
+
+@pytest.mark.parametrize("has_loop", [False, True])
+def test_one_watchdog_ends_the_child_of_a_killed_holder(agent, lock, has_loop):
+    process = lock("job", LOOP, code="" if has_loop else NEVER)
+    child, holder = (
+        psutil.Process(int(process.stdout.readline())),
+        psutil.Process(process.pid),
+    )
+    polling.until(lambda: len(holder.children()) == 2, "a watchdog")
+    if has_loop:  # Only the loop keeps a connection open.
+        polling.until(holder.net_connections, "the loop")
+    assert len(holder.children()) == 2
+    process.kill()
+    process.communicate(timeout=30)  # A surviving child keeps the pipe open.
+    assert not child.is_running() or child.status() == psutil.STATUS_ZOMBIE
+
+
+def test_an_adopted_lock_can_be_lost_and_a_waiter_leaves_no_session(agent, lock):
+    first = lock("job", f"exec 2>&-; {LOOP}")
+    first.stdout.readline()
+    [session] = read(agent, "/v1/session/list")
+    assert (session["TTL"], session["Behavior"]) == ("15s", "release")
+    waiter = lock("job", "true")
+    polling.until(lambda: len(read(agent, "/v1/session/list")) == 2, "two sessions")
+    agent.put(
+        f"/v1/kv/job/.lock?release={session['ID']}&flags=3304740253564472344", b""
+    )
+    assert "Lock lost, killing child" in ending(first)[1]
+    assert ending(waiter) == (0, "")
+    assert read(agent, "/v1/session/list") == []
+
+
+def test_an_adopted_lock_is_watched_without_another_delay(agent, lock):
+    """The start appears to be 8 s old, so a delay of 8 s has already passed."""
+    code = """from pyconsul_client import locks
+locks.BRIEF_S, start.TIMEOUT_S = 8, 6
+start.boot_time_clock = lambda: locks.now() - 8"""
+    process = lock("job", "exec 2>&-; echo; sleep 7.9; echo finished", code=code)
+    process.stdout.readline()
+    agent.request("DELETE", "/v1/kv/job/.lock")
+    output = ending(process)[1]
+    assert "Lock lost" in output
+    assert "finished" not in output
+
+
+def test_the_loop_repeats_a_failed_release(agent, lock):
+    code = f"""{NEVER}
+release = start.Mutex.release
+async def fail(*_):
+    start.Mutex.release = release
+    raise start.ClientError("no leader")
+start.Mutex.release = fail"""
+    assert ending(lock("job", "echo once", code=code)) == (0, "once\n")
+    assert ending(lock("-skip-if-held", "job", "echo next")) == (0, "next\n")
+    assert_free(agent)
+
+
+def test_jobs_of_any_length_never_overlap(agent, lock, tmp_path):
+    def work(seed):
+        generator = random.Random(seed)
+        for _ in range(4):
+            seconds = generator.choice([0, 0, 0.08, 0.12, 0.3])
+            end = generator.choice(["true", "true", "false"])
+            job = f"echo in >> log; sleep {seconds}; echo out >> log; {end}"
+            assert ending(lock("job", job))[0] == 0
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(work, range(3)))
+    assert (tmp_path / "log").read_text().split() == ["in", "out"] * 12
+    assert read(agent, "/v1/session/list") == []
