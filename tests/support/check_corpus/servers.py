@@ -4,6 +4,7 @@ import collections
 import contextlib
 import datetime
 import ipaddress
+import itertools
 import re
 import select
 import socket
@@ -26,6 +27,8 @@ NOT_SERVING = b"\0\0\0\0\2\x08\2"
 NAMES = ("web.corpus.test", "web.proxied.test", "localhost", "127.0.0.1", "::1")
 _CA_KEY = ec.generate_private_key(ec.SECP256R1())
 _open = []
+_ports = itertools.count(20000)
+"""The kernel could give UDP and TCP the same port, and ``stop`` would end both."""
 _applications = collections.defaultdict(list)
 """The sockets of the servers that are not gateways, by port."""
 outage = threading.Event()
@@ -42,7 +45,7 @@ def listen(handle, tls=None, host="127.0.0.1", port=0, *, is_gateway=False):
     """Serve connections, and return the port. A host without dots is a Unix socket."""
     if "." in host or ":" in host:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        server = socket.create_server((host, port), family=family)
+        server = socket.create_server((host, port or next(_ports)), family=family)
     else:
         server = socket.create_server(host, family=socket.AF_UNIX)
 
@@ -81,7 +84,7 @@ def black_hole(host, port):
 def udp(reply, host="127.0.0.1"):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_DGRAM)
-    sock.bind((host, 0))
+    sock.bind((host, next(_ports)))
     _applications[sock.getsockname()[1]].append(sock)
 
     def serve():
