@@ -391,14 +391,17 @@ class QueryCache(Cache[CachedQuery]):
         fails, the error ``denied`` is raised.
         """
 
-        async def call() -> CacheResult:
+        async def call(error: BaseException) -> CacheResult:
             try:
                 reply = await await_call(self._caller, method, args)
             except ConsulError:
-                raise denied from None
+                raise error from None
+            finally:
+                del error  # Its traceback refers to this frame.
             return CacheResult(_with_cells(reply, ()), None)
 
-        return asyncio.ensure_future(call())
+        # The callers' frames in the old traceback would refer to this future.
+        return asyncio.ensure_future(call(denied.with_traceback(None)))
 
     def _fetch(self, entry: CachedQuery, method: str, args: QueryOptions) -> Lookup:
         """Call an RPC method and store the reply in the cache entry.

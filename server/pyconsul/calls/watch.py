@@ -147,7 +147,10 @@ class Watch:
         if the watch has neither ``on_error`` nor an operation.
         """
         if self._on_error is None and self._operation is None:
-            raise error
+            try:
+                raise error
+            finally:
+                del error  # Its traceback refers to this frame.
         if not isinstance(error, ConsulError):
             _log.error("watch failed: method=%s", self._method, exc_info=error)
             error = ConsulError(str(error) or type(error).__name__)

@@ -17,6 +17,12 @@ from pyconsul.testing import run_cluster
 
 ROOT = "management-secret"
 CYCLES = scaled(100, 1000)
+FAILING_READS = (
+    ("agent/self", "ACL not found"),
+    ("agent/connect/ca/leaf/web", "Connect must be enabled"),
+    ("catalog/services?cached", "ACL not found"),
+    ("health/service/web?cached&index=1", "ACL not found"),
+)
 BOUNDED = {"Entry", "Change", "Query", "ViewKey", "_Writes", "SeriesSnapshot"}
 """The Raft log, the change history, parsed URLs, the retry times of views, and the
 metrics of the last interval, which exist only once an interval has ended."""
@@ -39,9 +45,9 @@ def use_unknown_tokens(address, count):
     """The lookups fail, as they do for a token that was deleted while it was in use."""
     connection = Connection(address)
     with connection.socket:
-        for _ in range(count):
-            connection.send(uuid.uuid4(), "GET /v1/agent/self")
-            with pytest.raises(OSError, match="ACL not found"):
+        for path, error in FAILING_READS * count:
+            connection.send(uuid.uuid4(), f"GET /v1/{path}")
+            with pytest.raises(OSError, match=error):
                 connection.receive()
 
 
