@@ -49,7 +49,7 @@ def request(
     """Send one request; return the status, headers (lowercase names) and body.
 
     ``target`` is the percent-encoded path and query, beginning with ``/v1/``. If
-    ``body`` is a file, it is sent without being loaded into memory. ``options``
+    ``body`` is a regular file, it is sent without being loaded into memory. ``options``
     defaults to the settings in the environment. ``timeout`` limits each read, in
     seconds.
 
@@ -83,6 +83,8 @@ def stream(
     Close the returned chunks, or read them to the end, to release the connection.
     """
     options = options or resolve()
+    if not (isinstance(body, bytes) or body.seekable()):
+        body = body.read()  # A pipe has no size until it ends.
     for _ in range(MAX_REDIRECTS):
         token = options.issued_token()
         status, response_headers, chunks = _exchange(

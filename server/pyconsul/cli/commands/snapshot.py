@@ -151,8 +151,7 @@ def _restore(flags: Flags) -> int:
         tokens, rules = _current_tokens(client), current_rules(client)
         client.send("PUT", _PATH, {}, file, failing="Error restoring snapshot")
         line("Restored snapshot")
-        if file.seekable():
-            _warn_after_restore(file, tokens, rules)
+        _warn_after_restore(file, tokens, rules)
     return 0
 
 

@@ -77,7 +77,7 @@ def opened(flags: Flags, location: str) -> Generator[BinaryIO]:
     """Return a context manager that provides the snapshot at ``location`` as a file.
 
     ``location`` is a path or a storage URL. The archive is downloaded and decrypted if
-    necessary.
+    necessary. A pipe is copied, because commands read the archive more than once.
     """
     from pyconsul.backup.encryption import MAGIC
 
@@ -93,6 +93,11 @@ def opened(flags: Flags, location: str) -> Generator[BinaryIO]:
                     print(f"Using {location}", file=sys.stderr)
             else:
                 file = stack.enter_context(open(location, "rb"))
+            if not file.seekable():
+                from pyconsul.backup.archive import read_chunks, scratch_file, spool
+
+                pipe, file = file, stack.enter_context(scratch_file())
+                spool(read_chunks(pipe), file)
         except ClientError as error:
             raise CommandError(f"Error opening snapshot file: {error}") from None
         except OSError as error:
@@ -100,7 +105,7 @@ def opened(flags: Flags, location: str) -> Generator[BinaryIO]:
             raise CommandError(
                 f"Error opening snapshot file: open {location}: {reason}"
             ) from None
-        if file.seekable() and pread(file.fileno(), len(MAGIC), 0) == MAGIC:
+        if pread(file.fileno(), len(MAGIC), 0) == MAGIC:
             raise CommandError(
                 f"Error opening snapshot file: {location} is encrypted; "
                 "pass its key with -encryption-key-file"
