@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from agent_process import AgentProcess
-from lossy_link import LossyLink
+from lossy_link import Conditions, Direction, LossyLink
 from polling import attempts
 
 START_S = 90.0
@@ -151,16 +151,11 @@ class Namespaces:
         self, ways: Iterable[tuple[Node, Node]], share: float, seed: int
     ) -> LossyLink:
         """Lose ``share`` of what each first node sends to its second, until closed."""
-        named = [
-            (f"{self._mark}{source.number}", f"{self._mark}{target.number}", target)
+        directions = [
+            Direction([f"iif lo to {target.address}"], f"{self._mark}{source.number}")
             for source, target in ways
         ]
-        return LossyLink(
-            self._hub,
-            [(source, target, node.address) for source, target, node in named],
-            share,
-            seed,
-        )
+        return LossyLink(Conditions(loss=share), directions, seed)
 
     def isolate(self, node: Node, others: Iterable[Node]) -> None:
         """Cut a node off from all others, both ways."""
