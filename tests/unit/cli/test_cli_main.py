@@ -182,3 +182,21 @@ def test_reading_a_key_imports_nothing_slow() -> None:
         env={"PYTHONPATH": ":".join(path for path in sys.path if path)},
     )
     assert done.stdout == "[]\n"
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        "watch",
+        "watch alerts",
+        "exec",
+        "lock",
+        "kv sync",
+        "snapshot agent",
+        "external-checks",
+    ],
+)
+def test_a_tools_help_starts_with_an_example_and_the_token(run, tool):
+    usage = run(*tool.split(), "--help")[1].partition("Command Options")[0]
+    assert f"$ pyconsul {tool} " in usage
+    assert "-token-file=PATH or set CONSUL_HTTP_TOKEN" in usage

@@ -37,6 +37,7 @@ def test_the_first_screen_has_working_examples_and_flags(tool, shown):
     assert max(map(len, text.splitlines())) <= 80
     examples = re.findall(r"(?m)^ +\$ (.*)", first)
     assert len(examples) == 3
+    assert re.search("-consul-token-file=.*CONSUL_HTTP_TOKEN", first)
     for example in examples:
         assert tool.read(shlex.split(example)[1:]).given
     takes_value = {f"-{flag.label}": flag.takes_value for flag in tool.flags()}

@@ -66,6 +66,7 @@ COMMON = {
     "-exec=CMD": "Run and supervise a child process.",
     "-config=PATH": "Read a configuration file or directory.",
     "-consul-addr=ADDR": "Use this agent instead of 127.0.0.1:8500.",
+    "-consul-token-file=PATH": "Use this ACL token, or set CONSUL_HTTP_TOKEN.",
 }
 
 

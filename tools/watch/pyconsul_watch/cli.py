@@ -67,7 +67,12 @@ Usage: pyconsul watch [options] [child...]
   -file, the watches and their handlers are read from files instead of flags.
 
   If the child fails on the first result, the watch exits. Later failures
-  are reported and the watch continues; see -on-error."""
+  are reported and the watch continues; see -on-error.
+
+      $ pyconsul watch -type=service -service=web ./handler.sh
+      $ pyconsul watch -type=key -key=app/limit
+
+  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 
 POST_TIMEOUT = 10.0
 """Consul's default timeout for HTTP handlers, in seconds."""

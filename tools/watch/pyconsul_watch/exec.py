@@ -53,7 +53,9 @@ Usage: pyconsul exec [options] [-|command...]
           -healthy-for=30s sudo systemctl restart web
 
   Agents accept commands only if their configuration sets
-  disable_remote_exec = false."""
+  disable_remote_exec = false.
+
+  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 

@@ -53,7 +53,9 @@ Usage: pyconsul lock [options] prefix child...
   The ACL token needs write permission on the prefix.
 
       $ pyconsul lock -child-exit-code jobs/backup ./backup.sh
-      $ pyconsul lock -skip-if-held jobs/nightly ./nightly.sh"""
+      $ pyconsul lock -skip-if-held jobs/nightly ./nightly.sh
+
+  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 
 
 class Settings:

@@ -23,7 +23,9 @@ from pyconsul_client.options import from_flags
     "  Runs the health checks of catalog nodes that have no agent, and writes the\n"
     "  results to the catalog. It selects the nodes that have the metadata\n"
     "  external-node=true, and also pings those with external-probe=true. If\n"
-    "  several processes run, they share the nodes.",
+    "  several processes run, they share the nodes.\n\n"
+    "      $ pyconsul external-checks -token-file=checks.token\n\n"
+    "  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN.",
     Flag(
         "check-ca-file",
         "CA certificates for TLS checks, instead of the system's.",

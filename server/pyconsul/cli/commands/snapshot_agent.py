@@ -95,7 +95,8 @@ def configuration(flags: Flags) -> Config:
     "  Cloud Storage, and deletes old ones. If you run several instances, they\n"
     "  elect a leader to take the backups. Each instance reports its health in the\n"
     "  catalog. With -interval=0, the command takes one backup and exits.\n\n"
-    "      $ pyconsul snapshot agent -local-path=/var/backups/consul -retain=48",
+    "      $ pyconsul snapshot agent -local-path=/var/backups/consul -retain=48\n\n"
+    "  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN.",
     *CONFIG_FLAGS,
     *(flag for _, flag in _FLAGS),
     server=True,

@@ -42,7 +42,9 @@ Usage: pyconsul kv sync [options] DIR|URL PREFIX
       $ pyconsul kv sync -check -expand -prune config apps
       $ pyconsul kv sync -watch -expand -prune config apps
       $ pyconsul kv sync -watch -ref=main https://example.com/config.git apps
-      $ pyconsul kv sync -undo apps"""
+      $ pyconsul kv sync -undo apps
+
+  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 BUSY_WAIT_S = 10.0
 """How long a single run waits for Git to finish changing the files."""
 DRIFT = 2

@@ -42,7 +42,9 @@ Usage: pyconsul watch alerts [options] [command...]
 
       $ pyconsul watch alerts -for=1m -webhook=@slack-url.txt
       $ pyconsul watch alerts -alertmanager=http://localhost:9093
-      $ pyconsul watch alerts -min-healthy=50% -min-healthy=db=2 ./notify.sh"""
+      $ pyconsul watch alerts -min-healthy=50% -min-healthy=db=2 ./notify.sh
+
+  To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 _URL_FLAGS = ("alertmanager", "webhook")
 _FLAGS = (
     Flag(
