@@ -1,4 +1,4 @@
-"""Exponential backoff, for every retry loop of the agent, the client and the tools."""
+"""Exponential backoff, which the agent, the client and the tools use for retries."""
 
 from __future__ import annotations
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 
 from pyconsul.acl import aws_iam
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import ProviderError, fetch
 from pyconsul.types.errors import PERMISSION_DENIED, ConsulError, PermissionDeniedError
+from pyconsul_client.backoff import backoff_delay
 
 _RETRIES_MAX = 3
 """Anyone can attempt a login, so a large ``MaxRetries`` must not multiply the load."""
@@ -39,5 +41,5 @@ async def _send(request: aws_iam.SignedRequest, retries: int) -> bytes:
                 if status == 403:
                     raise PermissionDeniedError(f"{PERMISSION_DENIED}: {text}")
                 raise ProviderError(text) if status >= 500 else ConsulError(text)
-        await asyncio.sleep(_BACKOFF_S * 2**attempt)
         attempt += 1
+        await asyncio.sleep(backoff_delay(attempt, _BACKOFF_S, inf))

@@ -20,6 +20,7 @@ from pyconsul.endpoints.authmethod.http_client import (
 )
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.types.errors import ConsulError
+from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.bounded import BoundedDict, estimate_bytes
 from pyconsul_support.limits import Limit
 
@@ -92,7 +93,7 @@ class _Entry:
     fetch: Task[None] | None = None
     error: str = ""
     """Why the last fetch failed, or ``""`` if it did not."""
-    backoff_s: float = 0.0
+    failures: int = 0
     retry_at: float = -inf
     size: int = 0
 
@@ -157,14 +158,14 @@ class JwksCache:
             if entry.issuer is not None:  # Otherwise the caller gets the error.
                 self._fetches.failed(_issuer_name(source), error)
             entry.error = str(error)
-            entry.backoff_s = min(2 * entry.backoff_s or 1, BACKOFF_MAX_S)
-            entry.retry_at = now() + entry.backoff_s
+            entry.failures += 1
+            entry.retry_at = now() + backoff_delay(entry.failures, 1, BACKOFF_MAX_S)
             return
         finally:
             entry.fetch = None
         entry.issuer, entry.fetched_at = issuer, now()
         self._fetches.succeeded(_issuer_name(source))
-        entry.error, entry.backoff_s, entry.retry_at = "", 0, -inf
+        entry.error, entry.failures, entry.retry_at = "", 0, -inf
         size = estimate_bytes((*source, *issuer.urls.values()))
         size += sum(map(_key_bytes, issuer.keys))
         # Counting every refresh would empty the cache, and lose other issuers' keys.

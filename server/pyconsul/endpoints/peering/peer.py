@@ -33,8 +33,8 @@ from pyconsul_client.backoff import backoff_delay
 
 _log = logging.getLogger("server.peering")
 _RETRY_S = 0.25
-_ELECTION_RETRY_MAX_S = 1.0
-"""The longest delay between attempts while the peer's servers elect a leader."""
+_ELECTION_ATTEMPT_MAX = 3
+"""This limits the delay to one second while the peer's servers elect a leader."""
 _RETRY_MAX_S = 16.0
 _STABLE_S = 10.0
 """A stream that lasted this long resets the delay between attempts."""
@@ -180,7 +180,7 @@ class Peer:
     # -- the dialer
 
     async def _keep_dialing(self) -> None:
-        delay_s = _RETRY_S
+        attempt = 1
         while True:
             self._redial.clear()
             self._secret = self._active_secret()
@@ -196,17 +196,18 @@ class Peer:
                     failures[address] = error
                 if stream.has_received:
                     if self._server.now() - started_at > _STABLE_S:
-                        delay_s = _RETRY_S
+                        attempt = 1
                     # A short stream can also end because a leader has failed.
                     if any(e.status == Status.UNAVAILABLE for e in failures.values()):
-                        delay_s = min(delay_s, _ELECTION_RETRY_MAX_S)
+                        attempt = min(attempt, _ELECTION_ATTEMPT_MAX)
                     break
             else:
                 self.status.fail("; ".join(f"{a}: {e}" for a, e in failures.items()))
             if any(e.status == Status.FAILED_PRECONDITION for e in failures.values()):
-                delay_s = min(delay_s, _ELECTION_RETRY_MAX_S)
+                attempt = min(attempt, _ELECTION_ATTEMPT_MAX)
+            delay_s = backoff_delay(attempt, _RETRY_S, _RETRY_MAX_S)
             await wait_for_event(self._redial, delay_s)
-            delay_s = min(2 * delay_s, _RETRY_MAX_S)
+            attempt += 1
 
     async def _call(self, address: str, stream: Stream) -> None:
         stream.link = await self._dial(address, self.peering, STREAM_PATH, stream)
