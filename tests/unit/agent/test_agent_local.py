@@ -244,3 +244,16 @@ def test_a_hidden_service_with_overridden_tags_is_sent_only_if_it_differs(port, 
     caller = SimpleNamespace(call=lambda *_: Reply(stored))
     assert asyncio.run(read_catalog_tags(state, caller))
     assert [step.service_seen.tags for step in drain(state) if step.service] == sent
+
+
+def test_only_the_first_failing_output_is_synced_immediately() -> None:
+    state = local(300 * 10**9)
+    state.add_service(WEB)
+    state.add_check(WEB_CHECK)
+    drain(state)
+    assert state.update_check("service:web", "critical", "refused", 1)
+    [step] = drain(state)
+    assert step.args.check.output == "refused"
+    for output in ("timeout", "", "refused"):
+        state.update_check("service:web", "critical", output, 2)
+        assert drain(state) == []

@@ -45,6 +45,7 @@ class CheckEntry(msgspec.Struct):
     deleted: bool = False
     critical_since: float | None = None
     defer_until: float | None = None
+    had_output: bool = False
     denied: bool = False
     needs_service: bool = False
     """Whether the servers have rejected an update that omitted the check's service."""

@@ -293,7 +293,8 @@ class LocalState:
         Return whether the caller must trigger anti-entropy. If only the output changed,
         the sync to the catalog is deferred by 0.5 to 1.5 times
         ``check_update_interval``, so that checks with changing output do not cause
-        constant writes.
+        constant writes. The first output of a failing check is not deferred, because a
+        new check is already critical before it runs.
         """
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted:
@@ -309,7 +310,9 @@ class LocalState:
             entry.critical_since = now
         entry.check = replace(old, status=status, output=output)
         interval = self.options.check_update_interval / SECOND
-        if old.status == status and interval > 0:
+        entry.had_output |= bool(old.output)
+        can_wait = entry.had_output or status == "passing"
+        if old.status == status and interval > 0 and can_wait:
             started = entry.defer_until is None and entry.in_sync
             if started:
                 entry.defer_until = now + interval / 2 + self.random.random() * interval
