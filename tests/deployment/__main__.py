@@ -16,7 +16,7 @@ import programs
 from deployment import runner, sequences
 from deployment.registry import Violation
 from deployment.regressions import REGRESSIONS
-from deployment.releases import Programs, previous
+from deployment.releases import PREVIOUS, RELEASES, Programs, programs_of
 from deployment.world import Settings
 
 
@@ -39,6 +39,7 @@ def parse_arguments():
     )
     add("--shorten", action="store_true", help="find the steps that a failure needs")
     add("--programs", metavar="DIR", help="directory of the programs, or 'previous'")
+    add("--release", choices=RELEASES, default=PREVIOUS, help="the 'previous' version")
     add("--default-timings", action="store_true", help="shorten none of the timers")
     add("--timeout", type=float, default=Settings.timeout, help="seconds to converge")
     options = parser.parse_args()
@@ -74,10 +75,12 @@ def main():
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     if options.programs == "previous":
-        tested = previous()
+        tested = programs_of(options.release)
     else:
         tested = Programs(Path(options.programs)) if options.programs else Programs()
-    settings = Settings(tested, options.default_timings, options.timeout)
+    settings = Settings(
+        tested, options.default_timings, options.timeout, options.release
+    )
     failed = failing_observers(steps, settings, options.seed)
     if failed and options.shorten:
         steps = sequences.shorten(

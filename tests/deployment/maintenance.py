@@ -225,7 +225,7 @@ def rebuild_primary(d):
 
 @operation(when_settled=True, weight=0)
 def upgrade_agents(d):
-    """Upgrade in place. A sequence with this step begins on the previous release."""
+    """Upgrade in place. A sequence with this step begins on an earlier release."""
     d.programs = d.settings.programs
     _restart_agents(d)
 

@@ -1,4 +1,4 @@
-"""The programs under test, and the release from which a deployment is upgraded."""
+"""The programs under test, and the earlier releases that tests install."""
 
 import fcntl
 import subprocess
@@ -8,7 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS = "b698270b"
+RELEASES = {
+    "0.3": "b698270b",
+    "0.4": "1ea88dd4",
+    "0.5": "36b156e8",
+    "0.6": "a8da3de7",
+    "0.7": "ae46102d",
+    "0.8": "f30d29cf",
+}
+"""The commit of each release, oldest first."""
+PREVIOUS = list(RELEASES)[-1]
 
 
 @dataclass(frozen=True)
@@ -25,14 +34,14 @@ class Programs:
         return [str(program), *map(str, words[1:])]
 
 
-def has_previous():
+def is_in_history(version):
     """Return whether the Git history has the release. A shallow clone lacks it."""
-    words = ["git", "cat-file", "-e", PREVIOUS]
+    words = ["git", "cat-file", "-e", RELEASES[version]]
     return subprocess.run(words, cwd=ROOT, capture_output=True).returncode == 0
 
 
-def previous():
-    return install(PREVIOUS)
+def programs_of(version):
+    return install(RELEASES[version])
 
 
 def install(commit):

@@ -44,7 +44,9 @@ def deployed(root, settings, programs):
 
 def run(steps, root, settings, seed=None):
     """Run the steps in the directory ``root``, and return those that did not apply."""
-    programs = releases.previous() if "upgrade_agents" in steps else settings.programs
+    programs = settings.programs
+    if "upgrade_agents" in steps:
+        programs = releases.programs_of(settings.release)
     begun, skipped, reached = time.monotonic(), [], []
     try:
         with deployed(root, settings, programs) as d:
@@ -59,6 +61,8 @@ def run(steps, root, settings, seed=None):
     except BaseException as error:
         options = ["--replay", " ".join(reached)]
         options += ["--default-timings"] if settings.default_timings else []
+        if settings.release != releases.PREVIOUS:
+            options.append(f"--release={settings.release}")
         if settings.programs != releases.Programs():
             options.append(f"--programs={settings.programs.directory}")
         error.add_note(

@@ -24,10 +24,11 @@ def test_the_short_sequence(tmp_path):
 
 
 @soak_only()
-def test_an_upgrade_from_the_previous_release(tmp_path):
-    if not releases.has_previous():
+@pytest.mark.parametrize("release", ["0.3", releases.PREVIOUS])
+def test_an_upgrade_from_an_earlier_release(release, tmp_path):
+    if not releases.is_in_history(release):
         pytest.skip("the Git history lacks the previous release")
-    run_every_step(sequences.UPGRADE, tmp_path, default_timings=True)
+    run_every_step(sequences.UPGRADE, tmp_path, default_timings=True, release=release)
 
 
 @soak_only()

@@ -13,7 +13,7 @@ from cluster import Loopback
 from deployment.model import Model, Period
 from deployment.processes import Process
 from deployment.registry import Violation, require
-from deployment.releases import Programs
+from deployment.releases import PREVIOUS, Programs
 from deployment.wan import Wan
 from pyconsul.testing import Cluster
 from pyconsul_client.errors import ClientError
@@ -32,6 +32,8 @@ class Settings:
     default_timings: bool = False
     timeout: float = 180
     """The seconds after which a problem counts as lasting. Retries take up to 60 s."""
+    release: str = PREVIOUS
+    """The version on which a sequence with an upgrade begins."""
 
 
 class Deployment(contextlib.ExitStack):

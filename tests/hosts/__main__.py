@@ -38,7 +38,7 @@ for variant in ["basic"] if options.short else ["basic", "full"]:
 os.environ[DEBIAN] = str(images.debian_root(is_short=options.short))
 if not options.short:
     images.previous_package()
-    for version in images.RELEASES:
+    for version in images.ROLLBACK_VERSIONS:
         images.package_of(version)
     arguments.append("--scale=full")
 if not options.short and options.networks > 1:

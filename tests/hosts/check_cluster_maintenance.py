@@ -65,7 +65,7 @@ def test_reboot_all_hosts(dc):
     dc.check_units()
 
 
-@pytest.mark.parametrize("version", images.RELEASES)
+@pytest.mark.parametrize("version", images.ROLLBACK_VERSIONS)
 def test_roll_back_the_package_and_upgrade_again(dc, version):
     before = dc.node_ids()
     check = quoted(PAGE, "Roll back the package", "journalctl")

@@ -6,10 +6,11 @@ import tempfile
 import zlib
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from deployment.releases import RELEASES, ROOT
+
 CACHE = ROOT / "build/hosts"
-RELEASES = {"0.7": "ae46102d", "0.6": "a8da3de7", "0.5": "36b156e8"}
-PREVIOUS = "1ea88dd4"
+ROLLBACK_VERSIONS = [v for v in reversed(RELEASES) if v not in ("0.3", "0.4")]
+PREVIOUS = RELEASES["0.4"]
 """The last release whose unit had a fixed data directory and a built-in sandbox."""
 _PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
 _CLUSTER_PACKAGES = """

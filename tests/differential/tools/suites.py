@@ -16,8 +16,8 @@ from secured_agent import ACL, MANAGEMENT
 
 CHECKOUT = "checkout"
 ORIGINAL = "original"
-RELEASES = {"b698270b": "0.3", "1ea88dd4": "0.4", "36b156e8": "0.5"}
-REFERENCES = (*RELEASES, ORIGINAL)
+_VERSIONS = {releases.RELEASES[v]: v for v in ("0.3", "0.4", "0.5", releases.PREVIOUS)}
+REFERENCES = (*_VERSIONS, ORIGINAL)
 """The suites whose recordings are in the repository."""
 
 _ORIGINALS = {
@@ -83,7 +83,7 @@ class Suite(contextlib.ExitStack):
     def version(self):
         """The name by which exemptions refer to this suite, such as ``0.4``."""
         if self.name in REFERENCES:
-            return RELEASES.get(self.name, ORIGINAL)
+            return _VERSIONS.get(self.name, ORIGINAL)
         text = subprocess.check_output(
             self.command("envconsul", "-version"), text=True, stderr=subprocess.STDOUT
         )

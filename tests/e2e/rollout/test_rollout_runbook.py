@@ -7,10 +7,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from deployment.releases import RELEASES
 from rollouts.incidents import INCIDENTS, PREFIX_BLOCK, Stage
 from scale import soak_only
 
-RELEASES = {"0.3": "b698270b", "0.4": "1ea88dd4"}
 PACKAGES = "client", "support", "tools/toolkit", "tools/envconsul", "tools/template"
 READS = {
     "envconsul": PREFIX_BLOCK,
