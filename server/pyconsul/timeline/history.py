@@ -383,6 +383,13 @@ class ChangeHistory:
         is_implied = old is None or new is None
         if is_implied and check.status == "passing":
             return
+        is_first_result = before == "critical" and changed_at and not last_at
+        if is_implied or is_first_result:
+            run = 0
+        elif at - last_at > FLAP_INTERVAL:
+            run = 1
+        elif (run, before, after) != (1, "warning", "critical"):  # The same failure.
+            run += 1
         change = Change(
             at=at,
             index=index,
@@ -394,7 +401,7 @@ class ChangeHistory:
             after=at - changed_at if changed_at else 0,
             check_id=check.check_id,
             previous=before,
-            run=0 if is_implied else run + 1 if at - last_at <= FLAP_INTERVAL else 1,
+            run=run,
             is_implied=is_implied,
         )
         log = self.logs["health"]
@@ -537,7 +544,7 @@ class ChangeHistory:
 
         def merge_run(change: Change) -> None:
             name = f"{change.node}/{change.check_id}"
-            if self.since.get(name) == change.at:
+            if self.since.get(name) == change.at and not change.is_implied:
                 self._runs[name] = change.at, change.run
 
         yield from for_each(other.since.items(), merge_since)

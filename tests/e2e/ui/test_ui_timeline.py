@@ -170,7 +170,7 @@ def test_the_command_and_the_client_are_filtered_by_the_token(secured):
 
 def test_the_pages_show_the_timeline_of_the_token(secured):
     for path in ("overview", "services/web", "changes"):
-        html = secured.page(path, secured.web, "Health in the last 24 hours")
+        html = secured.page(path, secured.web, "Health in the last")
         assert ">Flapping</b>" in html
         assert "The history began" in html
         assert "billing" not in html

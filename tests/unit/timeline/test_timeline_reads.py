@@ -26,6 +26,7 @@ from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import DeregisterRequest, KVSRequest, RegisterRequest
 from pyconsul.types.records import DirEntry, HealthCheck, NodeService
 from pyconsul.types.timeline.records import ChangesRequest, TimelineRequest
+from pyconsul.ui.models.recent_changes import fold_changes
 
 HOUR = 3600 * SECOND
 SAVED = Path(__file__).parents[2] / "data/timeline"
@@ -157,6 +158,24 @@ def test_a_flapping_check_stands_out(world, changes):
         world.at(1.9 + 0.3 * number / changes).set("a", "web-1", status)
     assert world.lanes() == {"": "pffppp", "web": "pffppp"}
     assert world.read().lanes[0].flapped_at == world.now
+
+
+@pytest.mark.parametrize(
+    ("statuses", "flaps"),
+    [
+        ("critical passing", False),
+        ("warning critical passing", False),
+        ("critical passing critical", True),
+        ("warning critical warning critical", True),
+    ],
+)
+def test_one_restart_of_a_new_instance_is_not_flapping(world, statuses, flaps):
+    world.at(1).add("c", "web-3", "critical")
+    for number, status in enumerate(["passing", *statuses.split()], 1):
+        world.at(1 + number / 100).set("c", "web-3", status)
+    result = world.read(limit=10)
+    assert bool(result.lanes[0].flapped_at) == flaps
+    assert fold_changes(result.changes)[0].is_flapping(world.now / SECOND) == flaps
 
 
 def test_the_time_of_a_change_during_a_gap_is_not_guessed(world):

@@ -16,7 +16,8 @@ FLAP_INTERVAL = 600 * SECOND
 FLAP_CHANGES_MIN = 3
 """The fewest status changes that count as flapping.
 
-One failure and its recovery are only two changes.
+One failure and its recovery are only two changes. The first result of a new check
+does not count, and neither does the step from a first warning to critical.
 """
 
 KINDS = {

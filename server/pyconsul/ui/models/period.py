@@ -13,7 +13,7 @@ from pyconsul.types.errors import BadRequestError
 from pyconsul.ui.filters import ZONE, clock
 from pyconsul.ui.page import PageRequest
 
-RANGES = {"1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
+RANGES = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
 _ZOOM_S = 3600
 _ZOOM_AFTER_S = 900
 """A zoomed period shows more of the time before an event, which has its cause."""
@@ -48,7 +48,9 @@ class Period:
         if not self.name:
             start, end = self._label(self.since, True), self._label(self.until, False)
             return Markup("{} to {} {}").format(start, end, ZONE)
-        hours = RANGES[self.name] // 3600
+        hours, minutes = divmod(RANGES[self.name] // 60, 60)
+        if not hours:
+            return f"the last {minutes} minutes"
         return "the last hour" if hours == 1 else f"the last {hours} hours"
 
     def start_of(self, slot: int) -> int:
@@ -82,6 +84,7 @@ def period_of(visit: PageRequest, default: str, slots: int, now: int) -> Period:
     if name not in RANGES:
         raise BadRequestError(f"Invalid range: use one of {', '.join(RANGES)}")
     length_s = _ZOOM_S if at else RANGES[name]
+    slots = min(slots, length_s // _STEP_MIN_S)
     step_s, now_s = length_s // slots, now // SECOND
     end_s = max(min(at + _ZOOM_AFTER_S, now_s), length_s) if at else now_s
     # Whole slots keep the page the same from one rendering to the next.

@@ -6,7 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pyconsul.types.durations import SECOND
-from pyconsul.types.timeline.records import FLAP_CHANGES_MIN, FLAP_INTERVAL, Change
+from pyconsul.types.timeline.records import (
+    FLAP_CHANGES_MIN,
+    FLAP_INTERVAL,
+    KINDS,
+    Change,
+)
 
 BURST_INTERVAL_NS = 5 * SECOND
 
@@ -39,7 +44,7 @@ def fold_changes(changes: Sequence[Change], *, bursts: bool = True) -> list[Line
     lines: list[Line] = []
     for run in _runs(changes):
         count = sum(change.count for change in run)
-        if run[0].kind == "check" and count >= FLAP_CHANGES_MIN:
+        if run[0].kind == "check" and count >= FLAP_CHANGES_MIN and _flaps(run):
             lines.append(Line(run[0], run[-1].first_at or run[-1].at, count))
         else:
             lines += [Line(change, change.at) for change in run]
@@ -56,6 +61,23 @@ def fold_changes(changes: Sequence[Change], *, bursts: bool = True) -> list[Line
             names.clear()
         names.add(change.name)
     return folded
+
+
+def without_exec_jobs(changes: Sequence[Change]) -> list[Change]:
+    """Leave out the keys through which ``exec`` passes commands and their output."""
+    return [
+        change
+        for change in changes
+        if not (change.kind in KINDS["kv"] and change.name.startswith("_rexec/"))
+    ]
+
+
+def _flaps(run: Sequence[Change]) -> bool:
+    """Return whether a check's changes are more than its start and one failure."""
+    # Older servers do not count, and a new registration resets the server's count.
+    counted = max(change.run for change in run)
+    failures = sum(change.state == "critical" for change in run)
+    return not counted or counted >= FLAP_CHANGES_MIN or failures > 1
 
 
 def _runs(changes: Sequence[Change]) -> list[list[Change]]:

@@ -19,7 +19,7 @@ from pyconsul.types.timeline.records import (
     Timeline,
 )
 from pyconsul.ui.filters import counted
-from pyconsul.ui.models.period import Period, period_of
+from pyconsul.ui.models.period import RANGES, Period, period_of
 from pyconsul.ui.page import PageRequest
 
 SLOTS = 144
@@ -119,9 +119,22 @@ class TimelineView:
 async def read_timeline(
     visit: PageRequest, service: str = "", *, limit: int = 0
 ) -> TimelineView:
-    """Read the timeline of a service or of all services, with ``limit`` changes."""
-    period = period_of(visit, "24h", SLOTS, visit.now_ns())
+    """Read the timeline of a service or of all services, with ``limit`` changes.
+
+    Unless the URL selects a period, it is the shortest that covers the whole history.
+    """
+    now = visit.now_ns()
     visit.max_age_s = min(visit.max_age_s or REFRESH_S, REFRESH_S)
+    *shorter, longest = (period_of(visit, name, SLOTS, now) for name in RANGES)
+    view = await _read(visit, longest, service, limit)
+    began = next((g.end for g in view.gaps if not g.start and not g.category), 0)
+    fitted = next((period for period in shorter if period.since < began), longest)
+    return view if fitted == longest else await _read(visit, fitted, service, limit)
+
+
+async def _read(
+    visit: PageRequest, period: Period, service: str, limit: int
+) -> TimelineView:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             data: Timeline = await visit.read(

@@ -19,7 +19,7 @@ from pyconsul.ui.models.failure_causes import causes
 from pyconsul.ui.models.headline import Problems, headline
 from pyconsul.ui.models.health import Impact, outside_maintenance, services, state_of
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
-from pyconsul.ui.models.recent_changes import fold_changes
+from pyconsul.ui.models.recent_changes import fold_changes, without_exec_jobs
 from pyconsul.ui.models.timeline import read_timeline
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 from pyconsul.ui.pages.services import RULE
@@ -93,7 +93,7 @@ async def show(visit: PageRequest) -> Outcome:
             "causes": causes(failing, by_name),
             "shown": MAX_CAUSES,
             "ages": known,
-            "feed": fold_changes(recent or ())[:MAX_RECENT_CHANGES],
+            "feed": fold_changes(without_exec_jobs(recent or ()))[:MAX_RECENT_CHANGES],
             "timeline": timeline,
             "servers": servers,
             "nodes": len(listed),
