@@ -103,7 +103,7 @@ def test_a_second_datacenter_and_the_rotation_of_all_secrets(site):
 
 @pytest.mark.timeout(300)
 def test_backup_outage_recovery_and_the_loss_of_all_servers(site):
-    save, inspect, restore, prepare, rebuild = page_blocks(
+    save, inspect, restore, prepare, rebuild, _ = page_blocks(
         "docs/how-to/operate/backup-and-restore.md"
     )
     addresses = ["10.1.0.3", "10.1.0.4", "10.1.0.1", "10.1.0.2"]

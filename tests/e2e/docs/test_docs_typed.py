@@ -169,7 +169,13 @@ def test_intentions(tmp_path: Path) -> None:
 def test_the_proxy(tmp_path: Path) -> None:
     text = "".join(script(blocks("docs/how-to/mesh/built-in-proxy.md")))
     asks = "until_ok curl -sf localhost:{}/v1/status/leader\n"
-    done = typed(tmp_path, text + asks.format(9191) + asks.format(9192))
+    shop = """
+        pyconsul connect proxy -service=me -upstream=shop:9193 > caller.log &
+        until_ok curl -sf localhost:9193/shop-sidecar.hcl
+        kill %envconsul
+        until_ok sh -c 'curl -s localhost:8500/v1/health/connect/shop | grep critical'
+        """
+    done = typed(tmp_path, text + asks.format(9191) + asks.format(9192) + shop)
     logs = [path.read_text() for path in tmp_path.glob("*.log")]
     assert done.returncode == 0, (done.stdout, done.stderr, *logs)
 

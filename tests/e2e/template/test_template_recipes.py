@@ -61,17 +61,21 @@ def test_pgbouncer_keeps_its_database_during_a_failover(agent, start, tmp_path):
         brief = start("-config=c.hcl", *flags)
         assert brief.process.wait(60) == 14
         assert missing in brief.text()
-    start("-config=c.hcl")
+    tool = start("-config=c.hcl")
     until("the tool waits at the start", waits)
     assert not (tmp_path / "databases.ini").exists()
     promote("a", 5001)
     register(agent, "a", 5001, Service="db", Tags=["replica"])
     until("the tool waits again", waits)
     promote("b", 5002)
+    register(agent, "a", 5001, Service="db", Tags=["primary"])
+    until("the error", lambda: "db has several primaries" in tool.text())
     assert (tmp_path / "loaded").read_text().count("[databases]") == 2
     parser = configparser.ConfigParser()
     parser.read(tmp_path / "databases.ini")
     assert parser["databases"]["shop"] == "host=127.0.0.1 port=5002 dbname=shop"
+    register(agent, "b", 5002, Service="db", Tags=["replica"])
+    until("the switch", lambda: "=5001" in (tmp_path / "databases.ini").read_text())
 
 
 def test_json():
