@@ -2,8 +2,11 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -11,9 +14,11 @@ import anyio
 import peered_agents
 import polling
 import pytest
+from cluster import Cluster
 from dnslib import DNSRecord
 from scale import scaled
 
+from pyconsul.agent.api.drains import PAUSE_S
 from pyconsul.testing import run_cluster
 from pyconsul_client import ApiError, Read
 
@@ -158,6 +163,25 @@ def test_a_probe_of_the_agent_sees_a_drain_only_on_request(cluster):
         other.request("DELETE", "/v1/override/out")
         polling.until(lambda: statuses(drained, "?drains") == [200] * 2, "the resume")
     assert statuses(drained, "?drains=maybe") == [400] * 2
+
+
+def test_a_probe_sees_the_drain_while_the_agent_leaves(tmp_path):
+    settings = {"performance": {"raft_multiplier": 1, "leave_drain_time": "60s"}}
+    with closing(Cluster(tmp_path, 1, 1, settings=settings)) as own:
+        own.start()
+        server, client = own.servers[0], own.clients[0]
+
+        def status():
+            return client.request("GET", "/v1/agent/health/service/id/web?drains")[0]
+
+        client.put("/v1/agent/service/register", {"Name": "web"})
+        server.put("/v1/override/out", {"Node": client.name, "Drain": True})
+        polling.until(lambda: status() == 503)
+        client.signal(signal.SIGTERM)
+        server.eventually(f"/v1/health/node/{client.name}", lambda checks: not checks)
+        time.sleep(PAUSE_S + 0.5)  # A running watch would have read the catalog by now.
+        assert status() == 503
+        client.kill()
 
 
 def test_an_alias_of_a_drained_node_keeps_passing(cluster):

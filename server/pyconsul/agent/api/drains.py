@@ -54,7 +54,7 @@ class DrainWatch:
         return then_shielded(self._ready, lambda _: self._checks)
 
     def stop(self) -> None:
-        """Stop the watch."""
+        """Stop the watch. Later probes get the drains that it has read."""
         self._tasks.cancel()
 
     def _request(self) -> NodeSpecificRequest:
