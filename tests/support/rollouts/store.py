@@ -14,6 +14,7 @@ import msgspec
 from pyconsul_client.errors import TransportError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
+from pyconsul_toolkit.rollout.peers import WAIT_S
 from pyconsul_toolkit.rollout.shared.records import HostRecord
 
 PREFIX = "rollouts/web"
@@ -41,6 +42,9 @@ class Api:
         self.watchers = []
         self.index = 1
         """The index of the last change to the rollout's shared keys."""
+        self.hides_nodes = False
+        self.service_reads = 0
+        self._instances, self._service_index = [], 1
         self._ids = itertools.count()
 
     def changed(self):
@@ -68,12 +72,40 @@ class Api:
             return self._read(rest, query)
         if area == "kv":
             return self._publish(query["acquire"], body)
+        if area == "health":
+            return self._service()
+        if area == "overrides":
+            return _response([])
         if area == "session":
             return self._session(*rest.partition("/")[::2])
         if area == "txn":
             return self._transact([each["KV"] for each in json.loads(body)])
         assert area == "kv-history", target
         return self._history(*rest.split("/", 1), query)
+
+    @property
+    def service_index(self):
+        """The index of the last change to the instances of ``web``."""
+        hosts = (host for host in self.fleet.hosts if host.process)
+        instances = [(h.name, h.is_in_rotation, h.is_drained) for h in hosts]
+        self._service_index += instances != self._instances
+        self._instances = instances
+        return self._service_index
+
+    def _service(self):
+        self.service_reads += 1
+        if self.hides_nodes:
+            return Response(200, {"x-consul-results-filtered-by-acls": "true"}, b"[]")
+        index, drain = self.service_index, {"CheckID": "_node_maintenance"}
+        entries = [
+            {
+                "Node": {"Node": name},
+                "Service": {"ID": "web"},
+                "Checks": [{"Status": "critical"}] * (not is_up) + [drain] * is_drained,
+            }
+            for name, is_up, is_drained in self._instances
+        ]
+        return _response(entries, index)
 
     def _record(self, session):
         value = msgspec.json.encode(self.fleet.records[session])
@@ -158,6 +190,7 @@ class Transport:
             return fleet.api.serve(host, method, target, body)
         future = asyncio.get_running_loop().create_future()
         is_write, index = target == "/v1/txn", _parse(target)[1].get("index")
+        is_health, ends_at = target.startswith("/v1/health/"), fleet.now + WAIT_S
 
         def resolve(result):
             process.call(lambda: future.done() or future.set_result(result))
@@ -171,7 +204,10 @@ class Transport:
         def serve():
             if future.done() and not is_write:
                 return  # A write takes effect even if its sender has given up.
-            if index and int(index) >= fleet.api.index:
+            is_same = is_health and index == str(fleet.api.service_index)
+            if is_same and fleet.now < ends_at:
+                fleet.after(0.2, serve)
+            elif index and not is_health and int(index) >= fleet.api.index:
                 fleet.api.watchers.append(serve)
             else:
                 send(resolve, fleet.api.serve(host, method, target, body))

@@ -123,10 +123,10 @@ def test_changes_of_keys_and_instances_never_empty_the_service(seed):
 @pytest.mark.parametrize("seed", range(scaled(5, 50, quick=1)))
 def test_the_canary_is_a_host_that_gets_requests(tool, seed):
     fleet = serving_fleet(4, tool, seed=seed)
-    for host in fleet.hosts[:3]:
+    for host in fleet.hosts[:2]:
         host.is_drained = True
     begin_trial(fleet)
-    assert runners(fleet, "good 1") == fleet.hosts[3:]
+    assert runners(fleet, "good 1") in ([fleet.hosts[2]], [fleet.hosts[3]])
 
 
 def test_a_drained_fleet_starts_its_trial_later():

@@ -134,6 +134,11 @@ class Host(Generic[T]):
         return self.rules.has_probe and (self._awaits_probe or self.is_leading)
 
     @property
+    def needs_peers(self) -> bool:
+        """Whether the caller must keep reporting the serving peers to ``own.hold``."""
+        return self.own.hold.needs_count(len(self.shared.state.holders))
+
+    @property
     def is_deciding(self) -> bool:
         """Whether a start or a reload might still proceed without a wait."""
         return self.own.start is not None and not self.own.start.is_waiting
@@ -281,6 +286,8 @@ class Host(Generic[T]):
         if self.needs_baseline != own.needs_baseline(self.shared):
             self.needs_baseline = not self.needs_baseline
             own.condition.is_failing, own.could_begin_at = None, now
+        if not own.can_be_held(self.shared):
+            own.hold.reset()
 
     def _begin(self, now: float, turn: Turn[T]) -> None:
         if turn.was_unhealthy and turn.kind == "change":
@@ -466,6 +473,8 @@ class Host(Generic[T]):
             return self._wait(now)
         if plan.verify is not None and not view.is_verified(plan.verify):
             return self._verify(plan.verify)
+        if plan.needs_peers and self.own.hold.await_count(now):
+            return Watch()
         if plan.claim is not None:
             self._claim = plan.claim, self.session
             self._claimed_index = self.shared.index

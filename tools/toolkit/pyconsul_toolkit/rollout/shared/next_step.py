@@ -91,6 +91,10 @@ def next_step(overview: Overview) -> NextStep:
         )
     if any(overview.failure_among(host.next_sources) for host in overview.hosts):
         return step("A failed change gets another trial. To undo it", "revert")
+    if overview.last_serving:
+        first = "Resume a drained instance, or end its maintenance mode"
+        skips = " and skip the trial" * bool(overview.unreleased)
+        return step(f"{first}. To accept an outage instead{skips}", "release")
     if (overview.unavailable or overview.obstacle) and _is_release_risky(overview):
         purpose = "This version is not proven. Its trial continues automatically"
         return step(f"{purpose}. Wait for the result", "status -watch", "")

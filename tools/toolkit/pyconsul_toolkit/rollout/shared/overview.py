@@ -243,6 +243,11 @@ class Overview(Struct, frozen=True):
         ) * bool(names)
 
     @property
+    def last_serving(self) -> list[str]:
+        """The hosts that hold a change back, because only they serve."""
+        return sorted({host.host for host in self.hosts if host.is_last_serving})
+
+    @property
     def obstacle(self) -> str:
         """A clause that says what keeps the rollout from advancing, or ``""``."""
         if self.state.paused:
@@ -259,6 +264,8 @@ class Overview(Struct, frozen=True):
             return "some hosts cannot run the released version"
         if self.unavailable and self.phase == "complete":
             return "some hosts are unhealthy"
+        if (held := self.last_serving) and self.trial is None:
+            return f"{held[0]} is the last serving host, and a peer is drained"
         if (trial := self.trial) is None:
             waiting = [host for host in self.hosts if host.next_sources]
             is_stuck = waiting and all(

@@ -164,6 +164,9 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     """Whether the host finishes an earlier version before ``next_sources``."""
     is_early: bool = False
     """Whether the host runs a change before its step, for lack of another."""
+    is_last_serving: bool = False
+    """Whether the host waits for a drained peer. Older releases would reject a record
+    with another ``waits_for``."""
 
     @property
     def running_version(self) -> int | None:
@@ -198,6 +201,8 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     @property
     def waiting(self) -> str:
         """A phrase such as ``waits for a slot``, or ``""``."""
+        if self.is_last_serving:
+            return "waits for a drained peer, as the last serving host"
         verb = "waits to start, for" if self.is_starting else "waits for"
         return f"{verb} {_REASONS[self.waits_for]}" if self.waits_for else ""
 
