@@ -218,6 +218,41 @@ def test_a_token_for_one_nodes_sessions_can_take_the_lock(cluster):
     assert (status, "c2: healthy and resumed" in err) == (0, True)
 
 
+def test_the_guides_policy_shows_sidecars_and_one_without_them_warns(cluster):
+    node, server = cluster.clients[1], cluster.servers[0]
+    proxy = {
+        "Kind": "connect-proxy",
+        "Name": "web-sidecar-proxy",
+        "Port": 1,
+        "Proxy": {"DestinationServiceName": "web", "DestinationServiceID": "shop-1"},
+        "Check": {"TTL": "1h", "Status": "critical"},
+    }
+    node.put("/v1/agent/service/register", proxy)
+    server.eventually("/v1/health/checks/web-sidecar-proxy", bool)
+    flags = (*WEB, "-node=c2", "-drain=0s", "-healthy-for=100ms", "true")
+    older = new_token(cluster, "older", RULES.replace("web-sidecar-proxy", "other"))
+    for token, counts in ((cluster.token, [1, 0]), (older, [0, 1])):
+        status, _, err = run(cluster, *flags, token=token)
+        texts = "A sidecar on c2 is already failing", "ACLs hide proxies"
+        assert (status, [*map(err.count, texts)]) == (0, counts), err
+    node.put("/v1/agent/service/deregister/web-sidecar-proxy")
+    server.eventually("/v1/health/connect/web", lambda found: not found)
+
+
+def test_the_last_serving_node_is_not_drainable(cluster):
+    def wait(timeout):
+        with begin(cluster, "wait", "-node=c2", "-drainable", timeout) as process:
+            return process.communicate(timeout=100)[1], process.returncode
+
+    server = cluster.servers[0]
+    for name in ("s1", "c1"):
+        server.put(f"/v1/override/{name}", {"Node": name, "Drain": True})
+    polling.until(lambda: "last serving instance of web" in wait("-timeout=2s")[0])
+    for name in ("s1", "c1"):
+        server.request("DELETE", f"/v1/override/{name}")
+    assert wait("-timeout=60s") == ("", 0)
+
+
 def test_a_reload_applies_the_list_of_commands(cluster):
     node = cluster.clients[1]
     path = node.folder / "settings.json"

@@ -108,16 +108,36 @@ class Host:
         self.statuses.append((now(), status))
         self.register("web", self.tags, status)
 
-    def register(self, instance, tags, status="passing"):
+    def register(self, instance, tags, status="passing", output=""):
         check = HealthCheck(
             node=self.name,
             check_id="up" if instance == "web" else instance,
             service_id=instance,
             status=status,
+            output=output,
             interval="2s",
         )
         service = NodeService(id=instance, service="web", tags=tags)
         self._register(service=service, check=check)
+
+    def set_sidecar(self, status):
+        proxy = {"DestinationServiceName": "web", "DestinationServiceID": "web"}
+        service = NodeService(
+            kind="connect-proxy", id="proxy", service="web-proxy", proxy=proxy
+        )
+        check = HealthCheck(
+            node=self.name,
+            check_id="listens",
+            service_id="proxy",
+            status=status,
+            interval="10s",
+        )
+        self._register(service=service, check=check)
+
+    def leave(self):
+        self.set_status = self.receive = lambda _: None
+        self._register = lambda **_: None
+        self.deregister()
 
     def set_node_check(self, name, status):
         self._register(check=HealthCheck(node=self.name, check_id=name, status=status))
@@ -194,6 +214,12 @@ class World(Servers):
         self.on_request = lambda method, target: None
         self.is_caller_dead = False
 
+    def join(self, name, tags=()):
+        host = self.hosts[name] = Host(self, name)
+        host.tags = list(tags)
+        host.set_status("passing")
+        return host
+
     async def execute(self, job, results, is_leaving):
         if job.command == "exit 0":
             return 0
@@ -257,6 +283,7 @@ class World(Servers):
 
 
 ROLLING = {"drain": 5, "healthy_for": 10, "health_timeout": 30}
+ONE_BY_ONE = {"batch": "1", **ROLLING}
 
 
 class Scene:
@@ -274,14 +301,14 @@ class Scene:
         self._monkeypatch.setattr(remote_exec, "_execute", world.execute)
         return world
 
-    async def call(self, **flags):
+    async def call(self, service="web", **flags):
         """Return the exit status and the nodes' states."""
         patterns = {
             name: compile_regex(flags.pop(name))
             for name in ("node", "tag")
             if name in flags
         }
-        plan = Plan(service="web", format="json", patterns=patterns, **flags)
+        plan = Plan(service=service, format="json", patterns=patterns, **flags)
         caller = self.caller = BatchRun(self._world.client, plan)
         self.work = asyncio.create_task(caller.run({"Command": "restart"}))
         status = await self.work
@@ -293,3 +320,33 @@ class Scene:
 
 def starts(world):
     return [len(host.starts) for host in world.hosts.values()]
+
+
+def outages(world, tag=None):
+    """Return a list that grows whenever a drain takes the last serving instance."""
+    found, apply = [], world.log._commit
+
+    def commit(*arguments):
+        before = world.serving(tag)
+        apply(*arguments)
+        if before and not world.serving(tag):
+            found.append(now())
+
+    world.log._commit = commit
+    return found
+
+
+def fail_under_traffic(world, host, fail=None):
+    """Let a host's release fail one second after it first gets traffic."""
+    pending = [fail or (lambda: host.set_status("critical"))]
+
+    def observe():
+        if pending and host.ended_at and host.name in world.serving():
+            later(1, pending.pop())
+
+    world.on_commit(observe)
+
+
+def order(world):
+    started = [host for host in world.hosts.values() if host.starts]
+    return " ".join(host.name for host in sorted(started, key=lambda h: h.starts[0]))

@@ -55,17 +55,25 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
         world = await scene.world(random.randint(1, 6), seed)
         hosts = list(world.hosts.values())
         drained_at, announced, harm, unused = {}, {}, [], set()
+        began_at = {}
+
+        def is_needed(host):
+            """Return whether only the hosts of its own batch serve."""
+            return all(
+                abs(began_at.get(name, -9) - began_at[host.name]) < 5
+                for name in world.serving()
+            )
 
         def observe(*_):
             drained = world.drained()
             for name in drained:
-                drained_at.setdefault(name, now())
+                began_at[name] = drained_at.setdefault(name, now())
             for name in drained_at.keys() - drained:
                 del drained_at[name]
                 host = world.hosts[name]
                 if not host.starts:
                     unused.add(name)
-                elif host.code or not host.has_passed_for(10):
+                elif host.code or not (host.has_passed_for(10) or is_needed(host)):
                     harm.append(f"{name} was resumed too early")
 
         def on_start(host):

@@ -2,49 +2,31 @@
 
 import asyncio
 import re
-import shlex
 import sys
 from random import Random
 
 import pytest
-from exec_world import ROLLING, Scene, later, starts
+from exec_world import (
+    ONE_BY_ONE,
+    ROLLING,
+    Scene,
+    fail_under_traffic,
+    later,
+    order,
+    outages,
+    starts,
+)
 from jumping_time import now, run
 from scale import scaled
 
 from pyconsul_client.errors import TransportError
 
-ONE_BY_ONE = {"batch": "1", **ROLLING}
 LOCK = "kv/_rexec/locks/web"
 
 
 @pytest.fixture
 def scene(monkeypatch, capsys):
     return Scene(monkeypatch, capsys)
-
-
-def outages(world, tag=None):
-    """Return a list that grows whenever a drain takes the last serving instance."""
-    found, apply = [], world.log._commit
-
-    def commit(*arguments):
-        before = world.serving(tag)
-        apply(*arguments)
-        if before and not world.serving(tag):
-            found.append(now())
-
-    world.log._commit = commit
-    return found
-
-
-def fail_under_traffic(world, host, fail=None):
-    """Let a host's release fail one second after it first gets traffic."""
-    pending = [fail or (lambda: host.set_status("critical"))]
-
-    def observe():
-        if pending and host.ended_at and host.name in world.serving():
-            later(1, pending.pop())
-
-    world.on_commit(observe)
 
 
 async def strand(scene, world):
@@ -54,11 +36,6 @@ async def strand(scene, world):
     assert (await scene.call(**ONE_BY_ONE))[0] == 2
     host.deregister("web")
     host.code, host.checks = 0, [(2, "passing")]
-
-
-def order(world):
-    started = [host for host in world.hosts.values() if host.starts]
-    return " ".join(host.name for host in sorted(started, key=lambda h: h.starts[0]))
 
 
 @pytest.mark.parametrize("seed", range(scaled(120, 3000, quick=30)))
@@ -202,7 +179,7 @@ def test_without_a_drain_finished_nodes_are_checked_but_nothing_is_locked(scene)
         ("passing warning", {}, 0, "h1 h0"),
         ("warning critical", {}, 0, "h1 h0"),
         ("critical critical", {}, 0, "h0 h1"),
-        ("passing passing critical", {}, 0, "h0 h1 h2"),
+        ("passing passing critical", {}, 0, "h2 h0 h1"),
         ("passing critical", {"node": "h0"}, 2, ""),
         ("passing critical", {"node": "h0", "allows_outage": True}, 0, "h0"),
         ("passing critical critical", {"node": "h[01]", "batch": "2"}, 0, "h1 h0"),
@@ -228,7 +205,7 @@ def test_the_last_healthy_instance_stays(scene, statuses, flags, status, expecte
 
 
 @pytest.mark.parametrize(
-    ("count", "batch", "status"), [(1, "1", 2), (2, "100%", 2), (2, "1", 0)]
+    ("count", "batch", "status"), [(1, "1", 2), (2, "100%", 0), (2, "1", 0)]
 )
 def test_a_drain_spares_the_last_unselected_version(scene, count, batch, status):
     async def main():
@@ -305,23 +282,15 @@ def test_only_a_draining_run_lifts_earlier_drains_and_only_those_of_runs(scene):
 
 
 @pytest.mark.parametrize("is_in_maintenance", [False, True])
-@pytest.mark.parametrize(("count", "others"), [(2, ["skipped"]), (3, ["ok", "ok"])])
-def test_a_drained_node_whose_instance_has_left(
-    scene, count, others, is_in_maintenance
-):
+def test_a_drained_node_whose_instance_has_left_is_repaired(scene, is_in_maintenance):
     async def main():
-        world = await scene.world(count)
+        world = await scene.world(3)
         await strand(scene, world)
         lost = outages(world)
-        assert await scene.call(**ONE_BY_ONE) == (2, [*others, "skipped"])
-        command = scene.errors.partition("To repair it, run: ")[2].partition("\n")[0]
-        assert shlex.split(command) == [
-            *("pyconsul", "exec", "-service-name=web", "-node=^h0$", "-drain=5s"),
-            *("-healthy-for=10s", "-health-timeout=30s", "restart"),
-        ]
         if is_in_maintenance:
             await world.client.override.set("repair", node="h0", drain=True)
-        assert await scene.call(node="^h0$", **ROLLING) == (0, ["ok"])
+        assert await scene.call(**ONE_BY_ONE) == (0, ["ok"] * 3)
+        assert scene.report["Nodes"][-is_in_maintenance]["Node"] == "h0"
         assert (lost, "h0" in world.serving()) == ([], not is_in_maintenance)
         assert len(world.read("overrides")) == is_in_maintenance
 
@@ -348,7 +317,7 @@ def test_a_drained_node_whose_agent_is_gone_only_causes_a_warning(scene, has_lef
         if has_left:
             world.hosts["h0"].deregister()
         assert await scene.call(**ONE_BY_ONE) == (0, ["ok"])
-        assert "its agent is gone" in scene.errors
+        assert "this run does not select it" in scene.errors
         assert await scene.call(node="h0") == (2, [])
 
     run(main)

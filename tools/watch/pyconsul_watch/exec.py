@@ -40,10 +40,11 @@ USAGE = """\
 Usage: pyconsul exec [options] [-|command...]
 
   Evaluates a command on remote Consul nodes. To select nodes, pass regular
-  expressions for the node name, service or tag. If the command is '-', the
-  nodes run the script that you supply on standard input.
+  expressions for the node name, instance ID or tag, or a service's name in
+  -service-name. If the command is '-', the nodes run the script that you
+  supply on standard input.
 
-      $ pyconsul exec -service=redis uptime
+      $ pyconsul exec -service-name=redis uptime
 
   With any of the batch options, the command lists the nodes in the catalog
   first, and exits with status 0 only if every node succeeds. This example
@@ -115,7 +116,12 @@ _FLAGS = (
     *CLIENT_FLAGS,
     *SERVER_FLAGS,
     Flag("node", "Regular expression to filter on node names.", NODE),
-    Flag("service", "Regular expression to filter on service instances.", SERVICE),
+    Flag(
+        "service",
+        "Regular expression to filter on the IDs of service instances. To select a "
+        "service by name, use -service-name.",
+        SERVICE,
+    ),
     Flag(
         "tag",
         "Regular expression to filter on service tags. Must be used with -service "

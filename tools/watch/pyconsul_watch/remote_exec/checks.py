@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
 from pyconsul_client.records import HealthCheck
 from pyconsul_support.system.terminal import printable
+from pyconsul_toolkit.registration import DRAINING
 
 RULE_PREFIX = "exec:"
 """The start of the name of each override that a run writes."""
@@ -32,6 +33,17 @@ class Check(HealthCheck, frozen=True, kw_only=True):
         rules = self.overrides
         return bool(rules) and all(rule.startswith(RULE_PREFIX) for rule in rules)
 
+    @property
+    def outlasts_run(self) -> bool:
+        """Whether the check keeps its node out of service after any command."""
+        is_dead = self.check_id == "serfHealth" and self.status != "passing"
+        return is_dead or (self.is_maintenance and not self.is_exec_drain)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a tool with a ``register`` block is about to stop the instance."""
+        return self.status == "critical" and self.output == DRAINING
+
 
 @dataclass(frozen=True)
 class Baseline:
@@ -43,6 +55,8 @@ class Baseline:
     """The IDs of the node checks that had the status ``warning``."""
     drains: frozenset[str] = frozenset()
     """The names of the overrides of earlier runs."""
+    sidecars: int = 0
+    """The number of sidecars that passed, and therefore must pass again."""
 
     @classmethod
     def of(cls, checks: Collection[Check], *, has_service: bool) -> Baseline:
@@ -81,8 +95,3 @@ def problem_of(
         else:
             problems.add(f"the check {check.check_id} is {check.status}")
     return printable(", ".join(sorted(problems)))
-
-
-def is_alive(checks: Iterable[Check]) -> bool:
-    """Return whether a node's checks show that it has a live agent."""
-    return any(c.check_id == "serfHealth" and c.status == "passing" for c in checks)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from functools import partial
 
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.override_names import rule_name
+from pyconsul_client.serving import lacks_overrides
 
 from .guard import outage
 from .job import with_leader, with_reconnect
-from .report import NodeResult, State
-from .selection import lacks_overrides
+from .report import NodeResult
 
 
 class Drains:
@@ -23,6 +24,8 @@ class Drains:
 
     def __init__(self, client: Client, service: str) -> None:
         self._client = client
+        self._service = service
+        self._resuming = asyncio.Lock()
         self._run_id = secrets.token_hex(4)
         self._drained: list[NodeResult] = []
         """The nodes whose drains the servers have confirmed."""
@@ -44,6 +47,12 @@ class Drains:
                 ) from None
             raise
 
+    async def subsets(self) -> list[str]:
+        """Return the subsets of the service's resolver, which a drain can empty."""
+        read = partial(self._client.config.get, "service-resolver", self._service)
+        resolver = (await with_leader(read)).value or {}
+        return sorted(resolver.get("Subsets") or ())
+
     async def drain(self, result: NodeResult) -> list[str]:
         """Take a node's instances out of service, and describe resulting outages."""
         # The name is recorded first, because a failed write might have been applied.
@@ -56,7 +65,9 @@ class Drains:
     async def resume(self, result: NodeResult) -> None:
         """If this run has drained a node, lift that drain and those of earlier runs."""
         delete = self._client.override.delete
-        if result.override:
+        async with self._resuming:
+            if not result.override:
+                return
             while result.earlier_overrides:
                 await with_reconnect(partial(delete, result.earlier_overrides[-1]))
                 result.earlier_overrides.pop()
@@ -66,7 +77,7 @@ class Drains:
     async def undo_unused(self) -> None:
         """Lift this run's drains of the nodes that have not started the command."""
         for result in self._drained:
-            if result.override and result.state in (State.SKIPPED, State.SILENT):
+            if result.override and not result.might_have_run:
                 await with_leader(
                     partial(self._client.override.delete, result.override)
                 )

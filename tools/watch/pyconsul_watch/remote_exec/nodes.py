@@ -14,6 +14,9 @@ from pyconsul_support.formats.goregex import Regex
 from pyconsul_support.formats.leases import KEPT_OUTPUT
 
 T = TypeVar("T")
+SERVICE_HINT = (
+    "-service matches instance IDs. To select a service by name, use -service-name."
+)
 _ALIVE, _FAILED = 1, 4
 
 
