@@ -11,7 +11,6 @@ The endpoints have Go's names but Python's content:
 from __future__ import annotations
 
 import asyncio
-import cProfile
 import gc
 import io
 import marshal
@@ -20,7 +19,6 @@ import sys
 import threading
 import time
 import traceback
-import tracemalloc
 from collections import Counter
 from collections.abc import Sequence
 from types import FrameType
@@ -144,6 +142,8 @@ def heap(request: Request) -> Response:
 
     Objects that were frozen after startup are not included.
     """
+    import tracemalloc
+
     counts = Counter(
         f"{type(obj).__module__}.{type(obj).__qualname__}" for obj in gc.get_objects()
     )
@@ -182,6 +182,8 @@ class _Profiler:
         return asyncio.get_running_loop().create_task(self._profile(seconds))
 
     async def _profile(self, seconds: float) -> Response:
+        import cProfile
+
         profile = cProfile.Profile()
         self._profiling = True
         try:

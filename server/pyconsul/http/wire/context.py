@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from email.utils import formatdate
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, cast
+from wsgiref.handlers import format_date_time
 
 from pyconsul.acl.resolver import Resolver
 from pyconsul.http.app import STATUS_LINES, HttpApp
@@ -205,7 +205,7 @@ class ServerContext:
             self._status_prefixes.clear()
         lead = self._status_prefixes.get(status)
         if lead is None:
-            date = formatdate(usegmt=True).encode()
+            date = format_date_time(None).encode()
             lead = STATUS_LINES[status] + b"Date: " + date + b"\r\n"
             self._status_prefixes[status] = lead
         return lead

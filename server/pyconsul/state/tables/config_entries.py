@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -52,7 +52,6 @@ from pyconsul.state.tables.case_conflicts import (
     DroppedRecord,
     find_conflicts,
 )
-from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.chain_validation import (
     FAILS_OVER_TO_INDEX,
     failover_services,
@@ -79,6 +78,9 @@ from pyconsul.types.messages import Row
 from pyconsul.types.proxy_config import BlockError, validate_free_form
 from pyconsul.types.records import NodeService
 from pyconsul.types.wire_fields import fill_zero_values, is_zero, without_hash
+
+if TYPE_CHECKING:  # Client agents import this module, but have no catalog.
+    from pyconsul.state.tables.catalog import Catalog
 
 CONFIG_ENTRY = 22
 GATEWAYS = "gateway-services"

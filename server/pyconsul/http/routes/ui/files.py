@@ -7,7 +7,6 @@ Symbolic links that lead out of the directory are not followed.
 from __future__ import annotations
 
 import asyncio
-import mimetypes
 import os
 from functools import partial
 
@@ -53,6 +52,8 @@ def _read(folder: str, wanted: str) -> Response:
             continue
         if FILE_BYTES_MAX.is_below(len(data)):
             return Response(413)
+        import mimetypes
+
         kind = mimetypes.guess_type(path)[0] or "application/octet-stream"
         if kind.startswith("text/"):
             kind += "; charset=utf-8"
