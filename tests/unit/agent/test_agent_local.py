@@ -249,7 +249,7 @@ def test_a_hidden_service_with_overridden_tags_is_sent_only_if_it_differs(port, 
 def test_only_the_first_failing_output_is_synced_immediately() -> None:
     state = local(300 * 10**9)
     state.add_service(WEB)
-    state.add_check(WEB_CHECK)
+    state.add_check(WEB_CHECK, now=0)
     drain(state)
     assert state.update_check("service:web", "critical", "refused", 1)
     [step] = drain(state)
