@@ -15,8 +15,8 @@ leader's clock, and each of the two tools has a halted rollout and its cache. Fo
 adds blocked deletes, a pending command, the event of a failed watch handler, and a
 rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
 pending command in the state directory. Format 8 has the same content, and the space
-that a server reserves for elections. Format 9 adds overrides. Writing the archive
-requires ``vault``.
+that a server reserves for elections. Format 9 adds overrides, and format 10 has the
+same content. Writing the archive requires ``vault``.
 """
 
 from __future__ import annotations

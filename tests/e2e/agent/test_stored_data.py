@@ -32,7 +32,10 @@ from pyconsul.agent.advice.saving import UseFile
 from pyconsul_toolkit.vault.state import StateFile
 from pyconsul_toolkit.vault_settings import VaultSettings
 
-ARCHIVES = sorted((Path(__file__).parents[2] / "data" / "stored").glob("*.tar.xz"))
+ARCHIVES = sorted(
+    (Path(__file__).parents[2] / "data" / "stored").glob("*.tar.xz"),
+    key=lambda path: int(path.name.partition(".")[0].removeprefix("format-")),
+)
 # What another start, on other ports, makes anew.
 OWN = ("ModifyIndex", "TaggedAddresses", "ServicePort", "Meta", "ServiceMeta")
 EMPTY_SINCE_1_20 = ("Peer", "PeerName", "SamenessGroup", "ServiceLocality", "Targets")
