@@ -6,16 +6,17 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from pyconsul_client.blocking.trust import Trust
+from pyconsul_client.errors import ClientError
 from pyconsul_replicate.delete_guard import Decision, DeleteGuard
 from pyconsul_replicate.errors import IncompletePassError, write_error
 from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Delete, KeyFilter
-from pyconsul_replicate.report import Counters, JobSettings
+from pyconsul_replicate.report import HEARTBEAT_S, Counters, JobSettings
 from pyconsul_replicate.store import Listing, Store
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.logger import ToolLogger
@@ -132,12 +133,27 @@ class BaseJob(ABC):
         self, watches: Iterable[Coroutine[Any, Any, None]]
     ) -> AsyncGenerator[None]:
         """Run the blocking query loops ``watches`` until the block is left."""
-        async with background(*watches):
+        async with background(*watches, self._send_heartbeats()):
             self.counters.following = True
             try:
                 yield
             finally:
-                self.counters.following = False
+                self.counters.following, self.counters.unanswered_since = False, 0.0
+
+    async def _send_heartbeats(self) -> None:
+        """Detect a lost link, on which a blocking query looks like an idle one.
+
+        A late response only changes the status. Starting over would add load to a link
+        that is merely busy.
+        """
+        counters = self.counters
+        while True:
+            await asyncio.sleep(HEARTBEAT_S)
+            counters.unanswered_since = counters.unanswered_since or time.time()
+            with suppress(ClientError):
+                for store in (self.source, self.destination):
+                    await store.optional("/v1/status/leader")
+                counters.unanswered_since = 0.0
 
     async def debounce(self, updates: asyncio.Queue[T]) -> list[T]:
         """Collect watch responses until the quiet period or the maximum delay ends."""

@@ -16,6 +16,8 @@ LISTED_KEYS_MAX = 5
 """Maximum number of keys that are listed individually in warnings."""
 OUTAGE_S = 30.0
 """Seconds for which a temporary failure, such as an election, is tolerated."""
+HEARTBEAT_S = 10.0
+"""Seconds between heartbeats, and for which a response to one can take."""
 TTL_DROPPED = "has a TTL, which is not copied: the copy never expires by itself"
 
 
@@ -65,6 +67,14 @@ class Counters(msgspec.Struct, kw_only=True):
 
     It is 0 while the destination is up to date.
     """
+    unanswered_since: float = 0.0
+    """The Unix time of the first heartbeat without a response, or 0."""
+
+    @property
+    def silence_seconds(self) -> float:
+        """The seconds for which an overdue heartbeat has had no response, or 0."""
+        waited = time.time() - self.unanswered_since
+        return waited if self.unanswered_since and waited > HEARTBEAT_S else 0.0
 
     @property
     def lag_index(self) -> int:
@@ -77,7 +87,8 @@ class Counters(msgspec.Struct, kw_only=True):
 
         The value is 0 if the destination is up to date.
         """
-        return max(0.0, time.time() - self.behind_since) if self.behind_since else 0.0
+        behind = time.time() - self.behind_since if self.behind_since else 0.0
+        return max(behind, self.silence_seconds)
 
     def failed(self, text: str, *, is_temporary: bool) -> None:
         """Record an error that interrupts replication."""

@@ -11,6 +11,7 @@ from pyconsul_support.runtime.prometheus import attribute_metrics
 from pyconsul_support.runtime.status import StatusPage
 
 from .base_job import BaseJob
+from .report import OUTAGE_S
 
 PREFIX = "pyconsul_replicate_"
 """The prefix of Prometheus metric names."""
@@ -69,6 +70,8 @@ def _problem(job: BaseJob) -> str:
         return counters.failure
     if not counters.leading:
         return ""  # The leader reports the health of the replication.
+    if counters.silence_seconds > OUTAGE_S:
+        return f"no response for {counters.silence_seconds:.0f} s"
     allowed = MAX_AGE_S
     if counters.last_success and counters.lag_seconds < MAX_AGE_S:
         allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)

@@ -43,6 +43,8 @@ class _Update(msgspec.Struct, frozen=True):
     piece: Piece | None
     """The watched sub-prefix that changed, or ``None`` for the listing of key names."""
     response: Response
+    has_advanced: bool = False
+    """Whether the index is above the watch's previous one, unlike after a restore."""
 
 
 class Follower:
@@ -59,6 +61,8 @@ class Follower:
         self._known: dict[Piece, dict[str, int]] = {}
         self._updates: asyncio.Queue[_Update | ClientError | None] = asyncio.Queue()
         """``None`` requests a full pass."""
+        self._size_limits: dict[Piece, int] = {}
+        """The number of keys above which a piece causes a new plan."""
 
     async def run(self) -> None:
         """Watch the source and replicate its changes until cancelled.
@@ -68,7 +72,6 @@ class Follower:
         """
         while True:
             self._repartition()
-            self._updates = asyncio.Queue()
             start = self._job.index
             watches = [self._watch(piece, start) for piece in self._pieces]
             if len(self._pieces) > 1:
@@ -117,17 +120,21 @@ class Follower:
         changed: dict[str, Entry] = {}
         removed: set[str] = set()
         index = 0
-        grown = False
         for item in updates:
             if item.piece is None:
                 if any(map(self._is_new, name_list(item.response))):
+                    job.counters.source_changed(item.response.index)
                     return False
                 continue
+            if (known := self._known.get(item.piece)) is None:
+                return False  # The piece was replaced while this update was queued.
+            newest = max(known.values(), default=0)
+            if item.has_advanced and item.response.index < newest:
+                continue  # A full pass has read a later state.
             current = listing(item.response)
             if current.trust is not Trust.COMPLETE:
                 job.counters.partly_hidden = True
             index = max(index, current.index)
-            known = self._known[item.piece]
             now: dict[str, int] = {}
             for entry in current.entries:
                 if not job.key_filter.includes(entry.key):
@@ -146,19 +153,13 @@ class Follower:
                 changed.pop(key, None)
                 removed.add(key)
             self._known[item.piece] = now
-            grown = grown or (len(self._pieces) > 1 and len(now) > GROWN * TARGET)
         if (changed or removed) and not await job.apply(
             list(changed.values()), list(removed), index
         ):
             return False
         if self._updates.empty():
             job.counters.caught_up(job.counters.seen_index)
-        if len(self._pieces) == 1 and len(job.source_keys) > GROWN * TARGET:
-            grown = len(self._plan_pieces()) > 1
-        if grown:
-            job.index = 0
-            raise _Repartition
-        return True
+        return not self._has_outgrown_pieces()
 
     async def _full_pass(self) -> None:
         job = self._job
@@ -167,14 +168,18 @@ class Follower:
             await job.sync()
         except IncompletePassError as error:
             job.log_incomplete(error)
-        if any(map(self._is_new, job.source_keys)):
-            raise _Repartition
+        if not self._updates.empty():  # The pass might not include these changes.
+            job.counters.source_changed(0)
         self._assign_keys()
+        if any(map(self._is_new, job.source_keys)) or self._has_outgrown_pieces():
+            raise _Repartition
 
     async def _watch(self, piece: Piece, index: int) -> None:
         def on_change(response: Response) -> None:
+            nonlocal index
             self._job.counters.source_changed(response.index)
-            self._updates.put_nowait(_Update(piece, response))
+            self._updates.put_nowait(_Update(piece, response, response.index > index))
+            index = response.index
 
         store, wait = self._job.source, self._job.settings.block_s
         try:
@@ -228,6 +233,24 @@ class Follower:
         self._pieces = self._plan_pieces()
         self._prefixes = [piece.prefix for piece in self._pieces]
         self._assign_keys()
+        self._set_size_limits()
+
+    def _has_outgrown_pieces(self) -> bool:
+        """Return whether a piece is too large, and a new plan has other pieces."""
+        limits = self._size_limits
+        if all(len(keys) <= limits[piece] for piece, keys in self._known.items()):
+            return False
+        if self._plan_pieces() != self._pieces:
+            return True
+        self._set_size_limits()
+        return False
+
+    def _set_size_limits(self) -> None:
+        # The connection limit can keep a piece large. It must then double first.
+        self._size_limits = {
+            piece: max(GROWN * TARGET, 2 * len(keys))
+            for piece, keys in self._known.items()
+        }
 
     def _assign_keys(self) -> None:
         self._known = {piece: {} for piece in self._pieces}
