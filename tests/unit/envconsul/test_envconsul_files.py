@@ -20,7 +20,7 @@ from pyconsul_envconsul.cache import Cache, default_path
 from pyconsul_envconsul.config import SCHEMA
 from pyconsul_envconsul.json_flatten import flattened
 from pyconsul_envconsul.output import difference, write_private
-from pyconsul_envconsul.sources import Key, Prefix
+from pyconsul_envconsul.sources import Key, KeyValues, Prefix, Service
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.settings import schema
 from pyconsul_toolkit import common
@@ -30,6 +30,19 @@ VARIABLES = {b"A": b"\xff\xfe", "é".encode(): b"1"}
 
 def refused(_: str) -> None:
     raise AssertionError("nothing is to be left out")
+
+
+def test_the_results_of_other_datacenters_are_encrypted(tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(base64.b64encode(os.urandom(32)))
+    cache = Cache(str(tmp_path / "cache"), str(tmp_path / "key"))
+    sources = near, far, service = Prefix("a"), Prefix("a@dc1"), Service("db@dc1")
+    keys = KeyValues([("a/password", b"hunter2\xff")])
+    keys.indexes, keys.read_index = [7], 9
+    remote = {far.query: keys, service.query: [{"ServiceID": "db"}]}
+    cache.write({}, results={near.query: keys, **remote})
+    assert "hunter2" not in Path(cache.path).read_text()
+    assert (found := cache.read_results(sources)) == remote
+    assert (found[far.query].indexes, found[far.query].read_index) == ([7], 9)
 
 
 def test_files_only_we_may_read(tmp_path: Path) -> None:

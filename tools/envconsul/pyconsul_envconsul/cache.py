@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.encrypted_files import (
@@ -22,9 +22,11 @@ from pyconsul_support.system.encrypted_files import (
 )
 
 from .output import write_private
+from .sources import KeyValues, datacenter_of
 
 if TYPE_CHECKING:
-    from .sources import Source
+    from .sources import QueryResult, Source
+    from .state import Results
 
     Variables = dict[bytes, bytes]
 
@@ -32,7 +34,10 @@ MAX_CACHE = Limit(64 * 1024 * 1024, "envconsul_cache_bytes")
 """Bytes in the cache file of `-start-without-consul`; a larger file is ignored."""
 _PURPOSE = b"pyconsul envconsul cache 1"
 _SECRETS_PURPOSE = b"pyconsul envconsul secrets 1"
-_ROLLOUT_PURPOSE = b"pyconsul envconsul rollout 1"
+_SECTION_PURPOSES = {
+    "rollout": b"pyconsul envconsul rollout 1",
+    "results": b"pyconsul envconsul results 1",
+}
 
 
 class Cache:
@@ -51,11 +56,13 @@ class Cache:
         variables: Mapping[bytes, bytes],
         secrets: Mapping[str, str] | None = None,
         memory: bytes = b"",
+        results: Results | None = None,
     ) -> None:
         """Replace the cache file with these variables; raises OSError.
 
         The Vault ``secrets`` are stored only if the cache is encrypted. ``memory`` is
-        the JSON text that a rollout keeps about the variables.
+        the JSON text that a rollout keeps about the variables. Of the ``results``,
+        those that name a datacenter are stored, because each can be lost separately.
         """
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
@@ -68,9 +75,10 @@ class Cache:
                 data = json.dumps(secrets).encode()
                 content["secrets"] = encrypt(self._key, data, _SECRETS_PURPOSE)
         if memory:
-            key = self._key
-            sealed = encrypt(key, memory, _ROLLOUT_PURPOSE) if key else memory.decode()
-            content["rollout"] = sealed
+            content["rollout"] = self._section("rollout", memory)
+        known = (results or {}).items()
+        if remote := {json.dumps(q): _dump(r) for q, r in known if datacenter_of(q)}:
+            content["results"] = self._section("results", json.dumps(remote).encode())
         directory = os.path.dirname(self.path)
         if directory and not os.path.isdir(directory):
             os.makedirs(directory, 0o700, exist_ok=True)
@@ -115,12 +123,43 @@ class Cache:
 
     def read_memory(self) -> bytes:
         """Return what a rollout has kept, or ``b""`` on any error."""
+        return self._read_section("rollout")
+
+    def read_results(self, sources: Sequence[Source]) -> Results:
+        """Return the stored results of ``sources``, or ``{}`` on any error."""
+        queries = {json.dumps(source.query): source.query for source in sources}
         try:
-            text = json.loads(read_trusted(self.path, MAX_CACHE) or "")["rollout"]
+            stored = json.loads(self._read_section("results")).items()
+            return {queries[q]: _load(each) for q, each in stored if q in queries}
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            return {}
+
+    def _section(self, name: str, data: bytes) -> str:
+        key = self._key
+        return encrypt(key, data, _SECTION_PURPOSES[name]) if key else data.decode()
+
+    def _read_section(self, name: str) -> bytes:
+        try:
+            text = json.loads(read_trusted(self.path, MAX_CACHE) or "")[name]
             key = self._key
-            return decrypt(key, text, _ROLLOUT_PURPOSE) if key else text.encode()
+            return decrypt(key, text, _SECTION_PURPOSES[name]) if key else text.encode()
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             return b""
+
+
+def _dump(result: QueryResult) -> dict[str, object]:
+    if not isinstance(result, KeyValues):
+        return {"instances": result[-1:]}  # Only the last one defines variables.
+    keys = {key: value.decode("latin-1") for key, value in result}
+    return {"keys": keys, "indexes": result.indexes, "index": result.read_index}
+
+
+def _load(stored: dict[str, Any]) -> QueryResult:
+    if "instances" in stored:
+        return stored["instances"]
+    keys = KeyValues((k, text.encode("latin-1")) for k, text in stored["keys"].items())
+    keys.indexes, keys.read_index = stored["indexes"], stored["index"]
+    return keys
 
 
 def default_path(

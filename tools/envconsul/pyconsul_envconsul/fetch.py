@@ -29,7 +29,7 @@ from pyconsul_client.oneshot import request
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
 
-from .sources import KeyValues
+from .sources import KeyValues, datacenter_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -74,6 +74,7 @@ async def fetch_all(
     omissions: OmissionWarnings,
     *,
     once: bool,
+    fallbacks: Mapping[SourceQuery, QueryResult],
 ) -> dict[SourceQuery, QueryResult]:
     """Fetch the data of all variable sources from Consul.
 
@@ -82,9 +83,11 @@ async def fetch_all(
     is called before each retry delay.
 
     Raises ToolError (exit status 14) when the retries are exhausted. If ``once`` is
-    true, an ACL denial raises that error without any retry.
+    true, an ACL denial raises that error without any retry. The sources of a datacenter
+    that fails get their ``fallbacks`` instead, unless no source can be read.
     """
     results: dict[SourceQuery, QueryResult] = {}
+    lost: set[SourceQuery] = set()
     retries = config.consul.retry.retries(backoff)
     questions = dict.fromkeys(source.query for source in config.sources)
     anonymous = 0
@@ -106,7 +109,15 @@ async def fetch_all(
             delay = retries.failed(error)
             text = f"{question[0]}: {explained(error, question[0])}"
             if retries.exhausted or (once and is_denied(error)):
-                raise ToolError(exits.FAILED, text) from error
+                name = datacenter_of(question)
+                lost |= {
+                    q for q in questions.keys() - results if datacenter_of(q) == name
+                }
+                if lost - fallbacks.keys() or len(lost) == len(questions):
+                    raise ToolError(exits.FAILED, text) from error
+                config.logger.warn(f"{text}; using any cached variables of {name}")
+                results |= {query: fallbacks[query] for query in lost}
+                continue
             if delay is not None:
                 config.logger.warn(f"{text} (retry in {delay:.3g}s)")
                 waits()

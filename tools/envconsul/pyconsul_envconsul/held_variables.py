@@ -47,6 +47,8 @@ class Held(NamedTuple):
     secrets: Mapping[str, str] = {}
     """The static secrets as JSON, by query."""
     from_vault: Mapping[bytes, bytes] = {}
+    results: Mapping[SourceQuery, Any] = {}
+    """The KV results from which ``keys`` was built, as far as they are known."""
 
 
 class HeldVariables:
@@ -73,6 +75,7 @@ class HeldVariables:
         self._inputs: Inputs = {}
         self._cached: tuple[Variables, Mapping[str, str]] = {}, {}
         self._has_cache = False
+        self.cached_results: Results = {}
         self.has_inputs = False
         """Whether ``update`` has been called."""
 
@@ -202,7 +205,17 @@ class HeldVariables:
     def with_secrets(self, data: Held, newest: Held) -> Held:
         """Return ``data``, but with the static secrets of ``newest``."""
         keys = data.variables if data.keys is None else data.keys
-        return newest._replace(variables={**keys, **newest.from_vault}, keys=data.keys)
+        variables = {**keys, **newest.from_vault}
+        return newest._replace(
+            variables=variables, keys=data.keys, results=data.results
+        )
+
+    @property
+    def accepted_results(self) -> Results:
+        """The results of the accepted keys, and the newest ones of services."""
+        services = {s.query for s in self._config.sources if isinstance(s, Service)}
+        live = {q: each for q, each in self._results.items() if q in services}
+        return {**live, **self.accepted.data.results} if self.accepted else live
 
     def cache_content(self) -> tuple[Variables, Mapping[str, str]] | None:
         """Return the accepted variables from Consul and the secrets, if any."""
@@ -244,7 +257,9 @@ class HeldVariables:
         held = {k: v for k, v in from_vault.items() if k not in self.live}
         is_read = all(source.query in results for source in config.sources)
         version = version_of(inputs) if is_read else self.memory.version
-        return Candidate(Held(keys | held, keys, secrets, held), inputs, version)
+        known = {**self.cached_results, **results}.items()
+        used = {query: each for query, each in known if isinstance(each, KeyValues)}
+        return Candidate(Held(keys | held, keys, secrets, held, used), inputs, version)
 
     def _input(self, source: KeySource, keys: KeyValues) -> Input:
         indexes = dict(zip((key for key, _ in keys), keys.indexes, strict=True))

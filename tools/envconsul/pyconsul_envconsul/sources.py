@@ -170,6 +170,11 @@ def split_datacenter(path: str) -> tuple[str, str]:
     return path, dc
 
 
+def datacenter_of(query: SourceQuery) -> str:
+    """Return the datacenter that a query names, or ``""``."""
+    return dict(query[1]).get("dc", "")
+
+
 def _leaves(name: str, value: bytes, *, tree: bool) -> Pairs:
     if not tree:
         return [(name, value)]

@@ -87,14 +87,17 @@ class Startup:
         if cached is not None and not config.consul.retry.attempts:
             # With a fallback available, try only once; the views retry later.
             backoff = Backoff(0.0, 0.0, retries=0)
+        fallbacks = {} if cached is None else state.fallbacks()
+        state.unread = set(fallbacks)
         try:
-            return await fetch_all(
+            results = await fetch_all(
                 config,
                 self._io,
                 backoff,
                 self._failed,
                 state.omissions,
                 once=state.is_brief,
+                fallbacks=fallbacks,
             )
         except ToolError as error:
             if cached is None or error.status == exits.BAD_CONFIG:
@@ -102,6 +105,8 @@ class Startup:
             what = f"{len(cached)} cached variables" if cached else "no variables"
             state.warn_once(f"{error}; continuing with {what}")
             return None
+        state.unread = {q for q, result in fallbacks.items() if results[q] is result}
+        return results
 
     def _failed(self) -> None:
         self._state.counts["errors"] += 1

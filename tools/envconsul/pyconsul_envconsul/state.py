@@ -15,6 +15,7 @@ from pyconsul_toolkit.supervised_child import ChildProcess
 
 from .environment import collect, drop_oversized, encoded, filtered
 from .naming import sanitized
+from .sources import KeyValues, datacenter_of
 
 if TYPE_CHECKING:
     from .config import CommandLine, Config
@@ -40,6 +41,8 @@ class State:
         self.results: Results = {}
         """The results from which ``from_consul`` was built; empty for the cache."""
         self._results_origin: object = None
+        self.unread: set[SourceQuery] = set()
+        """The queries whose first read has failed, so that ``fallbacks`` apply."""
         self.from_consul: Variables = {}
         self._from_vault: Results = {}
         self.variables: Variables = {}
@@ -136,7 +139,8 @@ class State:
 
     def _warn_of_likely_mistakes(self) -> None:
         """Warn about empty sources, and about names that a shell does not accept."""
-        if empty := [query[0] for query, result in self.results.items() if not result]:
+        results = self.results.items()
+        if empty := [q[0] for q, result in results if not (result or q in self.unread)]:
             # One of several prefixes often holds optional overrides.
             level = "warn" if len(empty) == len(self.results) else "info"
             self.log_at(level, f"no data at {', '.join(empty)}; check the spelling")
@@ -154,6 +158,20 @@ class State:
         """Return a query's result, unless it came from another agent or datacenter."""
         is_same = self._results_origin == self._origin()
         return self.results.get(query) if is_same else None
+
+    def fallbacks(self) -> Results:
+        """Return what each source that names a datacenter has while that is lost."""
+        config, cache = self.config, self.config.variable_cache
+        remote = [source for source in config.sources if datacenter_of(source.query)]
+        last = ((source.query, self.last_result(source.query)) for source in remote)
+        known = {query: result for query, result in last if result is not None}
+        if cache is None or all(source.query in known for source in remote):
+            return known
+        # A rollout would take an empty result for a deletion.
+        may_be_empty = config.start_without_consul and not config.rollout
+        if may_be_empty and not (self.results or self.cached()):
+            return {source.query: KeyValues() for source in remote}
+        return {**cache.read_results(remote), **known}
 
     def _origin(self) -> object:
         options = self.config.options
@@ -191,6 +209,7 @@ class State:
             self.held = HeldVariables(config, cache.read_memory() if cache else b"")
             if cache is not None and (cached := self.cached()) is not None:
                 self.held.use_cache(cached, cache.read_secrets())
+                self.held.cached_results = cache.read_results(config.sources)
 
     def update_held(self) -> None:
         """Give the held variables the newest results."""
@@ -261,19 +280,21 @@ class State:
         cache, held = self.config.variable_cache, self.held
         if cache is None or self.line.diff:
             return
-        variables, memory = self.from_consul, b""
+        variables, results, memory = self.from_consul, self.results, b""
         secrets = self.secrets.cacheable() if self.secrets else {}
         if self.config.rollout:
             if held is None:
                 return
             if content := held.cache_content():
                 variables, secrets = content[0], {**secrets, **content[1]}
+                results = held.accepted_results
             elif (cached := self.cached()) is not None:
-                variables, secrets = cached, cache.read_secrets()
+                variables, secrets, results = cached, cache.read_secrets(), {}
             else:
                 return
             memory = held.dumped_memory()
+        results = results or cache.read_results(self.config.sources)
         try:
-            cache.write(variables, secrets, memory)
+            cache.write(variables, secrets, memory, results)
         except OSError as error:
             self.config.logger.warn(f"{cache.path}: {reason_of(error)}")

@@ -58,12 +58,16 @@ class Concurrent(Blocking):
 
 
 class Watch:
-    """Calls ``on_results`` once every source has a result, and on each change."""
+    """Calls ``on_results`` once every source has a result, and on each change.
+
+    A source in an unreachable datacenter keeps its previous or cached result.
+    """
 
     def __init__(self, state: State, on_results: Callable[[Results], None]) -> None:
         self._state, self._config, self._on_results = state, state.config, on_results
         self._queries = {query_of(s.query): s.query for s in state.config.sources}
         self._views: Views | None = None
+        self._fallbacks: Results = {}
 
     def problem(self) -> str:
         """Return why a query is failing, or ``""``."""
@@ -93,7 +97,7 @@ class Watch:
             await asyncio.sleep(RESTART_S)
 
     async def _watch(self) -> None:
-        config = self._config
+        config, self._fallbacks = self._config, self._state.fallbacks()
         rules = Rules(
             keep_hidden=config.keep_hidden,
             on_denied="error" if config.keep_hidden else "accept",
@@ -126,15 +130,17 @@ class Watch:
         views = [*map(self._views.get, self._queries)]
         if denial := self._denial():
             self._state.warn_once(denial)
-        elif all(view.ready for view in views):
-            self._on_results(
-                {
-                    self._queries[view.query]: result_of(
-                        view.query, view.data, view.index
-                    )
-                    for view in views
-                }
-            )
+            return
+        state, results = self._state, dict["SourceQuery", "QueryResult"]()
+        for view in views:
+            question = self._queries[view.query]
+            if view.ready:
+                state.unread.discard(question)
+                results[question] = result_of(view.query, view.data, view.index)
+            elif question in state.unread and question in self._fallbacks:
+                results[question] = self._fallbacks[question]
+        if len(results) == len(views) and any(view.ready for view in views):
+            self._on_results(results)
 
     def _omitted(self, query: Query, kind: str) -> None:
         self._state.omissions.note(kind, query.path)
@@ -143,6 +149,10 @@ class Watch:
         self._state.counts["errors"] += 1
         text = explained(error, query.path)
         self._config.logger.warn(f"{query.path}: {text} (retry in {delay:.3g}s)")
+        question, unread = self._queries[query], self._state.unread
+        if self._views and not (self._views.get(query).ready or question in unread):
+            unread.add(question)
+            self._changed(query)
 
 
 def query_of(question: SourceQuery) -> Query:

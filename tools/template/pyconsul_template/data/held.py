@@ -117,8 +117,9 @@ class HeldViews:
 
     @property
     def has_results(self) -> bool:
-        """Whether every held query has a result that is not from the cache."""
-        return all(result.live.ready for result in self._results.values())
+        """Whether every held query has a result, which is cached only if remote."""
+        results = self._results.items()
+        return all(result.live.ready or self.holds(query) for query, result in results)
 
     @property
     def pending_lease(self) -> float | None:
@@ -143,6 +144,7 @@ class HeldViews:
             is_cached = self.shown is self.accepted and query in self.accepted.data
             if is_cached and not result.ready:
                 result.data, result.ready = self.accepted.data[query], True
+            self._hold_if_remote(query, self.accepted)
         self._update(query, result)
         return result
 
@@ -212,6 +214,9 @@ class HeldViews:
         self.accepted = snapshot
         if snapshot is not self.shown:
             self.show(snapshot, refresh=False)
+        if snapshot is self._fallback:
+            for query in self._results:
+                self._hold_if_remote(query, snapshot)
 
     def holds(self, query: Query) -> bool:
         """Return whether a query's result is rolled out, unlike service membership."""
@@ -310,6 +315,12 @@ class HeldViews:
         except msgspec.MsgspecError:
             return False
         return True
+
+    def _hold_if_remote(self, query: Query, cached: Snapshot) -> None:
+        """Keep local changes from waiting for another datacenter's first response."""
+        is_remote = query.kind in _TYPES and self._source(query).datacenter
+        if is_remote and query in cached.data and not self.holds(query):
+            self._hold(query, cached.data[query], 0)
 
     # The newest data
 

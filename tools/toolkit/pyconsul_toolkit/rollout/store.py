@@ -19,6 +19,7 @@ from pyconsul_toolkit.rollout.shared.records import HostRecord, decode_host, sta
 from pyconsul_toolkit.rollout.shared.stamps import (
     Inputs,
     KeySource,
+    is_remote,
     key_source,
     stamp_of_pairs,
 )
@@ -81,10 +82,24 @@ class Store:
         return {pair.session for pair in pairs if pair.session}, records
 
     async def has_stamps(self, request: Verify) -> bool:
-        """Return whether the leader has the stamps of the request's KV sources."""
-        single = {n: i for n, i in request.inputs.items() if n not in request.members}
-        for name, members in request.members.items():
-            if (group := key_source(name)) is None:
+        """Return whether the leader has the stamps of the request's KV sources.
+
+        The state that the host has last read counts for an unreachable datacenter.
+        """
+        remote = {n: each for n, each in request.inputs.items() if is_remote(n)}
+        local = {n: each for n, each in request.inputs.items() if n not in remote}
+        try:
+            if not await self._has_stamps(remote, request.members):
+                return False
+        except ClientError as error:
+            if is_denied(error):
+                raise
+        return await self._has_stamps(local, request.members)
+
+    async def _has_stamps(self, inputs: Inputs, groups: Mapping[str, Inputs]) -> bool:
+        single = {name: each for name, each in inputs.items() if name not in groups}
+        for name, members in groups.items():
+            if name not in inputs or (group := key_source(name)) is None:
                 continue
             try:
                 found = _by_member(await self._current(group), members)

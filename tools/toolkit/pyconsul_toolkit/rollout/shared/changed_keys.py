@@ -28,7 +28,7 @@ async def changed_keys(
 ) -> list[ChangedKey]:
     """Return the keys that have changed since each source's mark, sorted by name.
 
-    After an ACL denial, only the source is named.
+    Only the source is named if ACLs deny it or its datacenter is unreachable.
     """
     found: dict[str, ChangedKey] = {}
     for name, before in sources.items():
@@ -37,7 +37,7 @@ async def changed_keys(
             try:
                 changes = await _since(keys, prefix, source, before.index)
             except Exception as error:
-                if not keys.is_denial(error):
+                if not (keys.is_denial(error) or source.datacenter):
                     raise
         for change in changes or [ChangedKey(name)]:
             found.setdefault(change.key, change)

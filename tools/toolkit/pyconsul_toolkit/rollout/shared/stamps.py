@@ -256,6 +256,11 @@ def key_source(name: str) -> KeySource | None:
     return KeySource(path, kind == "prefix", datacenter) if is_keys else None
 
 
+def is_remote(name: str) -> bool:
+    """Return whether a source is in another datacenter than the rollout."""
+    return (source := key_source(name)) is not None and bool(source.datacenter)
+
+
 def secrets_among(sources: Mapping[str, T]) -> dict[str, T]:
     """Return the entries of secrets and of their groups."""
     return {name: each for name, each in sources.items() if name.startswith(SECRETS)}
