@@ -411,7 +411,7 @@ class Server:
             now=self.clock.now_s,
         )
         resolver.lookup_remote = LeaderTokenLookup(
-            self.state, resolver, self.call_leader
+            self.state, resolver, self.call_leader, lambda: self.log.has_leader_contact
         ).find
         self.stored_tokens = resolver
         return resolver

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 from polling import until_async
 from raft_machines import PATIENT, Machine, cluster, go, leader, stop
 from raft_membership import add_nonvoter
 
+from pyconsul.net.raft.snapshots import SnapshotLimits
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
 from pyconsul.raft.messages import (
@@ -140,6 +142,28 @@ def test_servers_report_lag_and_recovery_over_the_wire():
         driver.resume_applying()
         await until_async(lambda: "unseen" in slow.fsm.rows and not driver.is_lagging)
         assert changes[-2:] == [True, False]
+        await stop(machines)
+
+    go(main())
+
+
+def test_a_snapshot_waits_until_a_new_server_can_apply_it():
+    async def main():
+        limits = SnapshotLimits(trailing_logs=0)
+        machines = await cluster(None, settings=PATIENT, snapshot_limits=limits)
+        first = leader(machines.values())
+        for command in b"a", b"b":
+            await first.propose(command)
+            await first.snapshot()
+        machines["d"] = new = Machine("d", None)
+        driver = await new.start()
+        driver.pause_applying()
+        receive = driver.receive_snapshot = AsyncMock(wraps=driver.receive_snapshot)
+        await add_nonvoter(first, "d", new.address)
+        await until_async(lambda: receive.called)
+        driver.resume_applying()
+        await until_async(lambda: "b" in new.fsm.rows)
+        assert receive.call_count == 1
         await stop(machines)
 
     go(main())

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from pyconsul.lib.futures import fail, succeed
-from pyconsul.lib.tasks import Tasks
+from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.connections import Read, Receiver
 from pyconsul.net.raft.lag import LagMonitor
@@ -55,6 +55,8 @@ from pyconsul.types.errors import (
 
 _log = logging.getLogger(__name__)
 
+RESUME_WAIT_S = 30.0
+"""Seconds for which an incoming snapshot waits for ``resume_applying``."""
 MAX_SYNCS_QUEUED = 2
 """The maximum number of write batches submitted to the log store at a time.
 
@@ -135,7 +137,8 @@ class RaftPump:
         self.waiting = PendingFutures(in_chunks=isinstance(fsm, ChunkedFsm))
         self._applying: list[Entry] = []
         self._apply_at = 0
-        self._is_paused = False
+        self._may_apply = asyncio.Event()
+        self._may_apply.set()
         self._in_flight: list[Ready] = []
         self._pump_scheduled = False
         self._tasks = Tasks()
@@ -218,11 +221,11 @@ class RaftPump:
 
     def pause_applying(self) -> None:
         """Stop applying entries and snapshots to the FSM; log replication continues."""
-        self._is_paused = True
+        self._may_apply.clear()
 
     def resume_applying(self) -> None:
         """Apply the entries that were committed since ``pause_applying``."""
-        self._is_paused = False
+        self._may_apply.set()
         self.schedule()
 
     def _flush_batch(self, core: Raft) -> None:
@@ -271,7 +274,7 @@ class RaftPump:
                 self._handle(ready)
                 if self._failed is not None:
                     return
-            if self._applying and not core.held and not self._is_paused:
+            if self._applying and not core.held and self._may_apply.is_set():
                 self._apply(core, deadline)
             elif ready is None:
                 break
@@ -615,9 +618,12 @@ class RaftPump:
         ``ConsulError`` if this server is not running or is not ready to install a
         snapshot.
         """
+        if not self._may_apply.is_set():
+            # The leader would send all of a rejected snapshot, and then send it again.
+            await wait_for_event(self._may_apply, RESUME_WAIT_S)
         if self.core is None or self._failed is not None:
             raise self._failed or ConsulError("raft is not started")
-        if self._is_paused:
+        if not self._may_apply.is_set():
             raise ConsulError("the server is not ready to install a snapshot")
         await self._snapshots.receive(message, address, size, read)
 

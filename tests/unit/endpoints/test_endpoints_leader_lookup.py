@@ -1,0 +1,47 @@
+"""A server calls a token unknown only if the leader or its own current state does."""
+
+import asyncio
+
+import jumping_time
+import pytest
+
+from pyconsul.endpoints.acl.leader_lookup import LeaderTokenLookup
+from pyconsul.endpoints.acl.resolver import TokenResolver
+from pyconsul.state.store import StateStore
+from pyconsul.types.acl import ACLToken, TokenResponse
+from pyconsul.types.errors import AclNotFoundError, NoLeaderError
+from pyconsul.types.messages import Reply
+
+
+@pytest.mark.parametrize(
+    ("leader", "has_caught_up", "error"),
+    [
+        ("has it", False, NoLeaderError),
+        ("has it", True, NoLeaderError),
+        ("silent", False, NoLeaderError),
+        ("unknown", False, NoLeaderError),
+        ("lacks it", False, AclNotFoundError),
+        ("denies it", False, AclNotFoundError),
+        ("silent", True, AclNotFoundError),
+        ("unknown", True, AclNotFoundError),
+    ],
+)
+def test_the_error_for_a_token_that_is_not_stored(leader, has_caught_up, error):
+    def ask_leader(method, args):
+        reply = asyncio.Future()
+        if leader == "denies it":
+            reply.set_exception(AclNotFoundError())
+        elif leader != "silent":
+            token = ACLToken() if leader == "has it" else None
+            reply.set_result(Reply(TokenResponse(token=token)))
+        return None if leader == "unknown" else reply
+
+    async def main():
+        state = StateStore()
+        resolver = TokenResolver(state, "dc1", default_allow=False)
+        lookup = LeaderTokenLookup(state, resolver, ask_leader, lambda: has_caught_up)
+        pending = lookup.find("secret")
+        return await pending if pending else resolver.resolve("secret")
+
+    with pytest.raises(error):
+        jumping_time.run(main())
