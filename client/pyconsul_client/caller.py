@@ -9,6 +9,8 @@ from urllib.parse import quote, unquote, urlencode
 
 import msgspec
 
+from pyconsul_support.timeouts import IdleTimeout
+
 from .advice import is_single_key
 from .arguments import checked_path, duration, warn_once
 from .blocking.trust import Trust, trust_of
@@ -169,7 +171,8 @@ class Caller:
         extra = [*params, *self._read_params(how)]
         within = self._timeout
         if how.index:
-            within = how.wait + how.wait / 16 + min(self._timeout, 10.0)
+            total = how.wait + how.wait / 16 + min(within, 10.0)
+            within = IdleTimeout(total) if isinstance(within, IdleTimeout) else total
         return await self.send("GET", path, extra, within=within, dc=how.dc)
 
     async def write(

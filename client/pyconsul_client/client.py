@@ -14,7 +14,7 @@ from .alarms import Alarms
 from .arguments import payload, seconds
 from .caller import CLIENT_TIMEOUT, Caller, decode
 from .errors import ArgumentError, OptionsError
-from .http.responses import error_of
+from .http.responses import REQUEST_TIMEOUT, error_of
 from .locks import CLOCK_CHECK_S, Lock, LockRules, Waiters, lead, now
 from .options import Options, resolve
 from .transport import HttpTransport, Transport
@@ -73,7 +73,7 @@ class Client:
         client_cert: str | os.PathLike[str] = "",
         client_key: str | os.PathLike[str] = "",
         server_name: str = "",
-        timeout: float = 60.0,
+        timeout: float = REQUEST_TIMEOUT,
         service: str = "",
         options: Options | None = None,
         transport: Transport | None = None,

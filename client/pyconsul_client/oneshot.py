@@ -1,16 +1,20 @@
 """Synchronous HTTP/1.1 requests on a plain socket, for short-lived commands.
 
 For fast startup, this module does not import asyncio, httpx or msgspec, and imports
-``ssl`` only for HTTPS. Each request uses its own connection. Bodies are framed as in
-RFC 9112: by ``Content-Length``, chunked encoding or connection close.
+``ssl`` only for HTTPS. A request has its own connection, unless it is given a
+``ConnectionPool``. Bodies are framed as in RFC 9112: by ``Content-Length``, chunked
+encoding or connection close.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, BinaryIO, TypeVar
+
+from pyconsul_support.platform.keepalive import enable_keepalive
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .options import Options, resolve
@@ -24,6 +28,8 @@ CHUNK = 64 * 1024
 CONNECT_TIMEOUT = 30.0
 READ_TIMEOUT = 11 * 60.0
 """Read timeout in seconds; it covers the longest blocking query and its jitter."""
+IDLE_S = 2.0
+"""Seconds for which a connection is reused. A proxy might close an older one."""
 _REDIRECTS = frozenset((301, 302, 307, 308))
 
 
@@ -37,6 +43,34 @@ def without_loop(work: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError(f"{work.__qualname__} needs an event loop")
 
 
+class ConnectionPool:
+    """Keeps the connections to one agent between requests. Threads can share it."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[socket.socket, float]] = []
+
+    def __del__(self) -> None:
+        for sock, _ in self._idle:
+            sock.close()
+
+    def put(self, sock: socket.socket) -> None:
+        """Keep a connection whose response has been read completely."""
+        self._idle.append((sock, time.monotonic() + IDLE_S))
+
+    def take(self) -> socket.socket | None:
+        """Return a connection that the agent has not closed, if there is one."""
+        try:
+            sock, expires_at = self._idle.pop()
+        except IndexError:
+            return None
+        from pyconsul_support.platform.sockets import is_readable
+
+        if time.monotonic() < expires_at and not is_readable(sock.fileno()):
+            return sock
+        sock.close()
+        return self.take()
+
+
 def request(
     method: str,
     target: str,
@@ -45,6 +79,7 @@ def request(
     *,
     options: Options | None = None,
     timeout: float = READ_TIMEOUT,
+    pool: ConnectionPool | None = None,
 ) -> tuple[int, dict[str, str], bytes]:
     """Send one request; return the status, headers (lowercase names) and body.
 
@@ -56,7 +91,7 @@ def request(
     Raises TransportError, with a message worded as in Go, or OptionsError.
     """
     status, response_headers, chunks = stream(
-        method, target, body, headers, options=options, timeout=timeout
+        method, target, body, headers, options=options, timeout=timeout, pool=pool
     )
     parts: list[bytes] = []
     size = 0
@@ -77,6 +112,7 @@ def stream(
     *,
     options: Options | None = None,
     timeout: float = READ_TIMEOUT,
+    pool: ConnectionPool | None = None,
 ) -> tuple[int, dict[str, str], Chunks]:
     """Send a request like :func:`request`, but stream the body without a size limit.
 
@@ -88,7 +124,7 @@ def stream(
     for _ in range(MAX_REDIRECTS):
         token = options.issued_token()
         status, response_headers, chunks = _exchange(
-            method, target, body, headers or {}, options, timeout
+            method, target, body, headers or {}, options, timeout, pool
         )
         if status == 403 and isinstance(body, bytes) and options.has_newer_token(token):
             chunks.close()
@@ -113,8 +149,15 @@ class Chunks:
     """An iterator over the chunks of a response body; it owns the connection."""
 
     def __init__(
-        self, sock: socket.socket, label: str, head: dict[str, str], rest: bytes
+        self,
+        sock: socket.socket,
+        label: str,
+        head: dict[str, str],
+        rest: bytes,
+        pool: ConnectionPool | None = None,
     ) -> None:
+        self._pool = pool
+        self._owns_socket = True
         self._socket = sock
         self._label = label
         self._buffer = rest
@@ -126,6 +169,12 @@ class Chunks:
     def __next__(self) -> bytes:
         try:
             return next(self._pieces)
+        except StopIteration:
+            if self._pool is not None and self._owns_socket and not self._buffer:
+                self._owns_socket = False
+                self._pool.put(self._socket)
+            self.close()
+            raise
         except BaseException:
             self.close()
             raise
@@ -133,7 +182,21 @@ class Chunks:
     def close(self) -> None:
         """Close the connection and end the iteration."""
         self._pieces = iter(())
-        self._socket.close()
+        if self._owns_socket:
+            self._owns_socket = False
+            self._socket.close()
+
+    def decompress(self, head: dict[str, str]) -> None:
+        """Decompress the body, if the response headers ``head`` name gzip."""
+        from .http.compression import GzipDecoder, take_decoder
+
+        def decoded(decoder: GzipDecoder, pieces: Iterator[bytes]) -> Iterator[bytes]:
+            for piece in pieces:
+                yield from decoder.feed(piece)
+            decoder.finish()
+
+        if decoder := take_decoder(head):
+            self._pieces = decoded(decoder, self._pieces)
 
     def interrupt(self) -> None:
         """Interrupt a blocked read of the response body. Call this from another thread.
@@ -141,7 +204,8 @@ class Chunks:
         The iteration then either stops or raises an exception.
         """
         try:
-            self._socket.shutdown(socket.SHUT_RDWR)
+            if self._owns_socket:
+                self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
             pass  # The connection is already closed.
 
@@ -215,14 +279,19 @@ def _exchange(
     headers: Mapping[str, str],
     options: Options,
     timeout: float,
+    pool: ConnectionPool | None,
 ) -> tuple[int, dict[str, str], Chunks]:
     label = f'{method.capitalize()} "{options.url}{_display_target(target)}"'
     lines = [
         f"{method} {options.prefix}{target} HTTP/1.1",
         f"Host: {options.host_header}",
         "User-Agent: pyconsul-client",
-        "Connection: close",
     ]
+    if pool is None:
+        lines.append("Connection: close")
+    decompresses = "accept-encoding" not in map(str.lower, headers)
+    if decompresses and not options.is_local:
+        lines.append("Accept-Encoding: gzip")
     start, file = (body, None) if isinstance(body, bytes) else (b"", body)
     if body or method in ("PUT", "POST"):
         size = os.fstat(file.fileno()).st_size if file else len(start)
@@ -234,7 +303,8 @@ def _exchange(
     if " " in target:
         raise OptionsError("a space in the request target; write it as %20")
     head = "\r\n".join(lines).encode() + b"\r\n\r\n"
-    sock = _connect(options, label, min(timeout, CONNECT_TIMEOUT))
+    reused = pool.take() if pool else None
+    sock = reused or _connect(options, label, min(timeout, CONNECT_TIMEOUT))
     try:
         sock.settimeout(timeout)
         try:
@@ -243,15 +313,24 @@ def _exchange(
                 sock.sendfile(file)
         except (BrokenPipeError, ConnectionResetError):
             # The agent can reject a large body early; its response gives the reason.
-            pass
+            pool = None
         status, response_headers, rest = _read_head(sock, label)
+        if "close" in response_headers.get("connection", "").lower():
+            pool = None
         if method == "HEAD" or status in (204, 304):
+            pool = None
             sock.close()
             response_headers["content-length"] = "0"
             rest = b""
-        return status, response_headers, Chunks(sock, label, response_headers, rest)
+        chunks = Chunks(sock, label, response_headers, rest, pool)
+        if decompresses and "content-encoding" in response_headers:
+            chunks.decompress(response_headers)
+        return status, response_headers, chunks
     except OSError as error:
         sock.close()
+        if reused and method == "GET" and not isinstance(error, TimeoutError):
+            # The agent has just closed the connection. A write might have been applied.
+            return _exchange(method, target, body, headers, options, timeout, pool)
         raise TransportError(f"{label}: {reason_of(error)}") from error
     except BaseException:
         sock.close()
@@ -299,6 +378,7 @@ def _connect(options: Options, label: str, timeout: float) -> socket.socket:
                 timeout,
             )
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            enable_keepalive(sock, options.keepalive)
     except socket.gaierror as error:
         raise TransportError(
             f"{label}: dial tcp: lookup {options.host}: no such host"
@@ -324,7 +404,7 @@ def _read_head(sock: socket.socket, label: str) -> tuple[int, dict[str, str], by
                 raise ProtocolError(f"{label}: response headers too large")
             more = sock.recv(CHUNK)
             if not more:
-                raise TransportError(f"{label}: EOF")
+                raise ConnectionError("EOF")
             buffer += more
         head, _, buffer = buffer.partition(b"\r\n\r\n")
         first, *fields = head.decode("latin-1").split("\r\n")
@@ -341,6 +421,8 @@ def _read_head(sock: socket.socket, label: str) -> tuple[int, dict[str, str], by
             if not colon:
                 raise ProtocolError(f"{label}: malformed HTTP header")
             headers[name.strip().lower()] = value.strip()
+        if version == "HTTP/1.0":
+            headers.setdefault("connection", "close")
         return int(code), headers, buffer
 
 

@@ -58,6 +58,7 @@ class Options:
         "datacenter",
         "host",
         "implied_port",
+        "keepalive",
         "namespace",
         "port",
         "prefix",
@@ -80,6 +81,8 @@ class Options:
         """The scheme's default port, if the address has none."""
         self.socket_path = ""
         """The path of a Unix socket to use instead of ``host`` and ``port``."""
+        self.keepalive = 0.0
+        """Seconds between TCP keepalives; 0 means 15, and less disables them."""
         self.prefix = ""
         """A prefix for every URL path, for agents behind a reverse proxy."""
         self.token = ""
@@ -131,6 +134,15 @@ class Options:
     def url(self) -> str:
         """The base URL, without a trailing slash."""
         return f"{self.scheme}://{self.authority}{self.prefix}"
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the address is a Unix socket or on the loopback interface."""
+        host = self.host
+        is_ipv4_loopback = host.startswith("127.") and host.replace(".", "").isdecimal()
+        return (
+            bool(self.socket_path) or is_ipv4_loopback or host in ("localhost", "::1")
+        )
 
     def headers(self) -> dict[str, str]:
         """Return the request headers for the ACL token and basic authentication."""

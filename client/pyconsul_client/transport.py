@@ -28,6 +28,8 @@ from typing import TYPE_CHECKING, Protocol
 import anyio
 import anyio.lowlevel
 
+from pyconsul_support.timeouts import relayed
+
 from .caller import Requester
 from .errors import (
     ConnectionRefusedByLimitError,
@@ -254,6 +256,9 @@ class HttpTransport:
                 *(method, target, within, None if is_read and not body else body),
                 headers=lines,
                 may_repeat=is_read,
+                decompresses=not (
+                    headers and "accept-encoding" in map(str.lower, headers)
+                ),
             )
         finally:
             await self._idle.put(connection)
@@ -450,6 +455,8 @@ class HttpTransport:
     ) -> Response:
         """Send a request, and repeat it if it was denied with a replaced token."""
         options = self._options
+        if "?dc=" in target or "&dc=" in target:
+            within = relayed(within)
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()
             response = await get(options.prefix + target, within)

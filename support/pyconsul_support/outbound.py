@@ -234,6 +234,7 @@ def http_client(
     on_lossy_redirect: Callable[[str], None] | None = None,
     socket_path: str = "",
     limits: httpx.Limits | None = None,
+    keepalive_s: float | None = None,
 ) -> httpx.AsyncClient:
     """Return an HTTP client. Call this in a thread, because the imports are slow.
 
@@ -244,12 +245,23 @@ def http_client(
 
     import httpx
 
+    from .platform.keepalive import enable_keepalive
+
     options: dict[str, Any] = {"verify": tls or tls_context()}
     if limits is not None:
         options["limits"] = limits
     transport = httpx.AsyncHTTPTransport(uds=socket_path or None, **options)
     if proxies and not socket_path:
         transport = cast("httpx.AsyncBaseTransport", _ProxyRouter(transport, options))
+
+    async def on_event(name: str, details: dict[str, Any]) -> None:
+        if name.endswith(".connect_tcp.complete"):
+            sock = details["return_value"].get_extra_info("socket")
+            enable_keepalive(sock, keepalive_s)
+
+    async def trace(request: httpx.Request) -> None:
+        # httpx does not apply its ``socket_options`` to connections to a proxy.
+        request.extensions["trace"] = on_event
 
     async def check_redirect(response: httpx.Response) -> None:
         if not response.has_redirect_location:
@@ -267,7 +279,10 @@ def http_client(
         trust_env=False,
         follow_redirects=redirects,
         max_redirects=REDIRECTS_MAX,
-        event_hooks={"response": [check_redirect] if redirects else []},
+        event_hooks={
+            "request": [trace],
+            "response": [check_redirect] if redirects else [],
+        },
     )
 
 

@@ -62,13 +62,12 @@ def test_lost_packets_fail_no_requests() -> None:
     world.ask_each_other(8.0, 1.0)
     assert len(world.asked) > 1000
     assert failed(world.asked, "KVS.Get") == []
-    # A write fails when a packet is lost three times.
-    assert len(failed(world.asked, "KVS.Apply")) <= 2
+    assert failed(world.asked, "KVS.Apply") == []
     assert waits(world.asked)[len(world.asked) * 98 // 100] < 1.0
     assert world.problems == []
 
 
-def test_requests_turn_to_another_server_within_a_second() -> None:
+def test_requests_turn_to_another_server_within_seconds() -> None:
     """Each datacenter loses a server without a word."""
     world = joined(1)
     world.network.weather = Weather()
@@ -79,7 +78,7 @@ def test_requests_turn_to_another_server_within_a_second() -> None:
     world.ask_each_other(3.0, 1.0)
     reads = [one for one in world.asked if one.method == "KVS.Get"]
     assert failed(reads, "KVS.Get") == []
-    assert 0.5 < waits(reads)[-1] < 1.0
+    assert 0.5 < waits(reads)[-1] < 2.5
     # Who found out has turned away: the second request waits no more.
     assert sum(wait > 0.1 for wait in waits(reads)) <= len(CITIES) * (len(CITIES) - 1)
     assert world.problems == []
@@ -104,3 +103,18 @@ def test_a_cut_link_harms_nobody_else() -> None:
         if member.name.endswith(".london")
     }
     assert seen is Status.ALIVE
+
+
+def test_a_pause_of_two_seconds_fails_no_write() -> None:
+    world = joined(1)
+    here, there = world.sites["tokyo"][0], world.sites["london"]
+    world.ask(here, "london")
+    world.run(5.0)
+    for site in there:
+        site.machine.pause()
+    world.ask(here, "london", write=True)
+    world.run(2.5)
+    for site in there:
+        site.machine.resume()
+    world.run(5.0)
+    assert [one.error for one in world.asked] == ["", ""]

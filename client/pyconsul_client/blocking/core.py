@@ -32,6 +32,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from pyconsul_support.timeouts import IdleTimeout, extended
+
 from ..advice import is_single_key
 from ..backoff import backoff_delay
 from ..errors import HiddenError
@@ -44,6 +46,8 @@ from .trust import trust_of as trust_of
 if TYPE_CHECKING:
     from .trust import Request
 
+_MARGIN = IdleTimeout(10.0)
+
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Timing and consistency settings for the requests that update live queries.
@@ -55,9 +59,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum duration of a blocking query. It also bounds the time to detect a dead
     server.
     """
-    margin: float = 10.0
+    margin: float = _MARGIN
     """Extra time in a request's timeout, beyond ``wait`` and the agent's jitter
-    (``wait``/16).
+    (``wait``/16). By default, the timeout restarts while a response is arriving.
     """
     stale: bool = True
     """Whether any server can respond, within the ``max_stale`` limit."""
@@ -246,7 +250,7 @@ class ViewCore:
         if self.is_denied:  # A changed policy does not end Consul's blocking queries.
             max_wait = min(max_wait, self.rules.refused_delay)
         wait = min(self.rules.wait, max_wait) if index else 0.0
-        timeout = wait + wait / 16 + self.rules.margin
+        timeout = extended(self.rules.margin, wait + wait / 16)
         probe = Query(*self._probes[-1]) if self._probes else None
         self._pending = Ask(index, delay, timeout, wait, self._mode, self._hash, probe)
         return self._pending

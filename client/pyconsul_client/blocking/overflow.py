@@ -16,6 +16,7 @@ import anyio
 
 from pyconsul_support.formats.durations import parse_duration
 from pyconsul_support.limits import Limit
+from pyconsul_support.timeouts import IdleTimeout
 
 from ..errors import ClientError, TransportError
 from ..queries import Query
@@ -86,7 +87,9 @@ class OverflowPolls:
             header, known = "x-consul-contenthash", given["hash"]
         ends_at = started_at + parse_duration(given.get("wait", _AGENT_WAIT)) / 1e9
         store_index = 0
-        with anyio.CancelScope(deadline=started_at + within):
+        # Each poll applies an idle timeout itself.
+        total = math.inf if isinstance(within, IdleTimeout) else within
+        with anyio.CancelScope(deadline=started_at + total):
             while True:
                 interval = max(shortest, self._waiting / READ_POLLS_PER_S)
                 rules = Rules(overflow_interval=interval)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
-from .asyncio_connection import KeepAliveConnection, ResponseParser
+from pyconsul_support.platform.keepalive import enable_keepalive
+
+from .asyncio_connection import KeepAliveConnection, ResponseParser, Step
 from .responses import MAX_BODY
 
 if TYPE_CHECKING:
@@ -81,9 +83,12 @@ class Connection(KeepAliveConnection):
     async def _open(self) -> _StreamExchange:
         return _StreamExchange(await self._connect())
 
-    async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
-        with anyio.fail_after(seconds):
-            return await step
+    async def _within(self, seconds: float, step: Step[T]) -> T:
+        def restart() -> None:
+            timer.deadline = anyio.current_time() + seconds
+
+        with anyio.fail_after(seconds) as timer:
+            return await step(restart)
 
 
 def stream_connector(
@@ -94,6 +99,13 @@ def stream_connector(
     async def connect() -> ByteStream:
         if options.socket_path:
             return await anyio.connect_unix(options.socket_path)
+        stream = await connect_tcp()
+        enable_keepalive(
+            stream.extra(SocketAttribute.raw_socket, None), options.keepalive
+        )
+        return stream
+
+    async def connect_tcp() -> ByteStream:
         if not options.tls:
             return await anyio.connect_tcp(options.host, options.port)
         try:

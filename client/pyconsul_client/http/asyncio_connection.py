@@ -11,12 +11,15 @@ import asyncio
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import httptools
 
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import is_readable
+from pyconsul_support.timeouts import IdleTimeout
 
 from ..errors import (
     ConnectionRefusedByLimitError,
@@ -27,6 +30,7 @@ from ..errors import (
     reason_of,
     system_error,
 )
+from .compression import GzipDecoder, take_decoder
 from .responses import (
     CONNECT_TIMEOUT,
     MAX_BODY,
@@ -49,6 +53,8 @@ _names: dict[bytes, str] = {}
 
 T = TypeVar("T")
 
+Step = Callable[[Callable[[], None]], Awaitable[T]]
+"""An operation under a timeout. Its argument is a function that restarts the timer."""
 Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[object]]
 """A function that opens a connection, given an asyncio protocol factory."""
 
@@ -64,6 +70,8 @@ class ResponseParser:
 
     __slots__ = (
         "_buffered_size",
+        "_decoder",
+        "_decompresses",
         "_head_size",
         "_is_framed",
         "_keeps_body",
@@ -77,6 +85,7 @@ class ResponseParser:
         "headers",
         "is_complete",
         "is_reusable",
+        "on_progress",
         "reason",
         "size",
         "status",
@@ -90,6 +99,7 @@ class ResponseParser:
         max_head: int = MAX_HEAD,
         takes_body: bool = True,
         keeps_body: bool = True,
+        decompresses: bool = False,
     ) -> None:
         """Create a parser; pass ``takes_body=False`` for a response to ``HEAD``."""
         self._parser: Any = httptools.HttpResponseParser(self)
@@ -98,6 +108,10 @@ class ResponseParser:
         self._max_head = max_head
         self._takes_body = takes_body
         self._keeps_body = keeps_body
+        self._decompresses = decompresses
+        self._decoder: GzipDecoder | None = None
+        self.on_progress: Callable[[], None] | None = None
+        """Called after bytes have arrived that do not complete the response."""
         self._parts: list[bytes] = []
         self._received = self._head_size = self._buffered_size = 0
         self._is_framed = False
@@ -130,6 +144,8 @@ class ResponseParser:
         except httptools.HttpParserUpgrade:
             self.is_complete, self.is_reusable = True, False
         except httptools.HttpParserError as error:
+            if isinstance(error.__context__, ProtocolError):  # It is from a callback.
+                raise ProtocolError(str(error.__context__)) from error
             if not self.is_complete:
                 raise ProtocolError(f"malformed HTTP response: {error}") from error
             # Unsolicited extra bytes could be mistaken for the next response.
@@ -141,11 +157,9 @@ class ResponseParser:
                 f"server response headers exceeded {self._max_head} bytes; aborted"
             )
         if self.size > self._max_body:
-            if not self._tail:
-                raise ProtocolError(
-                    f"the response is larger than {self._max_body} bytes"
-                )
             self.is_complete, self.is_reusable = True, False
+        if not self.is_complete and self.on_progress is not None:
+            self.on_progress()
         return self.is_complete
 
     def end(self, error: OSError | None) -> None:
@@ -157,6 +171,7 @@ class ResponseParser:
         if not self._received:
             raise UnansweredError(f"read: {reason_of(error)}" if error else "EOF")
         if self.status and (self._tail or self._is_ended_by(error)):
+            self._finish_body()
             self.is_complete = True
         elif error is not None:
             raise TransportError(f"read: {reason_of(error)}")
@@ -211,8 +226,23 @@ class ResponseParser:
             return
         self.status = status
         self.is_complete = not self._takes_body
+        if self._decompresses:
+            self._decoder = take_decoder(self.headers)
 
     def on_body(self, body: bytes) -> None:
+        """Store a chunk of the body, and decompress it only up to the size limit."""
+        for piece in (body,) if self._decoder is None else self._decoder.feed(body):
+            self._store(piece)
+            if self.size > self._max_body and not self._tail:
+                raise ProtocolError(
+                    f"the response is larger than {self._max_body} bytes"
+                )
+
+    def _finish_body(self) -> None:
+        if self._decoder is not None:
+            self._decoder.finish()
+
+    def _store(self, body: bytes) -> None:
         """Store a chunk of the body, dropping old chunks if only the tail is kept."""
         self.size += len(body)
         if not self._keeps_body:
@@ -227,6 +257,7 @@ class ResponseParser:
     def on_message_complete(self) -> None:
         """Mark the response as complete, unless it was an interim (1xx) response."""
         if self.status:
+            self._finish_body()
             self.is_complete = True
             self.is_reusable = self._parser.should_keep_alive()
 
@@ -388,7 +419,7 @@ class KeepAliveConnection(ABC):
         """Open a new connection; raise OSError on failure."""
 
     @abstractmethod
-    async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
+    async def _within(self, seconds: float, step: Step[T]) -> T:
         """Return the result of ``step``; raise TimeoutError after ``seconds``."""
 
     @property
@@ -409,6 +440,7 @@ class KeepAliveConnection(ABC):
         *,
         headers: bytes = b"",
         may_repeat: bool = True,
+        decompresses: bool = True,
     ) -> Response:
         """Send a request and return the response; ``within`` is the timeout in seconds.
 
@@ -430,16 +462,34 @@ class KeepAliveConnection(ABC):
             request += b"\r\n"
         else:
             request += b"Content-Length: %d\r\n\r\n" % len(body) + body
+
+        def new_reader(restart_timer: Callable[[], None]) -> ResponseParser:
+            reader = ResponseParser(
+                max_body=self.max_body,
+                takes_body=method != "HEAD",
+                keeps_body=self.keeps_body,
+                decompresses=decompresses,
+            )
+            if isinstance(within, IdleTimeout):
+                reader.on_progress = restart_timer
+            return reader
+
+        step = partial(self._round_trip, request, may_repeat, new_reader)
         try:
-            return await self._within(within, self._round_trip(request, may_repeat))
+            return await self._within(within, step)
         except TimeoutError as error:
             raise TransportError(f"no response within {within:g} s") from error
 
-    async def _round_trip(self, request: bytes, may_repeat: bool) -> Response:
-        takes_body = not request.startswith(b"HEAD ")
+    async def _round_trip(
+        self,
+        request: bytes,
+        may_repeat: bool,
+        new_reader: Callable[[Callable[[], None]], ResponseParser],
+        restart_timer: Callable[[], None],
+    ) -> Response:
         fresh = not self.is_open
         try:
-            reader = self._reader(takes_body)
+            reader = new_reader(restart_timer)
             try:
                 await (await self._opened()).ask(request, reader)
             except UnansweredError:
@@ -447,7 +497,7 @@ class KeepAliveConnection(ABC):
                     raise
                 await self.aclose()
                 fresh = True
-                reader = self._reader(takes_body)
+                reader = new_reader(restart_timer)
                 await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
             if fresh and is_connection_limit(response):
@@ -461,16 +511,11 @@ class KeepAliveConnection(ABC):
             raise
         return response
 
-    def _reader(self, takes_body: bool) -> ResponseParser:
-        return ResponseParser(
-            max_body=self.max_body, takes_body=takes_body, keeps_body=self.keeps_body
-        )
-
     async def _opened(self) -> OpenConnection:
         if self._exchange is not None and self._exchange.is_open:
             return self._exchange
         try:
-            exchange = await self._within(CONNECT_TIMEOUT, self._open())
+            exchange = await self._within(CONNECT_TIMEOUT, lambda _: self._open())
         except OSError as error:
             raise connect_error(error) from error
         self._exchange = exchange
@@ -508,9 +553,13 @@ class FastConnection(KeepAliveConnection):
         if isinstance(exchange, Exchange):
             exchange.close()
 
-    async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
-        async with asyncio.timeout(seconds):
-            return await step
+    async def _within(self, seconds: float, step: Step[T]) -> T:
+        def restart() -> None:
+            if not timer.expired():
+                timer.reschedule(asyncio.get_running_loop().time() + seconds)
+
+        async with asyncio.timeout(seconds) as timer:
+            return await step(restart)
 
 
 def encode_target(target: str) -> bytes:
@@ -554,11 +603,13 @@ def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
         if options.socket_path:
             return await loop.create_unix_connection(factory, options.socket_path)
         name = options.server_name or options.host
-        return await loop.create_connection(
+        transport, _ = await loop.create_connection(
             *(factory, options.host, options.port),
             ssl=tls() if options.tls else None,
             server_hostname=name if options.tls else None,
         )
+        enable_keepalive(transport.get_extra_info("socket"), options.keepalive)
+        return transport
 
     return connect
 
@@ -582,7 +633,8 @@ def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
 
 def encode_headers(options: Options, extra: Mapping[str, str]) -> bytes:
     """Encode a request's header lines; ``extra`` overrides those of ``options``."""
-    named = {"Host": options.host_header, **options.headers(), **extra}
+    encoding = {} if options.is_local else {"Accept-Encoding": "gzip"}
+    named = {"Host": options.host_header, **encoding, **options.headers(), **extra}
     lines = {name.lower(): f"{name}: {value}" for name, value in named.items()}.values()
     if any("\r" in line or "\n" in line for line in lines):
         raise OptionsError("a request header contains a line break")

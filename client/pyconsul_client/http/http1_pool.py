@@ -13,6 +13,8 @@ from time import monotonic
 
 import anyio
 
+from pyconsul_support.timeouts import IdleTimeout
+
 from ..errors import ConnectionRefusedByLimitError, TransportError
 from .asyncio_connection import KeepAliveConnection, is_asyncio
 from .responses import Response
@@ -134,7 +136,7 @@ class Slots:
             else:
                 self._release()
             raise
-        return left
+        return within if isinstance(within, IdleTimeout) else left
 
 
 def _wake(waiter: _Waiter) -> None:

@@ -21,9 +21,11 @@ import anyio
 from pyconsul_support.http2 import core
 from pyconsul_support.http2.errors import ErrorCode, RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
+from pyconsul_support.timeouts import expiry
 
 from ..errors import ClientError, ProtocolError, TransportError, UnansweredError
 from .asyncio_connection import connect_error, is_asyncio
+from .compression import GzipDecoder, take_decoder
 from .responses import CONNECT_TIMEOUT, MAX_BODY, MAX_HEAD, Response
 
 if TYPE_CHECKING:
@@ -46,14 +48,24 @@ _STREAM_ERRORS = (
 
 
 class _Request:
-    __slots__ = ("deadline", "done", "error", "headers", "parts", "size", "within")
+    __slots__ = (
+        "decoder",
+        "done",
+        "error",
+        "headers",
+        "parts",
+        "sent_at",
+        "size",
+        "within",
+    )
 
-    def __init__(self, deadline: float, within: float) -> None:
-        self.deadline = deadline
+    def __init__(self, sent_at: float, within: float) -> None:
+        self.sent_at = sent_at
         self.within = within
         self.done = anyio.Event()
         self.error: TransportError | None = None
-        self.headers: Headers | None = None
+        self.headers: dict[str, str] = {}
+        self.decoder: GzipDecoder | None = None
         self.parts: list[bytes] = []
         self.size = 0
 
@@ -76,6 +88,8 @@ class Http2Connection:
         self._has_output = anyio.Event()
         self._last_used = anyio.current_time()
         self._ping_deadline = math.inf
+        self._receiving_at = -math.inf
+        """When part of a response last arrived. Others can be queued behind it."""
         self._timer = anyio.CancelScope()
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
@@ -104,11 +118,11 @@ class Http2Connection:
         connection.
         """
         self._last_used = anyio.current_time()
-        request = _Request(self._last_used + within, within)
+        request = _Request(self._last_used, within)
         stream_id = self._core.open_stream(block, is_last=True)
         self._requests[stream_id] = request
-        if request.deadline < self._timer.deadline:
-            self._timer.deadline = request.deadline
+        if (deadline := self._deadline(request)) < self._timer.deadline:
+            self._timer.deadline = deadline
         self._has_output.set()
         try:
             await request.done.wait()
@@ -116,11 +130,9 @@ class Http2Connection:
             self._cancel(stream_id)
         if request.error is not None:
             raise request.error
-        assert request.headers is not None
-        headers = {
-            name.decode("latin-1"): value.decode("latin-1")
-            for name, value in request.headers.items()
-        }
+        if request.decoder is not None:
+            request.decoder.finish()
+        headers = request.headers
         return Response(int(headers.pop(":status")), headers, b"".join(request.parts))
 
     async def aclose(self) -> None:
@@ -134,20 +146,31 @@ class Http2Connection:
 
     def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
         """Store the headers of a response."""
-        self._requests[stream_id].headers = headers
+        request = self._requests[stream_id]
+        request.headers = {
+            name.decode("latin-1"): value.decode("latin-1")
+            for name, value in headers.items()
+        }
+        request.decoder = take_decoder(request.headers)
         if is_last:
             self._requests.pop(stream_id).done.set()
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         """Store a part of a response body."""
         request = self._requests[stream_id]
-        request.parts.append(data)
-        request.size += len(data)
-        if MAX_BODY.is_below(request.size):
-            error = ProtocolError(f"the response exceeds {MAX_BODY} bytes")
+        try:
+            for piece in request.decoder.feed(data) if request.decoder else (data,):
+                request.parts.append(piece)
+                request.size += len(piece)
+                if MAX_BODY.is_below(request.size):
+                    raise ProtocolError(f"the response exceeds {MAX_BODY} bytes")
+        except ProtocolError as error:
             self._cancel(stream_id, error)
-        elif is_last:
+            return
+        if is_last:
             self._requests.pop(stream_id).done.set()
+        else:
+            self._receiving_at = anyio.current_time()
 
     def on_trailers(self, stream_id: int, headers: Headers) -> None:
         """Complete a response and ignore its trailers."""
@@ -230,6 +253,8 @@ class Http2Connection:
                 self._core.feed(await stream.receive(_READ_BYTES))
                 self._ping_deadline = math.inf
                 self._core.process(anyio.current_time())
+                if self._core.has_partial_frame:
+                    self._receiving_at = anyio.current_time()
                 if self._core.has_output:
                     self._has_output.set()
         except RemoteProtocolError as error:
@@ -251,11 +276,11 @@ class Http2Connection:
         while True:
             now = anyio.current_time()
             for stream_id, request in list(self._requests.items()):
-                if request.deadline <= now:
+                if self._deadline(request) <= now:
                     text = f"no response within {request.within:g} s"
                     self._cancel(stream_id, TransportError(text))
                     self._check_liveness(now)
-            deadlines = [request.deadline for request in self._requests.values()]
+            deadlines = map(self._deadline, self._requests.values())
             deadline = min(deadlines, default=self._last_used + IDLE_S)
             deadline = min(deadline, self._ping_deadline)
             if deadline <= now:
@@ -263,6 +288,9 @@ class Http2Connection:
             self._timer = anyio.CancelScope(deadline=deadline)
             with self._timer:
                 await anyio.sleep_forever()
+
+    def _deadline(self, request: _Request) -> float:
+        return expiry(request.within, request.sent_at, self._receiving_at)
 
     def _check_liveness(self, now: float) -> None:
         """Send a PING, unless one is pending, to test that the connection is alive."""

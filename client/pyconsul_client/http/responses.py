@@ -8,18 +8,19 @@ from urllib.parse import SplitResult, urljoin, urlsplit
 import msgspec
 
 from pyconsul_support.limits import Limit
+from pyconsul_support.timeouts import IdleTimeout
 
 from ..errors import ApiError, ProtocolError
 
 MAX_BODY = Limit(256 * 1024 * 1024, "client_body_bytes")
-"""Bytes of a response body that the client library reads; a larger body raises
-`ProtocolError`.
+"""Bytes of a response body that the client library reads, after decompression; a larger
+body raises `ProtocolError`.
 """
 MAX_HEAD = 64 * 1024
 """Maximum size in bytes of a response's status line and headers."""
 CONNECT_TIMEOUT = 30.0
 """Timeout in seconds for the TCP connection and the TLS handshake together."""
-REQUEST_TIMEOUT = 60.0
+REQUEST_TIMEOUT: float = IdleTimeout(60.0)
 MAX_REDIRECTS = 5
 REDIRECTS = frozenset((301, 302, 307, 308))
 MAX_ERROR_TEXT = 4096

@@ -9,6 +9,8 @@ from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from pyconsul_support.platform.keepalive import enable_keepalive
+
 from ..errors import OptionsError, TransportError
 from .authorizer import IntentionAuthorizer
 from .identity import Identity, PeerError, check_peer, peer_uri
@@ -84,6 +86,7 @@ class Connect:
             except (OSError, TimeoutError) as error:
                 problem = error
                 continue
+            enable_keepalive(writer.get_extra_info("socket"))
             uri = peer_uri(writer.get_extra_info("ssl_object"))
             try:
                 check_peer(uri, place.target.service, place.target.datacenter)

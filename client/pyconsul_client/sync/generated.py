@@ -24,6 +24,7 @@ from ..api.kv_history import (
 from ..api.query import PreparedQuery, PreparedQueryResult
 from ..caller import CLIENT_TIMEOUT, PLAIN, Found, Page, Read
 from ..client import Client
+from ..http.responses import REQUEST_TIMEOUT
 from ..locks import LockRules
 from ..options import Options
 from ..records import (
@@ -964,7 +965,7 @@ class GeneratedClient(Group):
         client_cert: str | os.PathLike[str] = "",
         client_key: str | os.PathLike[str] = "",
         server_name: str = "",
-        timeout: float = 60.0,
+        timeout: float = REQUEST_TIMEOUT,
         options: Options | None = None,
         environ: Mapping[str, str] | None = None,
     ) -> None:

@@ -41,12 +41,13 @@ from pyconsul.types.errors import (
     NoServersError,
 )
 from pyconsul.types.messages import Reply
+from pyconsul_support.timeouts import IdleTimeout
 
 RPC_HOLD_TIMEOUT_S = 7.0
 """The hold timeout: seconds that a request waits for a leader before it fails."""
 
-RPC_TIMEOUT_S = 60.0
-"""Seconds that a non-blocking call may take before it times out."""
+RPC_TIMEOUT_S = IdleTimeout(60.0)
+"""Seconds that a non-blocking call waits for its reply, or for more of it."""
 
 HOLD_FRACTION = 16
 """The RPC hold timeout divided by this number is the longest delay between retries."""
@@ -140,7 +141,7 @@ class RpcTimeouts(msgspec.Struct):
         if not getattr(args, "min_query_index", 0):
             return self.reply_s
         wait = self.wait_s(args.max_query_time)
-        return wait + wait / HOLD_FRACTION + hold_s
+        return IdleTimeout(wait + wait / HOLD_FRACTION + hold_s)
 
 
 class ForwardedCall(EagerFuture):

@@ -1,6 +1,6 @@
 """Synchronous HTTP client that the CLI commands use to call the agent.
 
-Each request opens its own connection (``pyconsul_client.oneshot``). Error messages
+Successive requests share a connection (``pyconsul_client.oneshot``). Error messages
 match those of the Consul 1.10.11 CLI.
 """
 
@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from pyconsul_client.commandline import Flags
 from pyconsul_client.errors import OptionsError, TransportError
-from pyconsul_client.oneshot import Chunks, request, stream
+from pyconsul_client.oneshot import Chunks, ConnectionPool, request, stream
 from pyconsul_client.options import from_flags
 from pyconsul_support.formats.host_port import join_host_port
 
@@ -120,6 +120,7 @@ class AgentClient:
                 options.ssl_context()
         except OptionsError as error:
             raise CommandError(f"Error connecting to Consul agent: {error}") from None
+        self._pool = ConnectionPool()
         namespaced = flags.text("namespace") if "namespace" in flags else ""
         self._namespace = namespaced or os.environ.get("CONSUL_NAMESPACE", "")
 
@@ -156,6 +157,7 @@ class AgentClient:
                 self._target(path, query),
                 options=self._options,
                 timeout=_OPTIONAL_S,
+                pool=self._pool,
             )
             return AgentResponse(status, body, "").records() if status == 200 else []
         except (TransportError, CommandError):
@@ -221,7 +223,7 @@ class AgentClient:
         target = self._target(path, query)
         try:
             status, headers, content = request(
-                method, target, body, options=self._options
+                method, target, body, options=self._options, pool=self._pool
             )
         except (TransportError, OptionsError) as error:
             raise _connection_error(failing, error) from None

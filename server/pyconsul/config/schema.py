@@ -812,7 +812,8 @@ SCHEMA = obj(
             "initial bytes that select its protocol."
         ),
         rpc_client_timeout=DURATION(
-            "How long to wait for a server's response to an RPC."
+            "How long to wait for a server's response to an RPC. The default restarts "
+            "while a response is arriving, and any other value is a total."
         ),
         rpc_max_burst=I("Burst size, in requests, for `rpc_rate`."),
         rpc_max_conns_per_client=I(

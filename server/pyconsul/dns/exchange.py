@@ -8,6 +8,7 @@ import struct
 
 from pyconsul.dns.codec import NOERROR, NXDOMAIN, QR, TC
 from pyconsul.lib.futures import fail, succeed
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.runtime.udp import UdpEndpoint
 
 _HEADER_BYTES = 12
@@ -52,6 +53,7 @@ async def exchange(question: bytes, host: str, port: int, *, tcp: bool) -> bytes
     request = secrets.token_bytes(2) + question[2:]
     if tcp:
         reader, writer = await asyncio.open_connection(host, port)
+        enable_keepalive(writer.get_extra_info("socket"))
         try:
             writer.write(struct.pack("!H", len(request)) + request)
             size = struct.unpack("!H", await reader.readexactly(2))[0]

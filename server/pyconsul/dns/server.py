@@ -36,6 +36,7 @@ from pyconsul.dns.udp import ReplyAddress, client, exchange
 from pyconsul.types.errors import BadRequestError, TooManyRequestsError
 from pyconsul.types.messages import Caller
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import bind_listener
 from pyconsul_support.system.listen import listen_arguments, peer_address
 
@@ -218,6 +219,8 @@ class DnsServer:
         except BaseException:
             udp.close()
             raise
+        for sock in self._tcp.sockets:
+            enable_keepalive(sock)
         self._socket = udp
         self._receive, self._send_back = exchange(udp, host)
         asyncio.get_running_loop().add_reader(udp.fileno(), self._read_burst)

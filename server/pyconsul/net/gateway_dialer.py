@@ -20,6 +20,7 @@ from pyconsul.mesh.server_names import ANY_SERVER, covers, server_name
 from pyconsul.net.tls import Alpn, certificate_names, source_address, tls_error
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.platform.keepalive import enable_keepalive
 
 NO_GATEWAY = "Remote DC has no server currently reachable"
 ATTEMPT_S = 4.0
@@ -145,6 +146,7 @@ class GatewayDialer:
             *gateway,
             local_addr=source_address(self._source_host, gateway[0]),
         )
+        enable_keepalive(plain.get_extra_info("socket"))
         context = self._tls.gateway_client_context(alpn)
         secured = await start_tls(plain, protocol, context, server_hostname=host)
         connection = secured.get_extra_info("ssl_object")

@@ -31,6 +31,7 @@ from pyconsul.lib.tls_connection import start_tls
 from pyconsul_client.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
 from pyconsul_support.outbound import tls_context
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.memory_certs import load_certificate
 
@@ -345,11 +346,18 @@ async def connect(
     loop = asyncio.get_running_loop()
     names = tls.names(host, port) if tls else None
     source = source_address(tls.source_host, host) if tls else None
-    dial = partial(loop.create_connection, host=host, port=port, local_addr=source)
+
+    async def dial(make: Callable[[], asyncio.Protocol]) -> asyncio.Transport:
+        opened, _ = await loop.create_connection(
+            make, host=host, port=port, local_addr=source
+        )
+        enable_keepalive(opened.get_extra_info("socket"))
+        return opened
+
     if tls is None or names is None:
-        return (await dial(lambda: protocol))[0]
+        return await dial(lambda: protocol)
     context = tls.files.client_context()
-    plain, _ = await dial(asyncio.Protocol)
+    plain = await dial(asyncio.Protocol)
     try:
         plain.write(bytes((tag,)))
         secured = await start_tls(

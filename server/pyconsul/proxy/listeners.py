@@ -22,6 +22,7 @@ from pyconsul_client.mesh.intentions import NotAServiceError, caller
 from pyconsul_client.mesh.peers import PeerTrust
 from pyconsul_client.mesh.upstream import Upstream, UpstreamAddress
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.platform.keepalive import enable_keepalive
 
 _log = logging.getLogger("proxy")
 BACKLOG = 1024
@@ -66,6 +67,7 @@ class Port:
         self.place = join_host_port(host, port)
         self._sock = socket.create_server((host, port), family=family, backlog=BACKLOG)
         self._sock.setblocking(False)
+        enable_keepalive(self._sock)
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._is_open = True
@@ -331,6 +333,7 @@ async def dial(host: str, port: int) -> socket.socket:
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            enable_keepalive(sock)
             await loop.sock_connect(sock, address)
         except OSError as error:
             sock.close()

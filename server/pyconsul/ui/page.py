@@ -31,6 +31,8 @@ from pyconsul_support.redaction import SecretStr, hide_secrets
 
 T = TypeVar("T")
 OPTIONAL_READ_TIMEOUT_S = 1.0
+REMOTE_READ_TIMEOUT_S = 3.0
+"""The same for another datacenter, which can be several slow round trips away."""
 
 
 class DeniedError(PermissionDeniedError):
@@ -193,6 +195,11 @@ class PageRequest:
                 self.version.watch(reply.cells)
         return reply
 
+    def optional_timeout_s(self, datacenter: str) -> float:
+        """Return how long a page waits for optional data from a datacenter."""
+        is_local = datacenter in ("", self.options.datacenter)
+        return OPTIONAL_READ_TIMEOUT_S if is_local else REMOTE_READ_TIMEOUT_S
+
     async def read_or(self, default: T, method: str, /, **fields: Any) -> T:
         """Call a read RPC for optional data on a UI page, and return its result.
 
@@ -201,7 +208,7 @@ class PageRequest:
         fail when the cluster has no leader.
         """
         try:
-            async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
+            async with asyncio.timeout(self.optional_timeout_s(self.datacenter)):
                 return await self.read(method, **fields)
         except (ConsulError, TimeoutError):
             return default

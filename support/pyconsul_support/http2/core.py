@@ -229,6 +229,11 @@ class Connection:
         return bool(self._output or self._ready)
 
     @property
+    def has_partial_frame(self) -> bool:
+        """Whether ``process`` has left received bytes in the buffer."""
+        return self._offset < len(self._input)
+
+    @property
     def is_reading_headers(self) -> bool:
         """Whether the peer's connection preface or a header block is incomplete."""
         return self._partial is not None or not self.is_established

@@ -17,9 +17,8 @@ pytestmark = [
     ),
     pytest.mark.timeout(300),
 ]
-CUT_S = 5.0
-"""A cut costs one request a second. Here less than six such requests, as cores may be
-busy; the unit tests of the caller know the very time."""
+CUT_S = 15.0
+"""A cut delays only the first of six requests, by about five seconds."""
 
 
 @pytest.fixture(scope="module")

@@ -33,6 +33,7 @@ class FakeAgent:
         *,
         options: object,
         timeout: float = 0,
+        pool: object = None,
     ) -> tuple[int, dict[str, str], bytes]:
         headers: dict[str, str] = options.headers()  # type: ignore[attr-defined]
         self.asked.append((f"{method} {target}", body, headers))

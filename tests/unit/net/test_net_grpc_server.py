@@ -18,6 +18,7 @@ from system_features import needs
 from pyconsul.lib.grpc import framed
 from pyconsul.net.rpc.streaming import grpc_server
 from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
+from pyconsul_support.platform.keepalive import enable_keepalive
 
 
 class Greeter:
@@ -132,8 +133,7 @@ def test_the_connection_of_a_vanished_client_is_closed(
             drop_all_packets(probe)
     except PermissionError:
         pytest.skip("a filter on a TCP socket needs root on this kernel")
-    for name in ("_KEEPALIVE_IDLE_S", "_KEEPALIVE_INTERVAL_S", "_KEEPALIVE_PROBES"):
-        monkeypatch.setattr(grpc_server, name, 1)
+    monkeypatch.setattr(grpc_server, "_UNACKNOWLEDGED_MS", 2000)
 
     async def connect(listener):
         closed = asyncio.Event()
@@ -146,6 +146,7 @@ def test_the_connection_of_a_vanished_client_is_closed(
 
     async def main():
         with socket.create_server(("127.0.0.1", 0)) as listener:
+            enable_keepalive(listener, 1)
             idle, idle_transport, idle_closed = await connect(listener)
             gone, transport, closed = await connect(listener)
         with idle, gone:

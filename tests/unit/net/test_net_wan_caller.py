@@ -237,3 +237,11 @@ async def test_a_rejected_write_goes_to_another_remote_server(there: Wan):
         Reply(True)
     )
     assert (await write).value is True
+
+
+@wan
+async def test_a_blocking_query_has_time_for_the_round_trip(there: Wan):
+    wait = {"min_query_index": 5, "max_query_time": 16 * 10**9}
+    query = there.call(args=KeyRequest(key="k", datacenter="dc2", **wait))
+    assert there.pool.calls[0][3] == 16 + 1 + 7
+    query.cancel()

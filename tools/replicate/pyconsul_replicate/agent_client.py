@@ -21,10 +21,11 @@ from pyconsul_client.http.asyncio_connection import (
 from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
 from pyconsul_client.transport import HttpTransport
+from pyconsul_support.timeouts import IdleTimeout
 
 from .partition import MAX_PIECES
 
-RESPONSE_TIMEOUT_S = 60.0
+RESPONSE_TIMEOUT_S: float = IdleTimeout(60.0)
 
 
 def _path_of(target: str) -> str:
@@ -84,7 +85,7 @@ class Agent:
     async def get(self, target: str, within: float = RESPONSE_TIMEOUT_S) -> Response:
         """Send a GET request and return the response, which has status 200 or 404.
 
-        ``target`` is percent-encoded, and ``within`` is the total timeout in seconds.
+        ``target`` is percent-encoded, and ``within`` is the timeout in seconds.
         Raises TransportError or ApiError.
         """
         response = await self.request("GET", target, within=within)

@@ -37,7 +37,7 @@ CONNECTIONS = 144
 
 By default, a server allows 200 connections per client address.
 """
-HAND_OVER_S = 1.0
+HAND_OVER_S = 3.0
 """Seconds for which an unreachable destination can delay the exit."""
 PROGRESS_S = 0.1
 DIFFERENT = 2

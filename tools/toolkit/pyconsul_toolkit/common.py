@@ -162,9 +162,9 @@ class Tls(Block):
 
 
 class Transport(Block):
-    """The ``consul { transport }`` block; only ``max_conns_per_host`` has an effect."""
+    """The ``consul { transport }`` block: HTTP connection settings."""
 
-    dial_keep_alive = maybe(duration, "Ignored; accepted for compatibility.")
+    dial_keep_alive = maybe(duration, "Interval of TCP keepalives. Default: 15s.")
     dial_timeout = maybe(duration, "Ignored; accepted for compatibility.")
     disable_keep_alives = maybe(boolean, "Ignored; accepted for compatibility.")
     idle_conn_timeout = maybe(duration, "Ignored; accepted for compatibility.", flag="")
@@ -519,6 +519,7 @@ def connection(
         raise OptionsError(f"invalid namespace {consul.namespace!r}")
     # Only Consul Enterprise accepts a namespace, even the default one.
     options.namespace = "" if consul.namespace == "default" else consul.namespace
+    options.keepalive = consul.transport.dial_keep_alive or 0.0
     if not options.ca_file:
         options.ca_data = tls.ca_cert_bytes
     if obtains_token:

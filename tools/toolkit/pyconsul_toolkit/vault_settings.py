@@ -145,7 +145,7 @@ class VaultTls(Block):
 class VaultTransport(Block):
     """The ``vault { transport }`` block: HTTP connection settings for Vault."""
 
-    dial_keep_alive = maybe(duration, "Accepted without effect.")
+    dial_keep_alive = maybe(duration, "Interval of TCP keepalives. Default: 15s.")
     dial_timeout = field(duration, "10s", "Timeout for opening a connection.")
     disable_keep_alives = field(boolean, False, "Use a new connection per request.")
     idle_conn_timeout = field(

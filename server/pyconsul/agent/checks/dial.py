@@ -23,6 +23,7 @@ from pyconsul_client.options import read_ca_directory
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
 from pyconsul_support.outbound import tls_context
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
@@ -188,9 +189,12 @@ async def _open_directly(
 ) -> tuple[asyncio.Transport, P]:
     create, sni = asyncio.get_running_loop().create_connection, name if tls else None
     if _is_one_address(host):
-        return await create(make, host, port, ssl=tls, server_hostname=sni)
-    sock = await _connect(host, port)
-    return await create(make, sock=sock, ssl=tls, server_hostname=sni)
+        opened = await create(make, host, port, ssl=tls, server_hostname=sni)
+    else:
+        sock = await _connect(host, port)
+        opened = await create(make, sock=sock, ssl=tls, server_hostname=sni)
+    enable_keepalive(opened[0].get_extra_info("socket"))
+    return opened
 
 
 async def dial(

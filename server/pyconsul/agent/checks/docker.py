@@ -28,6 +28,7 @@ from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import truncated_output
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 from pyconsul_support.outbound import tls_context
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import (
     DOCKER_HOST,
     HAS_NAMED_PIPES,
@@ -205,7 +206,9 @@ class DockerProbe(Probe):
             if scheme == "tcp":
                 host, port = split_address(rest.strip("/"))
                 tls = None if self._tls is None else self._tls.context()
-                return (await loop.create_connection(Exchange, host, port, ssl=tls))[1]
+                opened = await loop.create_connection(Exchange, host, port, ssl=tls)
+                enable_keepalive(opened[0].get_extra_info("socket"))
+                return opened[1]
         except OSError as error:
             text = dial_error(scheme, rest, error)
             raise ValueError(f"Cannot connect to the Docker daemon: {text}") from None

@@ -15,7 +15,7 @@ from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
-from pyconsul.calls.forwarding import RpcTimeouts
+from pyconsul.calls.forwarding import RPC_TIMEOUT_S, RpcTimeouts
 from pyconsul.calls.views.reads import ViewReads
 from pyconsul.calls.views.registry import ViewRegistry
 from pyconsul.config.model import AgentConfig
@@ -38,10 +38,12 @@ if TYPE_CHECKING:
 
 def rpc_timeouts(config: AgentConfig) -> RpcTimeouts:
     """Return the RPC timeouts from the agent configuration."""
+    reply_s = config.limits.rpc_client_timeout / SECOND
     return RpcTimeouts(
         config.default_query_time / SECOND,
         config.max_query_time / SECOND,
-        config.limits.rpc_client_timeout / SECOND,
+        # A configured limit is a total, whereas the default lets a reply finish.
+        RPC_TIMEOUT_S if reply_s == RPC_TIMEOUT_S else reply_s,
     )
 
 
@@ -202,7 +204,7 @@ class ClientDelegate:
         """Apply reloaded RPC rate limits and timeouts."""
         limits = config.limits
         self.caller.reconfigure(rate=limits.rpc_rate, burst=limits.rpc_max_burst)
-        self.caller.times.reply_s = limits.rpc_client_timeout / SECOND
+        self.caller.times.reply_s = rpc_timeouts(config).reply_s
 
     async def prepare_to_stop(self) -> None:
         """Do nothing, because a client agent is never the leader."""

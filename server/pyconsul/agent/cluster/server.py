@@ -609,7 +609,7 @@ class ServerDelegate:
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC limits, Raft snapshot settings and primary gateways."""
         limits = config.limits
-        self._times.reply_s = limits.rpc_client_timeout / SECOND
+        self._times.reply_s = rpc_timeouts(config).reply_s
         requests = request_limits(limits)
         if requests != self._requests:
             self._requests = requests

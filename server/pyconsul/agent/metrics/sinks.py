@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from pyconsul.agent.metrics.registry import Interval, Labels
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.runtime import statsd
 from pyconsul_support.runtime.prometheus import number
 
@@ -118,6 +119,7 @@ class TcpSink:
                 self._transport, _ = await loop.create_connection(
                     asyncio.Protocol, *statsd.address_of(self.address)
                 )
+            enable_keepalive(self._transport.get_extra_info("socket"))
         if self._transport.get_write_buffer_size() > BACKLOG_BYTES:
             return
         for data in statsd.datagrams(lines(interval, statsd_line)):

@@ -20,7 +20,7 @@ from pyconsul.doctor.cluster import TIMEOUT_S, Cluster, Response, UnavailableErr
 from pyconsul.doctor.findings import DEFAULT_EXPIRY_S, Finding, Severity, Thresholds
 from pyconsul_client.commandline import DURATION, Flag, Flags
 from pyconsul_client.errors import ClientError
-from pyconsul_client.oneshot import request
+from pyconsul_client.oneshot import ConnectionPool, request
 from pyconsul_client.options import Options, from_flags
 from pyconsul_support.system.terminal import printable
 
@@ -117,12 +117,12 @@ def _doctor(flags: Flags) -> int:
 
 def cluster_of(flags: Flags) -> Cluster:
     """Return a reader of the cluster that the flags and the environment select."""
-    return Cluster(partial(_get, from_flags(flags, os.environ)))
+    return Cluster(partial(_get, from_flags(flags, os.environ), ConnectionPool()))
 
 
-def _get(options: Options, path: str) -> Response:
+def _get(options: Options, pool: ConnectionPool, path: str) -> Response:
     try:
-        return request("GET", path, options=options, timeout=TIMEOUT_S)
+        return request("GET", path, options=options, timeout=TIMEOUT_S, pool=pool)
     except ClientError as error:
         return 0, {}, str(error).encode()
 

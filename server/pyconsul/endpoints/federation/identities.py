@@ -20,7 +20,7 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import DatacenterIdentity, ServerIdentity
 
-_TIMEOUT_S = 2.0
+_TIMEOUT_S = 3.0
 
 
 def server_identities(

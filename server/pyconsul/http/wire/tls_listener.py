@@ -20,6 +20,7 @@ from pyconsul.lib.operations import Operation
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.system.listen import peer_address
 
 log = logging.getLogger("agent")
@@ -60,6 +61,7 @@ class TlsListener:
             dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
         )
         self._socket.setblocking(False)
+        enable_keepalive(self._socket)
         self.address = self._socket.getsockname()[:2]
         self._handshakes: Counter[str] = Counter()
         self._tasks = {asyncio.get_running_loop().create_task(self._accept())}

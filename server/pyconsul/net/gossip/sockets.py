@@ -12,6 +12,7 @@ from pyconsul.gossip.messages import STREAMS_MAX, Address
 from pyconsul.net.gossip.addresses import join_host_port
 from pyconsul.types.errors import StartError
 from pyconsul_support.errors import system_reason
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import bind_listener
 from pyconsul_support.runtime.udp import UdpEndpoint
 
@@ -87,7 +88,9 @@ class SocketTransport:
         self, host: str, port: int, node: str
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a TCP connection to another member."""
-        return await asyncio.open_connection(host, port)
+        reader, writer = await asyncio.open_connection(host, port)
+        enable_keepalive(writer.get_extra_info("socket"))
+        return reader, writer
 
     def close(self) -> None:
         """Close the UDP and TCP sockets."""
@@ -128,6 +131,7 @@ def bind_pair(host: str, port: int, pool: str) -> tuple[socket.socket, socket.so
         udp = socket.socket(family, socket.SOCK_DGRAM)
         try:
             bind_listener(tcp, (host, port))
+            enable_keepalive(tcp)
             tcp.listen(STREAMS_MAX)
             protocol = "UDP"
             _enlarge(udp)

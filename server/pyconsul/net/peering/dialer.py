@@ -28,6 +28,7 @@ from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
 from pyconsul_support.outbound import tls_context
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import limit_unacknowledged
 
 CONNECT_TIMEOUT_S = 3.0
@@ -49,6 +50,7 @@ async def dial(address: str, peering: Peering, path: str, receiver: Receiver) ->
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             host, port = split_host_port(address)
             plain, _ = await loop.create_connection(asyncio.Protocol, host, port)
+        enable_keepalive(plain.get_extra_info("socket"))
         call = _Call(name, path, receiver)
         secured = await start_tls(
             plain, call, context, server_hostname=name, timeout_s=_HANDSHAKE_TIMEOUT_S

@@ -22,6 +22,7 @@ from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.limits import Limit
 from pyconsul_support.meters import UNRECORDED, LabelledMeters
 from pyconsul_support.platform.sockets import discard_unsent
+from pyconsul_support.timeouts import IdleTimeout, expiry
 
 if TYPE_CHECKING:
     from pyconsul.net.raft.transport import RaftTransport
@@ -30,7 +31,8 @@ _log = logging.getLogger(__name__)
 
 RAFT_TAG = b"\x01"
 CONNECT_TIMEOUT_S = 2.0
-APPEND_TIMEOUT_S = 10.0
+APPEND_TIMEOUT_S = IdleTimeout(10.0)
+"""On a slow link, an append also waits for those ahead of it in the pipeline."""
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 1.0
 MAX_PENDING_REQUESTS = 512
@@ -108,6 +110,7 @@ class OutboundConnection:
         self._dial: asyncio.Task[None] | None = None
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
         self._not_before = 0.0
+        self._responded_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._dropped_pre_votes = 0
         """The number of consecutive pre-votes that the peer has dropped."""
@@ -170,6 +173,7 @@ class OutboundConnection:
             raise wire.WireError("received a response without a pending request")
         _, context, sent_at = self._pending.popleft()
         self._backoff.reset()
+        self._responded_at = self._loop.time()
         if error:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
             if context.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
@@ -288,7 +292,7 @@ class OutboundConnection:
         self._timer = None
         if not self._pending:
             return
-        due = self._pending[0][0] + self._timeout
+        due = expiry(self._timeout, self._pending[0][0], self._responded_at)
         now = self._loop.time()
         if due > now:
             self._timer = self._loop.call_later(due - now, self._check)

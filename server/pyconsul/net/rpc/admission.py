@@ -17,6 +17,7 @@ from typing import Any
 from pyconsul.lib.handshake_pool import Offload
 from pyconsul.lib.operations import Operation
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.keepalive import enable_keepalive
 
 _log = logging.getLogger(__name__)
 
@@ -64,6 +65,7 @@ class Listener:
             backlog=_BACKLOG,
             dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
         )
+        enable_keepalive(self._socket)
         self._socket.setblocking(False)
         self.address: tuple[str, int] = self._socket.getsockname()[:2]
         self._accepts = Operation(

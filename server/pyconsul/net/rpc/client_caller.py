@@ -35,6 +35,7 @@ from pyconsul.net.rpc.server_list import ServerList
 from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul_support.limits import Limit
+from pyconsul_support.timeouts import relayed
 
 log = logging.getLogger("pyconsul.router")
 
@@ -281,6 +282,8 @@ class ClientCaller:
         if self.older_servers.behind:
             check_call(self.older_servers, call.method, call.args)
         timeout_s = self.times.timeout_s(call.args, self._hold_s)
+        if call.args.datacenter not in ("", self.routed.datacenter):
+            timeout_s = relayed(timeout_s)
         return self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
 
     def lost(self, call: ForwardedCall) -> bool:

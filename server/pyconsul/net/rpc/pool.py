@@ -54,6 +54,7 @@ from pyconsul.yamux.events import (
 )
 from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.platform.sockets import discard_unsent, is_backing_off
+from pyconsul_support.timeouts import expiry
 
 _log = logging.getLogger(__name__)
 
@@ -87,8 +88,10 @@ class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     doubt_s: float = math.inf
     """Seconds without a ping response until ``RpcPool.on_silent`` reports the server.
 
-    The wait is longer on a connection with a high RTT.
+    As for the keepalive timeout, ``yamux.keepalive_round_trips`` RTTs are added.
     """
+    dial_doubt_s: float = math.inf
+    """Seconds that a dial can take until ``RpcPool.on_silent`` reports the server."""
     yamux: YamuxSettings = YamuxSettings()
 
 
@@ -99,7 +102,16 @@ class _Call(EagerFuture):
     callback would add an event loop iteration to every call.
     """
 
-    __slots__ = ("args", "deadline", "link", "method", "name", "request", "stream")
+    __slots__ = (
+        "args",
+        "link",
+        "method",
+        "name",
+        "request",
+        "started_at",
+        "stream",
+        "timeout_s",
+    )
 
     def __init__(
         self,
@@ -107,13 +119,14 @@ class _Call(EagerFuture):
         name: str,
         method: RpcMethod,
         args: Any,
-        deadline: float,
+        timeout_s: float,
     ) -> None:
         EagerFuture.__init__(self, loop)
         self.name = name
         self.method = method
         self.args = args
-        self.deadline = deadline
+        self.started_at = loop.time()
+        self.timeout_s = timeout_s
         self.request = b""
         self.link: _ClientLink | None = None
         self.stream = 0
@@ -198,7 +211,7 @@ class RpcPool:
             return _failed(loop, broken_call("rpc: pool is closed", sent=False))
         if self._datacenter and not args.datacenter:
             args = msgspec.structs.replace(args, datacenter=self._datacenter)
-        call = _Call(loop, method, codec, args, loop.time() + timeout_s)
+        call = _Call(loop, method, codec, args, timeout_s)
         self._seq += 1
         try:
             call.request = encode_pair(
@@ -361,6 +374,8 @@ class _ClientLink(YamuxLink):
         call causes at most one ping.
         """
         self._unresponsive = False
+        self._receiving_at = 0.0
+        """When part of a reply last arrived. Other replies can be queued behind it."""
 
     # Calls.
 
@@ -520,14 +535,17 @@ class _ClientLink(YamuxLink):
         """Fail timed-out calls, send keepalives, and close the connection if idle."""
         for stream in list(self._streams.values()):
             call = stream.call
-            if call is not None and now >= call.deadline:
+            if call is not None and self._has_expired(call, now):
                 self.abandon(call)
                 call.fail(broken_call("i/o deadline reached", sent=True))
         if self._waiting:
-            for call in [c for c in self._waiting if now >= c.deadline]:
+            for call in [c for c in self._waiting if self._has_expired(c, now)]:
                 call.fail(broken_call("i/o deadline reached", sent=False))
             self._waiting = deque(c for c in self._waiting if not c.done())
-        if self.transport is None or self.closed:
+        if self.closed:
+            return
+        if self.transport is None:
+            self._set_unresponsive(now - self._dialed_at >= self._limits.dial_doubt_s)
             return
         self._close_idle()
         quiet_since = max(self._begun_at, self.session.last_received_at)
@@ -535,17 +553,26 @@ class _ClientLink(YamuxLink):
             if self._running:
                 self.session.ping(now)
             self._begun_at = 0.0
-        timeout_limit_s = max(self._limits.doubt_s, 1.5 * self.session.round_trip_s)
-        unresponsive = self.session.ping_silence_s(now) >= timeout_limit_s
-        if unresponsive and not self._unresponsive and self._pool.on_silent is not None:
-            self._pool.on_silent(self.address)
-        self._unresponsive = unresponsive
+        more_s = self._limits.yamux.keepalive_round_trips * self.session.round_trip_s
+        silence_s = self.session.ping_silence_s(now)
+        self._set_unresponsive(silence_s >= self._limits.doubt_s + more_s)
         super().tick(now)
         idle = not self._running and not self._waiting
         if idle and not self.closed:
             drained = self.session.went_away
             if drained or now - self._idle_since >= self._limits.idle_s:
                 self.close()
+
+    def _has_expired(self, call: _Call, now: float) -> bool:
+        is_due = now - call.started_at >= call.timeout_s  # Most calls need only this.
+        return is_due and now >= expiry(
+            call.timeout_s, call.started_at, self._receiving_at
+        )
+
+    def _set_unresponsive(self, unresponsive: bool) -> None:
+        if unresponsive and not self._unresponsive and self._pool.on_silent is not None:
+            self._pool.on_silent(self.address)
+        self._unresponsive = unresponsive
 
     def on_closed(self, reason: str) -> None:
         if reason != "EOF":
@@ -602,7 +629,9 @@ class _ClientLink(YamuxLink):
             self._discard(ident)
             call.fail(broken_call(str(error), sent=True))
             return
-        if pair is not None:
+        if pair is None:
+            self._receiving_at = self.session.last_received_at
+        else:
             self._on_reply(ident, stream, call, *pair)
 
     def _on_reply(

@@ -20,7 +20,12 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from pyconsul.calls.coalescing import ReadCoalescer
-from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
+from pyconsul.calls.forwarding import (
+    RPC_HOLD_TIMEOUT_S,
+    ForwardedCall,
+    ForwardedCalls,
+    RpcTimeouts,
+)
 from pyconsul.calls.methods import (
     READ_METHODS,
 )
@@ -36,10 +41,11 @@ from pyconsul.types.errors import ConsulError, NoLeaderError, NoPathToDatacenter
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux.events import YamuxSettings
 from pyconsul_client.backoff import Backoff
+from pyconsul_support.timeouts import IdleTimeout
 
 log = logging.getLogger("pyconsul.wan")
 
-PING_S = 5.0
+PING_S = IdleTimeout(10.0)
 PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S = 0.5, 1.0
 """Bounds of the exponential backoff between pings of an unresponsive server."""
 PORT_LINGER_S = 0.02
@@ -54,25 +60,27 @@ The ping shows whether the server is reachable again or why it is not.
 """
 
 WAN_LIMITS = RpcPoolLimits(
-    dial_timeout_s=0.9,
+    dial_timeout_s=5.0,
+    dial_doubt_s=0.9,
     idle_s=86_400.0,
     tick_s=0.1,
     silence_s=0.2,
-    doubt_s=0.4,
+    doubt_s=0.6,
     yamux=YamuxSettings(
-        keepalive_s=5.0, keepalive_timeout_s=0.6, keepalive_round_trips=4.5
+        keepalive_s=5.0, keepalive_timeout_s=5.0, keepalive_round_trips=4.5
     ),
 )
 """The timeouts of the RPC connection pool for other datacenters.
 
-A server that is silent for most of a second is skipped and its connection is closed.
-
 TCP retransmits a lost packet after one RTT plus 0.2 s, and again after twice that time.
-A call that cannot be retried should survive two losses, so a connection with an RTT of
-0.3 s gets two seconds. Idle connections are kept, because a new connection costs a
-round trip and can also fail from packet loss.
+A server that is silent for longer than those two losses is skipped, and its reads move
+to another server. That fails no request.
+
+Closing the connection fails the writes in flight, so it waits for five seconds. That
+also covers a paused process, and two lost packets during a dial. Idle connections are
+kept, because a new one costs round trips.
 """
-GATEWAY_LIMITS = replace(WAN_LIMITS, dial_timeout_s=ATTEMPT_S + 1.0)
+GATEWAY_LIMITS = replace(WAN_LIMITS, dial_timeout_s=2 * ATTEMPT_S)
 """The same for connections through mesh gateways, with time to try a second gateway."""
 
 
@@ -188,7 +196,8 @@ class WanCaller:
                 raise silent.error
             return then(silent.first_ping, lambda _: self.send(call))
         call.address = address
-        timeout_s = self.times.timeout_s(call.args, 0.0)
+        # The margin covers the round trip, and an election in that datacenter.
+        timeout_s = self.times.timeout_s(call.args, RPC_HOLD_TIMEOUT_S)
         response = self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
         response.add_done_callback(
             partial(self._on_call_done, call.args.datacenter, address)

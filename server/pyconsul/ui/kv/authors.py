@@ -10,7 +10,7 @@ from pyconsul.acl.rules import Level
 from pyconsul.calls.token_cell import token_cells
 from pyconsul.types.acl import TokenResponse
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.ui.page import OPTIONAL_READ_TIMEOUT_S, PageRequest
+from pyconsul.ui.page import PageRequest
 
 
 async def token_descriptions(
@@ -19,7 +19,7 @@ async def token_descriptions(
     """Return the description of each token that the reader's own token can read."""
     found: dict[str, str] = {}
     with suppress(PermissionDeniedError, TimeoutError):
-        async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
+        async with asyncio.timeout(visit.optional_timeout_s(visit.datacenter)):
             if await _would_be_denied(visit):
                 return found
             for accessor_id in dict.fromkeys(filter(None, accessor_ids)):

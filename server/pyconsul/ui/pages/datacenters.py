@@ -17,7 +17,6 @@ from pyconsul.types.operator import ReplicationStatus
 from pyconsul.ui.models.health import outside_maintenance
 from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.page import (
-    OPTIONAL_READ_TIMEOUT_S,
     Outcome,
     Page,
     PageRequest,
@@ -106,7 +105,7 @@ async def show(visit: PageRequest) -> Outcome:
 
 async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
     try:
-        async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
+        async with asyncio.timeout(visit.optional_timeout_s(name)):
             rows: Sequence[Row] = await visit.read(
                 "Health.ChecksInState", state="critical", datacenter=name
             )

@@ -15,7 +15,7 @@ from .job import SyncJob
 TTL_S = 60.0
 UPDATE_S = 1.0
 """The least time between two sessions, each of which costs two Raft writes."""
-CLOSE_S = 1.0
+CLOSE_S = 3.0
 
 
 class Presence:

@@ -12,12 +12,13 @@ from pyconsul_client.errors import ApiError, OptionsError
 from pyconsul_client.options import resolve
 from pyconsul_client.queries import Query
 from pyconsul_support.limits import Limit
+from pyconsul_support.timeouts import IdleTimeout
 from pyconsul_template.data.polling import PollingProvider
 from pyconsul_template.data.source import SCHEMES, redact_url
 from pyconsul_toolkit.probes import get_url
 
-FETCH_S = 10.0
-"""Request timeout in seconds."""
+FETCH_S = IdleTimeout(10.0)
+"""Seconds to wait for a response, or for more of it."""
 RESPONSE_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
 """Bytes in the response of a URL that a template reads; a larger response counts as a
 failure.

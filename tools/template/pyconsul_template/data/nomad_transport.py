@@ -83,6 +83,7 @@ def connection_options(nomad: NomadSettings) -> Options:
         options = resolve(
             {}, address=address, token=nomad.token, token_file=nomad.token_file
         )
+    options.keepalive = nomad.transport.dial_keep_alive or 0.0
     options.token_header = "X-Nomad-Token"
     if nomad.auth_username:
         options.auth = f"{nomad.auth_username}:{nomad.auth_password}"

@@ -73,7 +73,7 @@ class NomadTls(common.Tls):
 class NomadTransport(common.Transport):
     """The ``transport`` block inside ``nomad``.
 
-    Only ``max_conns_per_host`` has an effect. The other keys are accepted and ignored.
+    Only ``max_conns_per_host`` and ``dial_keep_alive`` have an effect.
     """
 
     max_conns_per_host = field(

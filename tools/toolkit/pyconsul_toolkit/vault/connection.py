@@ -220,7 +220,11 @@ def _open(settings: VaultSettings, size: int) -> httpx.AsyncClient:
     timeout = httpx.Timeout(None, connect=transport.dial_timeout or None)
     # ``_send`` follows a standby's redirect, which takes the token to another host.
     client = http_client(
-        context, timeout=timeout, socket_path=socket_path, limits=limits
+        context,
+        timeout=timeout,
+        socket_path=socket_path,
+        limits=limits,
+        keepalive_s=transport.dial_keep_alive,
     )
     client.headers.update(headers)
     try:

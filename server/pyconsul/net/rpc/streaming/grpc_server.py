@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import socket
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from functools import partial
@@ -39,6 +38,7 @@ from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import ErrorCode, RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.sockets import limit_unacknowledged
 from pyconsul_support.system.listen import peer_address
 
 _log = logging.getLogger(__name__)
@@ -64,12 +64,8 @@ UNREAD_BYTES_MAX = Limit(16 << 20, "subscription_bytes")
 """Unread bytes of a client agent's subscription or an Envoy's xDS stream; the stream is
 closed and the client resubscribes.
 """
-_KEEPALIVE_IDLE_S = 60
-"""Seconds of silence before the kernel probes a client. A client agent sends a PING
-after 30 s, so a live agent is never probed.
-"""
-_KEEPALIVE_INTERVAL_S = 10
-_KEEPALIVE_PROBES = 3
+_UNACKNOWLEDGED_MS = 90_000
+"""How long data or keepalives can go unacknowledged before a client counts as gone."""
 _FRAMES_PER_STEP = 8
 _HEADER_BYTES_MAX = 64 << 10
 _CALL_BYTES = 4096  # The estimated memory of a call without its headers and messages.
@@ -297,10 +293,11 @@ class GrpcConnection(asyncio.Protocol):
     # -- transport events
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the server's settings, and start TCP keepalive and the idle timer."""
+        """Send the server's settings, and start the idle timer."""
         self._transport = cast("asyncio.Transport", transport)
         if (sock := transport.get_extra_info("socket")) is not None:
-            _enable_keepalive(sock)
+            with contextlib.suppress(OSError):  # It is closed or does not use TCP.
+                limit_unacknowledged(sock, _UNACKNOWLEDGED_MS)
         self._address = peer_address(transport.get_extra_info("peername"))
         self.account = open_account(transport, self._on_refused, self._budget)
         count_frames(self.account, self._http)
@@ -705,21 +702,3 @@ def _drain(buffer: bytearray) -> list[bytes]:
     data = bytes(buffer)
     buffer.clear()
     return [data]
-
-
-def _enable_keepalive(sock: socket.socket) -> None:
-    """Make the kernel close a connection whose client has vanished without a FIN."""
-    timeout_s = _KEEPALIVE_IDLE_S + _KEEPALIVE_PROBES * _KEEPALIVE_INTERVAL_S
-    options = {
-        "TCP_KEEPIDLE": _KEEPALIVE_IDLE_S,
-        "TCP_KEEPALIVE": _KEEPALIVE_IDLE_S,  # This is the name on macOS.
-        "TCP_KEEPINTVL": _KEEPALIVE_INTERVAL_S,
-        "TCP_KEEPCNT": _KEEPALIVE_PROBES,
-        # The kernel sends no probes while data is unacknowledged.
-        "TCP_USER_TIMEOUT": timeout_s * 1000,
-    }
-    with contextlib.suppress(OSError):  # The socket is closed or does not use TCP.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in options.items():
-            if hasattr(socket, name):
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

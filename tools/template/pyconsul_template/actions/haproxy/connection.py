@@ -7,6 +7,7 @@ import contextlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
+from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import open_unix_connection
 from pyconsul_support.runtime.addresses import split_address
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
@@ -94,6 +95,7 @@ class Worker:
             reader, writer = await open_unix_connection(address)
         else:
             reader, writer = await asyncio.open_connection(*split_address(address)[1:])
+            enable_keepalive(writer.get_extra_info("socket"))
         try:
             writer.write(request)
             response = bytearray()

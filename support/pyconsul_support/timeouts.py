@@ -1,0 +1,38 @@
+"""Timeouts that let a response finish on a slow link.
+
+A plain number of seconds, such as a user's setting, limits a whole request. The default
+timeouts are ``IdleTimeout`` values, because a repeated download would be no faster.
+"""
+
+from __future__ import annotations
+
+RELAY_S = 120.0
+"""Additional seconds for a request that an agent relays to another datacenter.
+
+The agent sends nothing until it has the whole result. It reports a lost datacenter
+itself, much earlier.
+"""
+
+
+class IdleTimeout(float):
+    """A timeout in seconds that starts again whenever part of a response arrives."""
+
+    __slots__ = ()
+
+
+def extended(timeout: float, seconds: float) -> float:
+    """Add ``seconds`` to a timeout, and keep its type."""
+    total = timeout + seconds
+    return IdleTimeout(total) if isinstance(timeout, IdleTimeout) else total
+
+
+def relayed(timeout: float) -> float:
+    """Return the timeout for a request to another datacenter."""
+    return extended(timeout, RELAY_S) if isinstance(timeout, IdleTimeout) else timeout
+
+
+def expiry(timeout: float, sent_at: float, received_at: float) -> float:
+    """Return when a request times out, given when data last arrived for it."""
+    if received_at > sent_at and isinstance(timeout, IdleTimeout):
+        return received_at + timeout
+    return sent_at + timeout
