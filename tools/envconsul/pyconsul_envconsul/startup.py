@@ -87,7 +87,7 @@ class Startup:
         if cached is not None and not config.consul.retry.attempts:
             # With a fallback available, try only once; the views retry later.
             backoff = Backoff(0.0, 0.0, retries=0)
-        fallbacks = {} if cached is None else state.fallbacks()
+        fallbacks: Results = {} if cached is None else state.fallbacks()
         state.unread = set(fallbacks)
         try:
             results = await fetch_all(

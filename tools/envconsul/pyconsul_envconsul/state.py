@@ -289,7 +289,7 @@ class State:
                 variables, secrets = content[0], {**secrets, **content[1]}
                 results = held.accepted_results
             elif (cached := self.cached()) is not None:
-                variables, secrets, results = cached, cache.read_secrets(), {}
+                variables, secrets, results = cached, cache.read_secrets(), None
             else:
                 return
             memory = held.dumped_memory()
