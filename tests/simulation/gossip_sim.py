@@ -150,6 +150,16 @@ class GossipSim:
         )
         self._settle(node)
 
+    def copy(self, node: SimNode, **tags: str) -> SimNode:
+        """Start an agent with a node's name and tags at a new address."""
+        index = len(self.nodes)
+        host = f"10.255.{index >> 8}.{index & 255}"
+        copy = SimNode(index, node.name, host, Machine(self.clock), node.tags | tags)
+        self.nodes.append(copy)
+        self._by_host[host] = copy
+        self.start(copy)
+        return copy
+
     def start_all(self) -> None:
         """Start every node within a second, and join each to the first."""
         first = self.nodes[0]

@@ -15,6 +15,7 @@ import random
 
 import msgspec
 
+from pyconsul.gossip.address_changes import AddressChanges
 from pyconsul.gossip.awareness import Awareness
 from pyconsul.gossip.codec import (
     decode_ack,
@@ -131,6 +132,7 @@ class Memberlist:
             self.local, settings, delegate, table, outbox, timers, awareness, meters
         )
         self._prober = Prober(self._rules, rng)
+        self._rules.on_new_address = AddressChanges(self._rules, self._prober).request
         self._merger = Merger(self.local, delegate, table, self._rules)
 
         self._read_meta()

@@ -116,7 +116,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     gossip_to_the_dead_time: float = 30.0
     """How long dead nodes still receive gossip, so that they can refute their death."""
     dead_node_reclaim_time: float = 0.0
-    """Seconds until a node at a new address can take over a dead node's name.
+    """Seconds until a node with another ID can take over a dead node's name.
 
     With 0, the name cannot be taken over.
     """
@@ -228,6 +228,10 @@ class Delegate(Protocol):
 
     def on_update(self, node: Node) -> None:
         """Handle a change of a node's metadata."""
+        ...
+
+    def has_same_id(self, known: Node, other: Node) -> bool:
+        """Return whether the metadata of both nodes has the same node ID."""
         ...
 
     def on_conflict(self, known: Node, other: Node) -> None:

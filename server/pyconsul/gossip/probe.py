@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 
@@ -63,6 +64,7 @@ class Probe(msgspec.Struct, eq=False):
     nacks_expected: int = 0
     nacks: int = 0
     tcp_acked: bool = False
+    on_result: Callable[[bool, float], None] | None = None
 
 
 class _Relay(msgspec.Struct, eq=False):
@@ -120,7 +122,17 @@ class Prober:
                 self._meters.counter("memberlist.degraded.probe").add()
             self._begin(node, now, now + interval_s)
 
-    def _begin(self, node: Node, now: float, deadline: float) -> None:
+    def probe(
+        self, node: Node, now: float, on_result: Callable[[bool, float], None]
+    ) -> None:
+        """Probe a node out of turn, without suspecting it after a failure.
+
+        ``on_result`` receives whether the node responded, and the current time.
+        """
+        deadline = now + self._settings.probe_interval
+        self._begin(node, now, deadline).on_result = on_result
+
+    def _begin(self, node: Node, now: float, deadline: float) -> Probe:
         probe = Probe(node, self._next_seq(), node.incarnation, now, deadline)
         self._pending.probes[probe.seq] = probe
         ping = self._ping(probe.seq, node.name)
@@ -137,6 +149,7 @@ class Prober:
             min(now + wait_s, deadline),
             lambda then: self._probe_indirectly(probe, then),
         )
+        return probe
 
     def _next_seq(self) -> int:
         self._seq = self._seq % SEQ_MAX + 1
@@ -180,6 +193,9 @@ class Prober:
     def _finish(self, probe: Probe, now: float) -> None:
         self._record_duration(probe, now)
         del self._pending.probes[probe.seq]
+        if probe.on_result is not None:
+            probe.on_result(probe.tcp_acked, now)
+            return
         self.tcp_only.pop(probe.node.name, None)
         if probe.tcp_acked:
             self.tcp_only[probe.node.name] = now
@@ -216,6 +232,8 @@ class Prober:
             if probe.direct:
                 rtt_s = now - probe.sent_at
                 self._delegate.on_ping(probe.node, rtt_s, ack.payload)
+            if probe.on_result is not None:
+                probe.on_result(True, now)
             return
         relay = self._pending.relays.pop(ack.seq, None)
         if relay is not None:

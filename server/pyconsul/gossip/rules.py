@@ -6,6 +6,8 @@ dropped, which eventually stops it from spreading.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from pyconsul.gossip.awareness import Awareness
@@ -59,6 +61,8 @@ class StateRules:
         self.awareness = awareness
         self.meters = meters
         self._countdowns: dict[str, _Countdown] = {}
+        self.on_new_address: Callable[[Node, Alive, float], None] = lambda *_: None
+        """Called when a member's name and ID are announced at another address."""
         self.leaving = False
         """Whether this node is leaving, and so no longer refutes its reported death."""
 
@@ -102,10 +106,18 @@ class StateRules:
             node.changed_at = now
             self.table.add(node)
         elif node.address != claimed.address and not self._is_reclaimable(node, now):
-            self.delegate.on_conflict(node, claimed)
+            if self.delegate.has_same_id(node, claimed):
+                self.on_new_address(node, alive, now)
+            else:
+                self.delegate.on_conflict(node, claimed)
             return
         if is_news:
             self._broadcast(node.name, encode_alive(alive))
+        self._accept(node, alive, now)
+
+    def change_address(self, node: Node, alive: Alive, now: float) -> None:
+        """Accept and rebroadcast a dead node's announcement at a new address."""
+        self._broadcast(node.name, encode_alive(alive))
         self._accept(node, alive, now)
 
     def _is_stale(self, name: str, incarnation: int, host: str, port: int) -> bool:
@@ -201,10 +213,11 @@ class StateRules:
 
     def _timer_for(self, node: Node, suspicion: Suspicion) -> Timer:
         return self.timers.at(
-            suspicion.deadline, lambda now: self._declare_dead(node, now)
+            suspicion.deadline, lambda now: self.declare_dead(node, now)
         )
 
-    def _declare_dead(self, node: Node, now: float) -> None:
+    def declare_dead(self, node: Node, now: float) -> None:
+        """Mark a node as dead, and broadcast that."""
         self.dead(Dead(node.incarnation, node.name, self.local.name), now)
 
     def _cancel_suspicion(self, name: str) -> None:

@@ -264,6 +264,11 @@ class PoolDelegate:
         """Update a member after its node's tags have changed."""
         self._table.updated(node)
 
+    def has_same_id(self, known: gossip.Node, other: gossip.Node) -> bool:
+        """Return whether both nodes have the same ``id`` tag."""
+        node_id = member_of(known).tags.get("id")
+        return bool(node_id) and node_id == member_of(other).tags.get("id")
+
     def on_conflict(self, known: gossip.Node, other: gossip.Node) -> None:
         """Report that the nodes ``known`` and ``other`` use the same node name.
 

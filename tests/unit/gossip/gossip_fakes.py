@@ -79,6 +79,9 @@ class Layer:
     def on_update(self, node: Node) -> None:
         self.events.append(("update", node.name))
 
+    def has_same_id(self, known: Node, other: Node) -> bool:
+        return False
+
     def on_conflict(self, known: Node, other: Node) -> None:
         self.events.append(("conflict", f"{known.host} {other.host}"))
 

@@ -42,7 +42,7 @@ from pyconsul_support.formats.host_port import join_host_port
 from pyconsul_support.platform.permissions import make_directories
 
 DEAD_NODE_RECLAIM_S = 30.0
-"""Seconds after which a failed node's name can be reused with a new address."""
+"""Seconds after which a failed node's name can be reused with a new ID and address."""
 Known = Callable[[str], Member | None]
 """A function that looks up a pool member by name."""
 
