@@ -162,6 +162,20 @@ def test_missing_permissions_and_other_datacenters_are_reported(cli, daemon):
             agent.wait_for(checks, lambda got, text=text: text in json.dumps(got), 60)
 
 
+def test_a_denial_is_retried_while_the_server_has_no_leader(daemon):
+    with run_cluster(3, token="root") as cluster:
+        first, *others = cluster.servers
+        token = documented_token(first)["SecretID"]
+        for server in cluster.servers:
+            server.kill()
+        first.start()
+        process = daemon(f"-http-addr={first.address}", f"-token={token}")
+        logs(process, "Cannot start yet")
+        for server in others:
+            server.start()
+        logs(process, "Snapshot agent running")
+
+
 def test_the_documented_recovery_into_an_empty_cluster(
     cli, config, gcs, tmp_path, monkeypatch
 ):
