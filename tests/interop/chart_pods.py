@@ -69,7 +69,8 @@ class Pod(ExitStack):
         replacements |= {
             "/consul/": f"{self.folder}/consul/",
             "0.0.0.0": self.address,
-            f"//{SERVICE}": f"//{SERVERS[0]}",
+            "pyconsul-login.pyconsul.svc": SERVERS[0],
+            "pyconsul-join.pyconsul.svc": SERVERS[0],
             f'["{SERVICE}"]': f'["{SERVERS[0]}"]',
             "//pyconsul-server-": f"//{NETWORK}1",
             f".{SERVICE}:": ":",

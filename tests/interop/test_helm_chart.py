@@ -127,6 +127,29 @@ def test_each_option_opens_only_its_own_server_port():
     assert open_ports(server, {"namespaceSelector": system}) == {"8600/TCP", "8600/UDP"}
 
 
+def test_the_number_of_servers_changes_no_pod_template():
+    def templates(count):
+        backups = {"enabled": True, "storage": "1Gi"}
+        chart = render(server={"replicas": count}, snapshotAgent=backups)
+        return [
+            spec["template"] for spec in chart.values() if "template" in (spec or ())
+        ]
+
+    three = templates(3)
+    assert len(three) == 3
+    assert templates(1) == three == templates(5)
+
+
+def test_logins_reach_only_ready_servers_and_verify_the_name_in_their_certificate():
+    chart = render(client={"login": {"enabled": True}})
+    assert not chart["Service", "login"].get("publishNotReadyAddresses")
+    pod = chart["DaemonSet", "client"]["template"]["spec"]
+    logout = pod["containers"][0]["lifecycle"]["preStop"]["exec"]
+    for step in pod["initContainers"][0], logout:
+        assert "-http-addr=https://a-login.default.svc:8501" in step["command"]
+        assert "-tls-server-name=a-server.default.svc" in step["command"]
+
+
 def test_the_values_of_an_older_release_render_the_same_objects():
     missing = dict.fromkeys(("ui", "dns", "snapshotAgent"))
     assert render(**missing, client={"login": None}) == render()

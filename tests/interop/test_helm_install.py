@@ -69,7 +69,9 @@ class Operator:
         return done.stdout
 
     def follow(self, section):
-        self.run("".join(script(blocks("contrib/helm/pyconsul/README.md", section))))
+        text = "".join(script(blocks("contrib/helm/pyconsul/README.md", section)))
+        # This cluster has no controllers, so no rollout ever ends.
+        self.run(text.replace("rollout status", "get"))
 
     def spec(self, group, kind, name):
         path = f"/{group}/v1/namespaces/pyconsul/{kind}/pyconsul-{name}"

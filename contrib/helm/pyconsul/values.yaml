@@ -7,6 +7,7 @@ image:
   pullSecrets: []
 
 server:
+  # 1, 3, 5 or 7; 2 is only a step towards 1. See "Scale the servers" in README.md.
   replicas: 3
   # The Secret with the files of `pyconsul secure-init`. The default is RELEASE-server.
   secretName: ""

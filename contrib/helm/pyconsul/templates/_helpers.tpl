@@ -45,6 +45,10 @@ data:
   chart.json: {{ toJson . | quote }}
   {{- end }}
   values.json: {{ .values.config | toJson | quote }}
+  {{- /* This file is not in the pods' checksum, so scaling restarts no server. */}}
+  {{- with .voters }}
+  voters.json: {{ dict "bootstrap_expect" . | toJson | quote }}
+  {{- end }}
 {{- end }}
 
 {{/*
@@ -182,6 +186,7 @@ volumeMounts:
         - -config-dir=/consul/config
         - -data-dir=/consul/data
         - -bind=$(POD_IP)
+        - -retry-join={{ .root.Release.Name }}-join.{{ .root.Release.Namespace }}.svc
         {{- toYaml .flags | nindent 8 }}
       ports:
         - {name: gossip-tcp, containerPort: 8301}
@@ -189,9 +194,8 @@ volumeMounts:
         {{- toYaml .ports | nindent 8 }}
       readinessProbe:
         {{- toYaml .probe | nindent 8 }}
-        periodSeconds: 10
         timeoutSeconds: 10
-      {{- with .logout }}
+      {{- with .preStop }}
       lifecycle: {preStop: {exec: {command: {{ toJson . }}}}}
       {{- end }}
       resources: {{ include "pyconsul.resources" . }}

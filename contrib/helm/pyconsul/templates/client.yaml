@@ -4,15 +4,19 @@
 {{- $_ := set $client "flags" (list "-node=$(NODE_NAME)" "-client=0.0.0.0") }}
 {{- $_ := set $client "ports" (list (dict "name" "http" "containerPort" 8500) (dict "name" "dns-tcp" "containerPort" 8600) (dict "name" "dns-udp" "containerPort" 8600 "protocol" "UDP")) }}
 {{- /* A client agent stays ready during an outage, when it still serves stale reads. */}}
-{{- $_ := set $client "probe" (dict "tcpSocket" (dict "port" "http")) }}
+{{- $_ := set $client "probe" (dict "tcpSocket" (dict "port" "http") "periodSeconds" 1 "failureThreshold" 30) }}
+{{- $_ := set $client "config" (dict "retry_interval" "2s") }}
 {{- $_ := set $client "volumes" (list (dict "name" "data" "emptyDir" dict)) }}
 {{- if include "pyconsul.enabled" (dict "root" . "section" "client.login") }}
 {{- $login := .Values.client.login }}
 {{- $token := "/consul/login/token" }}
-{{- $servers := list (printf "-http-addr=https://%s:8501" (include "pyconsul.serverName" $client)) "-ca-file=/consul/secrets/tls/ca.pem" }}
-{{- $_ := set $client "login" (concat (list "pyconsul" "login") $servers (list (print "-method=" ($login.authMethod | default (include "pyconsul.name" $client))) "-bearer-token-file=/consul/account/token" (print "-token-sink-file=" $token) "-meta=pod=$(POD_NAME)")) }}
-{{- $_ := set $client "logout" (concat (list "pyconsul" "logout") $servers (list (print "-token-file=" $token))) }}
-{{- $_ := set $client "config" (dict "acl" (dict "tokens" (dict "agent" (dict "from_file" $token)))) }}
+{{- $servers := list (printf "-http-addr=https://%s-login.%s.svc:8501" .Release.Name .Release.Namespace) (print "-tls-server-name=" (include "pyconsul.serverName" $client)) "-ca-file=/consul/secrets/tls/ca.pem" }}
+{{- /* The kubelet would wait for up to five minutes before it repeats a failed login. */}}
+{{- $retry := list "sh" "-c" `trap 'exit 1' TERM; until timeout --foreground 20 "$@"; do sleep 1; done` "sh" }}
+{{- $_ := set $client "login" (concat $retry (list "pyconsul" "login") $servers (list (print "-method=" ($login.authMethod | default (include "pyconsul.name" $client))) "-bearer-token-file=/consul/account/token" (print "-token-sink-file=" $token) "-meta=pod=$(POD_NAME)")) }}
+{{- /* The agent needs the rest of the grace period to leave. */}}
+{{- $_ := set $client "preStop" (concat (list "timeout" "--signal=KILL" "10") $retry (list "pyconsul" "logout") $servers (list (print "-token-file=" $token))) }}
+{{- $_ := set $client.config "acl" (dict "tokens" (dict "agent" (dict "from_file" $token))) }}
 {{- $_ := set $client "account" (include "pyconsul.name" $client) }}
 {{- $_ := set $client "files" (without $client.files "tokens.hcl") }}
 {{- /* A node identity cannot contain the dots that many Kubernetes node names have. */}}
@@ -24,6 +28,17 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "pyconsul.metadata" $client | nindent 2 }}
+---
+# Unlike the servers' own Service, this one has only ready servers.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "pyconsul.metadata" (dict "root" . "role" "login") | nindent 2 }}
+spec:
+  selector:
+    {{- include "pyconsul.selector" (dict "root" . "role" "server") | nindent 4 }}
+  ports:
+    - {name: https, port: 8501}
 ---
 {{- end }}
 {{- include "pyconsul.configMap" $client | nindent 0 }}

@@ -1,10 +1,16 @@
 {{- $server := dict "root" . "role" "server" "values" .Values.server }}
 {{- $_ := set $server "files" (list "pyconsul.hcl" "tls/ca.pem" "tls/cert.pem" "tls/key.pem") }}
-{{- $_ := set $server "flags" (list "-node=$(POD_NAME)" (printf "-bootstrap-expect=%d" (int .Values.server.replicas))) }}
+{{- $_ := set $server "flags" (list "-node=$(POD_NAME)") }}
+{{- $_ := set $server "voters" (int .Values.server.replicas) }}
 {{- $_ := set $server "ports" (list (dict "name" "rpc" "containerPort" 8300) (dict "name" "https" "containerPort" 8501)) }}
 {{- /* This read needs no token, but it needs a leader and an up-to-date log. */}}
-{{- $_ := set $server "probe" (dict "exec" (dict "command" (list "pyconsul" "catalog" "services"))) }}
-{{- $config := dict }}
+{{- $_ := set $server "probe" (dict "exec" (dict "command" (list "pyconsul" "catalog" "services")) "periodSeconds" 5 "failureThreshold" 6) }}
+{{- /* A pod with the annotation pyconsul/leave=true leaves Raft before it stops. */}}
+{{- $leave := dict "path" "leave" "fieldRef" (dict "fieldPath" "metadata.annotations['pyconsul/leave']") }}
+{{- $_ := set $server "volumes" (list (dict "name" "pod-annotations" "downwardAPI" (dict "items" (list $leave)))) }}
+{{- $_ := set $server "mounts" (list (dict "name" "pod-annotations" "mountPath" "/consul/pod" "readOnly" true)) }}
+{{- $_ := set $server "preStop" (list "sh" "-c" "if grep -qx true /consul/pod/leave; then kill -INT 1; sleep 20; fi") }}
+{{- $config := dict "skip_leave_on_interrupt" false "retry_interval" "2s" }}
 {{- $_ := set $server "config" $config }}
 {{- $addresses := dict }}
 {{- $verify := ne (toString .Values.server.requireClientCertificate) "false" }}
@@ -35,6 +41,9 @@
 {{- with $addresses }}
 {{- $_ := set $config "addresses" . }}
 {{- end }}
+{{- $pod := include "pyconsul.pod" $server }}
+{{- $_ := set $server "checksum" (sha256sum $pod) }}
+{{- include "pyconsul.checkScaleDown" $server }}
 {{- include "pyconsul.configMap" $server | nindent 0 }}
 ---
 apiVersion: v1
@@ -56,10 +65,26 @@ spec:
     - {name: grpc-tls, port: 8503}
     {{- end }}
 ---
+# After all pods are replaced, cluster DNS can return their old addresses for 30 s.
+# This Service's address never changes. It has one server, so all agents meet there.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "pyconsul.metadata" (dict "root" . "role" "join") | nindent 2 }}
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ include "pyconsul.name" $server }}-0
+  ports:
+    - {name: rpc, port: 8300}
+    - {name: gossip-tcp, port: 8301}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "pyconsul.metadata" $server | nindent 2 }}
+  annotations:
+    checksum/template: {{ quote $server.checksum }}
 spec:
   serviceName: {{ include "pyconsul.name" $server }}
   replicas: {{ .Values.server.replicas }}
@@ -70,7 +95,7 @@ spec:
     matchLabels:
       {{- include "pyconsul.selector" $server | nindent 6 }}
   template:
-    {{- include "pyconsul.pod" $server | nindent 4 }}
+    {{- $pod | nindent 4 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -13,8 +13,10 @@
 {{- $_ := set $agent "volumes" (list (dict "name" "credentials" "secret" (dict "secretName" (default $name $values.secretName) "defaultMode" 288))) }}
 {{- $_ := set $agent "mounts" (list (dict "name" "credentials" "mountPath" "/consul/credentials" "readOnly" true)) }}
 {{- $config := dict "token_file" "/consul/credentials/token" "ca_file" "/consul/secrets/tls/ca.pem" "tls_server_name" $servers }}
+{{- /* A pod that stops while its server is down cannot deregister itself. */}}
+{{- $_ := set $config "snapshot" (dict "deregister_after" "1m") }}
 {{- if ne (toString $values.encrypt) "false" }}
-{{- $_ := set $config "snapshot" (dict "encryption_key_file" "/consul/credentials/key") }}
+{{- $_ := set $config.snapshot "encryption_key_file" "/consul/credentials/key" }}
 {{- end }}
 {{- if $values.storage }}
 {{- $_ := set $config "backup_destinations" (dict "local_storage" (list (dict "path" "/consul/backups"))) }}
