@@ -56,7 +56,7 @@ FORMATS: dict[str, Callable[[str], object]] = {
     "ini": configparser.ConfigParser(strict=False).read_string,
     "json": json.loads,
     "toml": tomllib.loads,
-    "yaml": yaml.safe_load,
+    "yaml": lambda text: list(yaml.safe_load_all(text)),
 }
 NOT_DATA = ("", "sh", "powershell", "python", "text")
 
@@ -78,7 +78,7 @@ def sections_run_by(source: str) -> list[tuple[str, str]]:
 RUN = {
     *(
         found
-        for suite in ("e2e", "hosts", "interop", "support")
+        for suite in ("e2e", "hosts", "interop", "pods", "support")
         for path in (ROOT / "tests" / suite).rglob("*.py")
         for found in sections_run_by(path.read_text("utf-8"))
     ),

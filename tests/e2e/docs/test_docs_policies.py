@@ -22,6 +22,7 @@ TESTS = {
     ],
     "docs/how-to/secure/second-datacenter.md": ["e2e/docs/test_docs_secure_life.py"],
     "docs/how-to/tools/envconsul.md": [TOOLS],
+    "docs/how-to/tools/kubernetes.md": ["pods/check_upgrade.py"],
     "docs/how-to/tools/kv-sync.md": ["e2e/replicate/test_kv_sync.py"],
     "docs/how-to/tools/replicate.md": [TOOLS, *[REPLICATION] * 2],
     "docs/how-to/tools/rollouts.md": [TOOLS] * 2,

@@ -1,0 +1,1 @@
+"""The Helm chart in the pods of a one-node Kubernetes. See README.md."""
