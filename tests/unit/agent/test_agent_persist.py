@@ -7,9 +7,21 @@ import json
 import os
 from hashlib import md5
 
+from msgspec import inspect, structs
+
 from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.types.records import HealthCheck, NodeService
+
+# Observed with one stored check for each name: Consul drops those with other names.
+CONSUL_1_7 = """AliasNode AliasService Body CheckID DeregisterCriticalServiceAfter
+    DockerContainerID FailuresBeforeCritical GRPC GRPCUseTLS HTTP Header Interval Method
+    Name Notes OutputMaxSize ScriptArgs Shell Status SuccessBeforePassing TCP
+    TLSSkipVerify TTL Timeout"""
+CONSUL_1_22 = f"""{CONSUL_1_7} DisableRedirects FailuresBeforeWarning H2PING
+    H2PingUseTLS OSService TCPUseTLS TLSServerName UDP"""
+# Earlier releases read these from ChkType, so a downgrade would lose them elsewhere.
+ONLY_PYCONSUL = {"AllowedTags", "AllowedWeights"}
 
 
 def nulls(value):
@@ -112,3 +124,29 @@ def test_checks_are_stored_and_rewritten_in_the_form_that_consul_loads(tmp_path)
         one["Check"]["CheckID"]: (one.get("ChkType"), one["Token"]) for one in written
     }
     assert by_id == {"ttl": ({"TTL": 5}, "t"), "maintenance": (None, "t")}
+
+
+def other_value(kind, default=None):
+    match kind:
+        case inspect.UnionType():
+            return other_value(kind.types[0])
+        case inspect.ListType():
+            return [other_value(kind.item_type)]
+        case inspect.DictType():
+            return {"x": other_value(kind.value_type)}
+        case inspect.BoolType():
+            return not default
+    return "x" if isinstance(kind, inspect.StrType) else 1
+
+
+def test_every_field_of_a_check_is_stored_under_a_name_that_consul_accepts(tmp_path):
+    """See "Add a field to a check" in docs/design/state.md."""
+    fields = inspect.type_info(CheckDefinition).fields
+    given = CheckDefinition(**{f.name: other_value(f.type, f.default) for f in fields})
+    files = Persistence(str(tmp_path))
+    save(files, StoredCheck(check=HealthCheck(node="n", check_id="c"), chk_type=given))
+    [path] = filter(os.path.isfile, tmp_path.glob("checks/*"))
+    stored = json.loads(path.read_text())["ChkType"]
+    assert stored.keys() - ONLY_PYCONSUL == set(CONSUL_1_22.split())
+    [kept] = files.checks()
+    assert kept.definition == structs.replace(given, id="", service_id="", token="")
