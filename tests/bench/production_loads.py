@@ -179,8 +179,8 @@ def h2load(
     return load
 
 
-def dns(cluster: Cluster, seconds: int) -> Completed:
-    """Query the A records of all services."""
+def dns(cluster: Cluster, seconds: int, *, once: bool = False) -> Completed:
+    """Query the A records of all services, repeatedly or ``once``."""
     numbers = random.sample(range(SERVICES), SERVICES)
     cluster.load_file.write_text(
         "".join(f"svc-{n}.service.consul A\n" for n in numbers)
@@ -189,6 +189,7 @@ def dns(cluster: Cluster, seconds: int) -> Completed:
     output = _run(
         seconds, "dnsperf", "-s", agent.address, "-p", agent.dns_port,
         "-d", cluster.load_file, "-T1", f"-q{CONCURRENCY}", "-l", seconds,
+        *(["-n1"] if once else []),
     )  # fmt: skip
     if not re.search(r"NOERROR \d+ \(100", output):
         raise SystemExit(f"{agent.program} DNS: {output[-600:]}")
