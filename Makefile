@@ -3,13 +3,14 @@
 #
 # Everyday targets:
 #   make demo       HAProxy follows a service's instances and host names
-#   make test       unit, simulation and conformance tests (a few minutes)
+#   make test       the fast tests, and the four uses with a real agent (two minutes)
 #   make lint       ruff, and pyright for Linux, macOS and Windows
 #   make format     formats the code, and applies ruff's fixes
 #   make docs       regenerates the reference pages from the source code
 #   make e2e        the end-to-end tests (ARGS='-k WORD' selects some)
 #
 # Other targets:
+#   make test-full  all quick unit, simulation and conformance tests (ten minutes)
 #   make demo-rollout  a good edit reaches five instances, a bad edit only one
 #   make demo-wan   DNS fails over to a second datacenter
 #   make demo-mesh  an intention allows a request, then denies it
@@ -19,7 +20,7 @@
 #   make demo-ui    the web UI with a sample cluster
 #   make test-all   also the long, end-to-end and deployment tests, with all repetitions
 #   make test-operations  working days with all features (ARGS='--seeds=1-80 --jobs=6')
-#   make test-busy  make test in random order (SEED), beside two busy loops
+#   make test-busy  make test-full in random order (SEED), beside two busy loops
 #   make test-windows  the Windows client agent and tools, under Wine
 #   make test-posix the demo, README and fixtures without Linux's features, as on macOS
 #   make lowest     tests with the lowest supported dependency versions
@@ -56,6 +57,8 @@ unexport PYTHONDONTWRITEBYTECODE
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min((os.cpu_count() or 1) + 1, 8))')
 THOROUGH ?=
 SEED ?= 1
+# With TEST_PART=rest, test-full and conformance leave out what "make test" runs.
+PART = $(addprefix --part=,$(TEST_PART))
 PYTEST = -m pytest -q -n $(WORKERS) $(THOROUGH) $(ARGS)
 # The benchmarks and the soak scripts import the modules of the tests.
 SCRIPT = PYTHONPATH=tests:tests/support:tests/simulation $(BIN)/python
@@ -69,9 +72,9 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 	restarts stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
-.PHONY: help demo $(DEMOS) screenshots test test-all test-busy unit long deployment newest conformance conformance-cluster \
+.PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-operations test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
-	bench $(BENCHMARKS) bench-client bench-cluster bench-mesh bench-startup soak clean
+	bench $(BENCHMARKS) bench-client bench-client-restart bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
@@ -89,9 +92,13 @@ $(VENV)/.runtime: pyproject.toml
 	@$(if $(call supported,$(BIN)/python),$(INSTALL),$(CREATE_VENV))
 	@touch $@
 
+$(VENV)/.test: $(VENV)/.runtime
+	$(BIN)/python -m pip install --quiet --no-compile --group test
+	@touch $@
+
 $(VENV)/.dev: $(VENV)/.runtime
 	$(BIN)/python -m pip install --quiet --editable . --group dev
-	touch $@
+	touch $@ $(VENV)/.test
 
 # This prints the comment at the top of this file.
 help:
@@ -109,18 +116,21 @@ demo-peering: $(VENV)/.dev
 screenshots: $(VENV)/.dev
 	$(BIN)/python docs/screenshots.py
 
-test: CASES = --every=2
-test: unit conformance
+test: $(VENV)/.test
+	$(BIN)/python tests/run_fast.py $(WORKERS) $(THOROUGH) $(ARGS)
+
+test-full: CASES = --every=2
+test-full: unit conformance
 
 test-all:
-	$(MAKE) THOROUGH=--thorough test long e2e deployment conformance-cluster conformance-security
+	$(MAKE) THOROUGH=--thorough test-full long e2e deployment conformance-cluster conformance-security
 
 # For another Python, also set PYTHON and VENV, such as VENV=.venv-3.15.
 test-busy: $(VENV)/.dev
-	$(BIN)/python tests/under_load.py $(MAKE) --keep-going test ARGS="--shuffle=$(SEED) $(ARGS)"
+	$(BIN)/python tests/under_load.py $(MAKE) --keep-going test-full ARGS="--shuffle=$(SEED) $(ARGS)"
 
 unit: $(VENV)/.dev
-	$(BIN)/python tests/run_shards.py $(WORKERS) $(THOROUGH) $(ARGS)
+	$(BIN)/python tests/run_shards.py $(WORKERS) $(PART) $(THOROUGH) $(ARGS)
 
 long: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) -m long --timeout=600
@@ -145,7 +155,7 @@ test-windows: $(VENV)/.dev
 	$(BIN)/python tests/windows/run.py $(ARGS)
 
 conformance: $(VENV)/.dev
-	$(CONFORMANCE) $(CASES)
+	$(CONFORMANCE) $(PART) $(CASES)
 
 conformance-cluster: $(VENV)/.dev
 	$(CONFORMANCE) --every=4 --agent client
@@ -272,6 +282,9 @@ $(BENCHMARKS): bench-%: $(VENV)/.dev
 
 bench-client: $(VENV)/.dev
 	$(SCRIPT) tests/bench/python_client.py
+
+bench-client-restart: $(VENV)/.dev
+	$(SCRIPT) tests/bench/client_restart.py $(ARGS)
 
 bench-cluster: $(VENV)/.dev
 	$(SCRIPT) tests/bench/three_servers.py $(ARGS)

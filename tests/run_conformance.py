@@ -43,6 +43,24 @@ BEFORE_WAIT_ENDS_S = 15
 """A blocking query waits for 20 s, so an earlier response was not a timeout."""
 RACING = {"session-lock-delay", "session-ttl"}
 """These cases must send a request before a one-second timer of the agent expires."""
+FAST = {
+    "agent-service",
+    "blocking-catalog",
+    "catalog-services",
+    "cli-kv-cas",
+    "config-entries",
+    "connect-authorize",
+    "dns-service",
+    "filter-health",
+    "health-checks",
+    "http-errors",
+    "kv-basic",
+    "query-crud",
+    "session-create",
+    "snapshot",
+    "txn-kv",
+}
+"""The cases of ``make test``."""
 
 
 def selected(listing: str) -> tuple[set[str], set[str]]:
@@ -223,6 +241,11 @@ def main() -> int:
         "--every", type=int, default=1, metavar="N", help="only every Nth case"
     )
     parser.add_argument("--offset", type=int, default=0, help="where --every starts")
+    parser.add_argument(
+        "--part",
+        choices=("fast", "rest"),
+        help="only the cases of `make test`, or only the others",
+    )
     options = parser.parse_args()
     listing = (SETUP / "areas.txt").read_text(encoding="utf-8")
     areas, left_out = selected(listing)
@@ -245,7 +268,10 @@ def main() -> int:
 
     if options.newer and not options.newer.is_dir():
         parser.error(f"--newer: {options.newer} is not a directory")
-    if not (names := wanted(CASES)):
+    names = wanted(CASES)
+    if options.part:
+        names = [name for name in names if (name in FAST) == (options.part == "fast")]
+    if not names:
         parser.error("no case matches")
     passed = run(CASES, without_other_addresses(CASES, names), options)
     changed = differing(options.newer, CASES) if options.newer else []

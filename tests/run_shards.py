@@ -27,14 +27,22 @@ def run(options):
     return shard.returncode, "".join(report)
 
 
-def main(count, *options):
+def run_shards(count, *options):
     count = max(int(count), 1)
     shards = [[f"--shard={at}/{count}", *options] for at in range(count)]
     with ThreadPoolExecutor(count) as pool:
-        results = list(pool.map(run, shards))
+        return list(pool.map(run, shards))
+
+
+def has_failed(results):
+    return {status for status, _ in results} - {NO_TESTS} != {0}
+
+
+def main(count, *options):
+    results = run_shards(count, *options)
     for _, report in sorted(results):  # Failures come last.
         print(report, end="")
-    return {status for status, _ in results} - {NO_TESTS} != {0}
+    return has_failed(results)
 
 
 if __name__ == "__main__":

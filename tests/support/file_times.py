@@ -1,7 +1,8 @@
-"""The pytest plugin that measures each test file, and sets the order of the tests."""
+"""The pytest plugin that measures each test file, and selects and orders the files."""
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from contextlib import suppress
 from functools import cache
@@ -15,12 +16,24 @@ TIMES = Path(__file__).parents[1] / "times.tsv"
 UNKNOWN_S = 30.0
 """A new file starts early, in case it is long."""
 SHOWN_CPU_S = 5.0
+IMPORT_S = 0.1
+"""The typical time to collect a file, which is not recorded."""
+FAST_CPU_S = 0.4
+FAST_WALL_S = 4.0
+"""This excludes files that mostly wait. It allows for a recording on a busy machine."""
+QUICK = ("tests/unit/", "tests/simulation/", "tests/smoke/")
+ALWAYS_FAST = ("tests/smoke/", "tests/unit/test_layering.py")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record-times", action="store_true", help=f"update {TIMES.name}")
     parser.addoption("--shuffle", type=int, metavar="SEED", help="use a random order")
     parser.addoption("--shard", metavar="I/N", help="run one of N shares of the files")
+    parser.addoption(
+        "--part",
+        choices=("fast", "rest", "new"),
+        help="run the files of `make test`, all others, or those without a time",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -33,21 +46,53 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @cache
-def ranks() -> dict[Path, int]:
-    times = recorded_times()
-    names = sorted(times, key=times.get, reverse=True)
-    quick = (name for name in names if name.startswith(("tests/unit", "tests/sim")))
-    return {TIMES.parents[1] / name: at for at, name in enumerate(quick)}
+def quick_times() -> dict[str, tuple[float, float]]:
+    return {
+        name: times
+        for name, times in recorded_times().items()
+        if name.startswith(QUICK) and (TIMES.parents[1] / name).exists()
+    }
+
+
+@cache
+def slow_files() -> set[str]:
+    """Return the files that ``make test`` leaves out. Each directory keeps one."""
+    times = quick_times()
+    by_cost = sorted(times, key=lambda name: -times[name][1])
+    cheapest = {Path(name).parent: name for name in by_cost}
+    return {
+        name
+        for name, (wall, cpu) in times.items()
+        if (cpu > FAST_CPU_S or wall > FAST_WALL_S) and not name.startswith(ALWAYS_FAST)
+    } - set(cheapest.values())
+
+
+def is_in_part(name: str, part: str | None) -> bool:
+    if part == "new":
+        return name not in quick_times()
+    return part is None or (name in slow_files()) == (part == "rest")
+
+
+@cache
+def shards(count: int, part: str | None) -> dict[str, int]:
+    """Give each file, longest first, to the shard that has the least work so far."""
+    times, loads, assigned = quick_times(), [0.0] * count, {}
+    for name in sorted(times, key=times.get, reverse=True):
+        if is_in_part(name, part):
+            assigned[name] = at = loads.index(min(loads))
+            loads[at] += times[name][0] + IMPORT_S
+    return assigned
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config):
-    """Ignore the files of other shards. The shards take turns, longest file first."""
-    if not config.option.shard or not collection_path.match("test_*.py"):
+    """Ignore the files of other parts and shards."""
+    shard, part = config.option.shard, config.option.part
+    if not (shard or part) or not collection_path.match("test_*.py"):
         return None
-    own, count = map(int, config.option.shard.split("/"))
-    return (
-        ranks().get(collection_path, len(collection_path.name)) % count != own or None
-    )
+    name = os.path.relpath(collection_path, config.rootpath)
+    own, count = map(int, (shard or "0/1").split("/"))
+    assigned = shards(count, part).get(name, len(collection_path.name) % count)
+    return assigned != own or not is_in_part(name, part) or None
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,7 +1,7 @@
 """The pytest plugin that sets how often a check is repeated.
 
-``make test`` and CI use the smallest sizes, ``make test-all`` passes ``--thorough``,
-and ``make soak`` passes ``--scale=full``.
+``make test``, ``make test-full`` and CI use the smallest sizes, ``make test-all``
+passes ``--thorough``, and ``make soak`` passes ``--scale=full``.
 """
 
 from __future__ import annotations

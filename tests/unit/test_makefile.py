@@ -93,4 +93,4 @@ def test_make_without_a_target_runs_the_tests(clone):
     install(clone / "bin/python3.12")
     env = {"PATH": f"{clone}/bin"}
     text = subprocess.check_output(["make", "-n"], cwd=clone, env=env, text=True)
-    assert "tests/run_shards.py" in text
+    assert "tests/run_fast.py" in text
