@@ -26,6 +26,7 @@ from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.processes import run_command
+from pyconsul_template.actions.rollbacks import Rollbacks
 from pyconsul_template.errors import CommandError, OutputError, RunError
 from pyconsul_template.settings.commands import CHECK_FILE
 from pyconsul_template.settings.plans import (
@@ -104,8 +105,7 @@ class Commands:
         self._once = settings.once
         self._sockets = {(p.command, p.haproxy) for p in settings.templates}
         self._due: dict[Command, _ScheduledCommand] = {}
-        self._rolled_back: dict[Command, set[str]] = {}
-        """The destinations that are out of date because of each command's rollback."""
+        self.rollbacks = Rollbacks()
         self._options = settings.options
         self._haproxies: dict[str, Haproxy] = {}
         self._child_delay_s = _child_delay(settings)
@@ -181,12 +181,14 @@ class Commands:
         ready = (due for due in self._due.values() if due.at <= now)
         return [change.plan for due in ready for change in due.files.values()]
 
-    def forget_rollback(self, plan: TemplatePlan) -> None:
-        """Record that a template's files match its data, so a rollback has ended."""
-        command = plan.command
-        if command is not None and (outdated := self._rolled_back.get(command)):
-            outdated.discard(plan.destination)
-            if not outdated and not self.is_pending(command):
+    def untried(self) -> list[Change]:
+        """Return the changes for which the command has not run yet."""
+        return [change for due in self._due.values() for change in due.changes]
+
+    def settle_rollbacks(self, is_pending: Callable[[TemplatePlan], bool]) -> None:
+        """Forget the error of a command whose rolled-back files are all current."""
+        for command in self.rollbacks.settle(is_pending):
+            if not self.is_pending(command):
                 self.errors.pop(command, None)
 
     def haproxy(self, address: str) -> Haproxy:
@@ -310,7 +312,6 @@ class Commands:
                 log.error("command %s; retrying in %gs", error, delay)
             return str(error)
         self._forget_changes(command)
-        self._rolled_back.pop(command, None)
         self.errors.pop(command, None)
         self.ran_at[command] = time.time()
         log.info("ran %s", command)
@@ -345,7 +346,8 @@ class Commands:
 
     async def _roll_back(self, command: Command, due: _ScheduledCommand) -> None:
         reason = self.errors.get(command, "")
-        for change in due.changes:
+        for change in reversed(due.changes):  # A file can have changed several times.
+            self.rollbacks.add(change.plan, reason)
             if not change.plan.rolls_back:
                 continue
             path = change.target.path
@@ -365,8 +367,6 @@ class Commands:
             else:
                 self.gate.close(due.health)
         self._forget_changes(command)
-        outdated = self._rolled_back.setdefault(command, set())
-        outdated.update(change.plan.destination for change in due.changes)
 
     async def check(
         self,

@@ -381,6 +381,8 @@ class Runner:
             self.forget_unused()
             self.engine.has_dropped = False
         await self.delivery.release(self.engine)
+        for index in self.delivery.pop_retries():
+            self.engine.retry(index)
         failed = [state for state in self.states if state.retry_at < math.inf]
         if not any(state.written and not state.error for state in unwritten):
             return False

@@ -135,6 +135,10 @@ class AtomicDirs:
             }
         return True
 
+    def retry(self, name: str, now: float) -> None:
+        """Install the latest files of a directory again, after their rollback."""
+        self._sets[name].quiet.changed(now)
+
     def next_timer(self, timers: Timers) -> float | None:
         """Return the earliest time at which an ``atomic_dir`` can be switched to new
         files.
@@ -174,6 +178,7 @@ class AtomicDirs:
                 self._failed(file_set, error)
             else:
                 self._set_error(file_set, "")
+                self._commands.rollbacks.rewritten(_as_plan(file_set))
             file_set.was_due = os.path.exists(file_set.plan.path)  # noqa: ASYNC240
         return changes
 

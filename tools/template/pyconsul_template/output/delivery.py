@@ -132,8 +132,27 @@ class Delivery:
 
     def command_error(self, plan: TemplatePlan) -> str:
         """Return why the command of a template or its ``atomic_dir`` failed, if so."""
-        command = self._directory_plans.get(plan.atomic_dir, plan).command
-        return self.commands.errors.get(command, "") if command else ""
+        plan, commands = self._directory_plans.get(plan.atomic_dir, plan), self.commands
+        error = commands.errors.get(plan.command) if plan.command else ""
+        return error or commands.rollbacks.error(plan)
+
+    def is_untried(self, plan: TemplatePlan) -> bool:
+        """Return whether a written file awaits its command or its runtime update."""
+        changes = self.groups.unapplied() + self.commands.untried()
+        changes += self._haproxy.waiting() if self._haproxy else []
+        return any(change.plan.output_name == plan.output_name for change in changes)
+
+    def pop_retries(self) -> list[int]:
+        """Retry the output that was rolled back with a file that is current again.
+
+        Returns the templates to render. An ``atomic_dir`` still has its output.
+        """
+        rollbacks = self.commands.rollbacks
+        for name, plan in self._directory_plans.items():
+            if self._atomic_dirs and rollbacks.pop_retry(plan):
+                self._atomic_dirs.retry(name, anyio.current_time())
+        plans = enumerate(self._settings.templates)
+        return [index for index, plan in plans if rollbacks.pop_retry(plan)]
 
     async def deliver(self, index: int, made: Rendered | RenderedFiles) -> None:
         """Write ``made``, the rendered output of the template numbered ``index``.
@@ -160,8 +179,9 @@ class Delivery:
                 raise RunError(str(error)) from error
             log.error("%s", error)
             return
+        if not (plan.atomic_dir or state.has_failed):
+            self.commands.rollbacks.rewritten(plan)
         if not changes:
-            self.commands.forget_rollback(plan)
             return
         pending_marker.create(plan)
         try:
@@ -272,6 +292,7 @@ class Delivery:
                 raise
         if self._haproxy:
             await self._haproxy.after_commands(at_end=self._settings.once)
+        self.commands.settle_rollbacks(self.is_untried)
 
     def next_timer(self, timers: Timers) -> float | None:
         """Return when buffered output, a retry or a child reload is next due.

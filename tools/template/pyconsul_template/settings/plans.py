@@ -231,6 +231,11 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
             return f"${self.variable}"
         return "" if self.target is None else str(self.target.path)
 
+    @property
+    def output_name(self) -> str:
+        """Identifies the output; all files of a ``for_each`` template share it."""
+        return self.source.pattern or self.destination
+
 
 class GroupPlan(Struct, frozen=True):
     """The settings of a notify group, a set of templates whose commands run together.

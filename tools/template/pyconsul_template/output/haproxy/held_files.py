@@ -163,11 +163,14 @@ class HeldFiles:
             if update.state is state:
                 update.rewrite()
 
+    def waiting(self) -> list[Change]:
+        """Return the written files that wait for their runtime update."""
+        return [each.change for each in self._held.values() if not each.withheld]
+
     def remove_marker(self, plan: TemplatePlan) -> None:
         """Remove a template's marker, unless one of its files still needs it."""
-        held = (each.change for each in self._held.values() if not each.withheld)
         changes = (
-            *held,
+            *self.waiting(),
             *(c for c in self._scheduler.unapplied() if not c.is_optional),
         )
         if all(change.plan.source != plan.source for change in changes):
@@ -303,6 +306,7 @@ class HeldFiles:
                 other.error
                 or index in timers.missing()
                 or (plan.rolls_back and plan.command in self._commands.errors)
+                or self._commands.rollbacks.error(plan)
                 or (timers.is_rendering(index) and update.renders.get(index) == at)
             ):
                 update.renders[index] = at  # An incomplete render clears the error.

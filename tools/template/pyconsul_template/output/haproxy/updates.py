@@ -250,6 +250,10 @@ class HaproxyUpdates:
         for early in self._early.values():
             await early.cancel_check()
 
+    def waiting(self) -> list[Change]:
+        """Return the written files that wait for their runtime update."""
+        return self._files.waiting()
+
     @property
     def is_busy(self) -> bool:
         """Whether a file is waiting for its update or its check."""
