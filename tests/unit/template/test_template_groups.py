@@ -20,13 +20,13 @@ class Timers:
         self.rendered = set(rendered)
         self.due: dict[int, float] = {}
 
-    def is_rendered(self, index: int) -> bool:
+    def has_output(self, index: int) -> bool:
         return index in self.rendered
 
     def due_at(self, index: int) -> float | None:
         return self.due.get(index)
 
-    def all_rendered(self) -> bool:
+    def all_have_output(self) -> bool:
         return True
 
 

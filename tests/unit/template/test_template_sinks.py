@@ -27,13 +27,13 @@ class Timers:
     def __init__(self) -> None:
         self.due: dict[int, float] = {}
 
-    def is_rendered(self, index: int) -> bool:
+    def has_output(self, index: int) -> bool:
         return bool(index + 1)
 
     def due_at(self, index: int) -> float | None:
         return self.due.get(index)
 
-    def all_rendered(self) -> bool:
+    def all_have_output(self) -> bool:
         return True
 
 

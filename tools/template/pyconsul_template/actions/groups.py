@@ -114,6 +114,6 @@ class Groups:
 
     def _release_at(self, name: str, timers: Timers) -> float | None:
         plan, held = self._plans[name], self._held[name]
-        if plan.all_first and not all(map(timers.is_rendered, plan.members)):
+        if plan.all_first and not all(map(timers.has_output, plan.members)):
             return None
         return 0.0 if self._once else held.quiet.due_at(timers)

@@ -17,8 +17,12 @@ WINDOWS_MAX = 20
 class Timers(Protocol):
     """An interface that reports which templates have been rendered or will be soon."""
 
-    def is_rendered(self, index: int) -> bool:
-        """Return whether a template has been rendered completely at least once."""
+    def has_output(self, index: int) -> bool:
+        """Return whether a template is rendered, or blocked with earlier output."""
+        ...
+
+    def all_have_output(self) -> bool:
+        """Return whether ``has_output`` is true for every template."""
         ...
 
     def due_at(self, index: int) -> float | None:

@@ -48,6 +48,10 @@ class _Template(Struct, Generic[Q]):
     """The queries in ``waiting`` that delay the next render."""
     missing: frozenset[Q] = frozenset()
     is_rendered: bool = False
+    is_inherited: bool = False
+    """Whether the destination was rendered before the last reload."""
+    is_tried: bool = False
+    """Whether a render has had all the results that it could get."""
     burst: Burst | None = None
     blocked_since: float | None = None
     report_at: float = 0.0
@@ -66,11 +70,16 @@ class Engine(Generic[Q]):
     Templates are identified by their index in the configuration.
     """
 
-    def __init__(self, waits: Sequence[Wait | None], now: float) -> None:
+    def __init__(
+        self, waits: Sequence[Wait | None], now: float, inherited: Iterable[int] = ()
+    ) -> None:
+        """``inherited`` lists the templates that had output before a reload."""
         report_at = now + BLOCKED_REPORT_AFTER_S
         self._templates = [
             _Template[Q](wait, blocked_since=now, report_at=report_at) for wait in waits
         ]
+        for index in inherited:
+            self._templates[index].is_inherited = True
         self._users: dict[Q, set[int]] = {}
         self._changed = set(range(len(waits)))
         self._unrendered = len(waits)
@@ -95,6 +104,7 @@ class Engine(Generic[Q]):
         """Stop delaying renders for the first result of ``query``."""
         for index in self.users(query):
             self._templates[index].in_flight.discard(query)
+            self._templates[index].is_tried |= not self.is_rendering(index)
 
     def retry(self, index: int) -> None:
         """Schedule a render of template ``index`` without starting its ``wait``."""
@@ -141,6 +151,7 @@ class Engine(Generic[Q]):
         template.in_flight = set(outcome.waiting)
         template.missing = outcome.missing
         template.burst = None
+        template.is_tried |= not outcome.waiting
         self._changed.discard(index)
         if outcome.complete and not template.is_rendered:
             template.is_rendered = True
@@ -168,6 +179,19 @@ class Engine(Generic[Q]):
     def is_rendered(self, index: int) -> bool:
         """Return whether a template has been rendered completely at least once."""
         return self._templates[index].is_rendered
+
+    def has_output(self, index: int) -> bool:
+        """Return whether a template is rendered, or is blocked but has earlier output.
+
+        After a reload, commands still wait for the templates that can be rendered.
+        """
+        template = self._templates[index]
+        return template.is_rendered or (template.is_inherited and template.is_tried)
+
+    def all_have_output(self) -> bool:
+        """Return whether no template keeps the children from starting or reloading."""
+        indexes = range(len(self._templates))
+        return self.all_rendered() or all(map(self.has_output, indexes))
 
     def due_at(self, index: int) -> float | None:
         """Return the time at which template number ``index`` must next be rendered.

@@ -128,6 +128,8 @@ class Runner:
         self._fatal_error: str | None = None
         self.has_previous_output = False
         """Whether the files were already rendered by a run before the last reload."""
+        self._inherited: set[int] = set()
+        """The templates whose destination was rendered before the last reload."""
         self.is_held = False
         """Whether renders only fetch the templates' data, until ``release``."""
         self.is_live: Callable[[Query], bool] | None = None
@@ -231,6 +233,14 @@ class Runner:
         )
         for state in self.states:
             state.has_output = self.has_previous_output
+        rendered = {
+            state.plan.destination
+            for index, state in enumerate(last.states)
+            if state.rendered_at or index in last._inherited
+        }
+        if not self.settings.once:  # It succeeds only if every template is rendered.
+            plans = enumerate(self.settings.templates)
+            self._inherited = {i for i, plan in plans if plan.destination in rendered}
         self.delivery.child_action = last.delivery.child_action
         self.delivery.variables.inherit(last.delivery.variables)
         self.delivery.inherit_commands(last.delivery)
@@ -259,7 +269,7 @@ class Runner:
             open_template(self.source_of(plan), self._source) for plan in plans
         ]
         now = anyio.current_time()
-        self.engine = Engine([plan.wait for plan in plans], now)
+        self.engine = Engine([plan.wait for plan in plans], now, self._inherited)
         self._checks_at = now + OUTAGE_CHECK_S
 
     def release(self) -> None:
@@ -318,7 +328,7 @@ class Runner:
         while True:
             self._wake = anyio.Event()
             await self._pass()
-            if self.is_live if self.is_held else self.engine.all_rendered():
+            if self.is_live if self.is_held else self.engine.all_have_output():
                 if (action := self.delivery.pop_child_action(self.engine)) is not None:
                     self._on_pass(action)
                 if self.settings.once:

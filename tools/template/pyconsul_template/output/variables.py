@@ -97,7 +97,7 @@ class Variables:
         The initial values become available as soon as every template has been rendered.
         Later values become available once they have stopped changing.
         """
-        if len(self._new) == len(self._plans) and timers.all_rendered():
+        if len(self._new) == len(self._plans) and timers.all_have_output():
             at = self._quiet.due_at(timers)
             if self._once or self._published is None or (at is not None and at <= now):
                 self._published = dict(self._new)
