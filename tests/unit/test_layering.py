@@ -77,7 +77,8 @@ INNER = {
         "languages": "errors settings data jinja ctmpl",
         "actions": "errors hosts settings",
         "output": "errors settings data actions",
-        "engine": "errors settings data jinja languages actions output",
+        "last_good": "data",
+        "engine": "errors settings data jinja languages actions output last_good",
         "status": "errors settings data actions engine",
         ".": ALL,  # the command, and what holds a run together
     },

@@ -480,6 +480,7 @@ class Service:
 
         is_first = True
         runner = Runner(settings, print_to_stdout, fetched, self._after_pass)
+        runner.read = conn.read
         runner.on_directory_change = self._daemon.reload_requested.set
         if self._runner is not None:
             runner.take_over(self._runner)

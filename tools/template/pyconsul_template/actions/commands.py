@@ -106,6 +106,8 @@ class Commands:
         self._sockets = {(p.command, p.haproxy) for p in settings.templates}
         self._due: dict[Command, _ScheduledCommand] = {}
         self.rollbacks = Rollbacks()
+        self._restored: set[Command] = set()
+        """The failed commands that have succeeded on the restored files."""
         self._options = settings.options
         self._haproxies: dict[str, Haproxy] = {}
         self._child_delay_s = _child_delay(settings)
@@ -184,6 +186,18 @@ class Commands:
     def untried(self) -> list[Change]:
         """Return the changes for which the command has not run yet."""
         return [change for due in self._due.values() for change in due.changes]
+
+    def last_error(self, plan: TemplatePlan) -> str:
+        """Return the error of a template's command on the installed files, if any."""
+        if plan.command is None or plan.command in self._restored:
+            return ""
+        return self.errors.get(plan.command, "")
+
+    def rejection(self, plan: TemplatePlan) -> str:
+        """Return why the command of a template with ``rollback`` rejects its output."""
+        # After a crash, a bad file can be installed without a way to roll it back.
+        is_stuck = plan.rolls_back and self.is_pending(plan.command)
+        return self.rollbacks.error(plan) or (self.last_error(plan) if is_stuck else "")
 
     def settle_rollbacks(self, is_pending: Callable[[TemplatePlan], bool]) -> None:
         """Forget the error of a command whose rolled-back files are all current."""
@@ -298,6 +312,7 @@ class Commands:
                 if due.is_new_container and (due.was_retried or self._is_fatal(due)):
                     pending_marker.mark_retried(change.plan)
             self.errors[command] = str(error)
+            self._restored.discard(command)
             self.failures += 1
             due.failures += 1
             delay = retry_delay(due.failures)
@@ -365,6 +380,7 @@ class Commands:
             except CommandError as error:
                 log.error("command %s, also after the rollback", error)
             else:
+                self._restored.add(command)
                 self.gate.close(due.health)
         self._forget_changes(command)
 

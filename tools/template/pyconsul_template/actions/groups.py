@@ -98,6 +98,10 @@ class Groups:
                 changes += self._held.pop(name).changes.values()
         return changes
 
+    def release_now(self, name: str) -> list[Change]:
+        """Return the delayed file changes of one group, without waiting."""
+        return [*self._held.pop(name).changes.values()] if name in self._held else []
+
     def release_all(self) -> list[Change]:
         """Return all delayed file changes, so their commands can run at shutdown."""
         changes, self._held = self.unapplied(), {}

@@ -17,9 +17,9 @@ from typing import Any
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.client import Client
 from pyconsul_client.errors import TransportError
-from pyconsul_client.http.responses import Response
+from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
-from pyconsul_client.queries import Query
+from pyconsul_client.queries import Query, decode
 from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Views
 from pyconsul_support.system.file_watcher import stamp
@@ -31,6 +31,7 @@ log = logging.getLogger("pyconsul_template")
 
 RESERVED_CONNECTIONS = 8
 """Maximum number of connections reserved for non-blocking requests."""
+READ_TIMEOUT_S = 60.0
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
@@ -118,6 +119,13 @@ class Connection:
         names = ("url", "socket_path", "namespace")
         is_same = all(getattr(own, name) == getattr(options, name) for name in names)
         return self.views.results() if is_same else {}
+
+    async def read(self, query: Query) -> tuple[Any, int]:
+        """Read a KV query's data and index from the leader; raises ``ClientError``."""
+        response = await self.transport.fetch(query.target(), READ_TIMEOUT_S)
+        if response.status not in (200, 404):
+            raise error_of(response)
+        return decode(query, response.status, response.body), response.index
 
     async def _hold(self) -> None:
         try:

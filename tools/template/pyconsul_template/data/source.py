@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar
 
@@ -163,6 +164,20 @@ class Source:
         Returns ``None`` if no template uses the query.
         """
         return self._entries.get(query)
+
+    @contextmanager
+    def showing(self, results: Mapping[Query, Any]) -> Generator[None]:
+        """Let templates see other results. The block must not await anything."""
+        views: dict[Entry, QueryResult] = {}
+        for query, data in results.items():
+            entry = self.entry(query)
+            if entry.view.data is not data or not entry.view.ready:
+                views[entry], entry.view = entry.view, StoredResult(data, ready=True)
+        try:
+            yield
+        finally:
+            for entry, view in views.items():
+                entry.view = view
 
     def keep(self, wanted: set[Entry]) -> set[Query]:
         """Stop tracking every query that is not in ``wanted``; return the remaining

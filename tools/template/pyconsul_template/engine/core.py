@@ -43,6 +43,8 @@ CAUSES_MAX = 8
 class _Template(Struct, Generic[Q]):
     wait: Wait | None
     used: frozenset[Q] = frozenset()
+    pinned: frozenset[Q] = frozenset()
+    """Further queries that ``keep_last_good`` needs."""
     waiting: set[Q] = field(default_factory=set[Q])
     in_flight: set[Q] = field(default_factory=set[Q])
     """The queries in ``waiting`` that delay the next render."""
@@ -142,10 +144,7 @@ class Engine(Generic[Q]):
         used = outcome.used
         if not outcome.complete:
             used |= template.used - template.waiting
-        for query in template.used - used:
-            self._forget(query, index)
-        for query in used - template.used:
-            self._users.setdefault(query, set()).add(index)
+        self._replace(index, template.used, used, template.pinned)
         template.used = used
         template.waiting = set(outcome.waiting)
         template.in_flight = set(outcome.waiting)
@@ -153,9 +152,8 @@ class Engine(Generic[Q]):
         template.burst = None
         template.is_tried |= not outcome.waiting
         self._changed.discard(index)
-        if outcome.complete and not template.is_rendered:
-            template.is_rendered = True
-            self._unrendered -= 1
+        if outcome.complete:
+            self.mark_rendered(index)
         if not (outcome.waiting or outcome.missing):
             template.blocked_since = None
         elif template.blocked_since is None:
@@ -164,6 +162,25 @@ class Engine(Generic[Q]):
         causes = tuple(template.causes)
         template.causes = {}
         return causes
+
+    def mark_rendered(self, index: int) -> None:
+        """Record that a template has had a complete render."""
+        self._unrendered -= not self._templates[index].is_rendered
+        self._templates[index].is_rendered = True
+
+    def pin(self, index: int, queries: frozenset[Q]) -> None:
+        """Set the queries that a template follows even if its render skips them."""
+        template = self._templates[index]
+        self._replace(index, template.pinned, queries, template.used)
+        template.pinned = queries
+
+    def _replace(
+        self, index: int, old: frozenset[Q], new: frozenset[Q], kept: frozenset[Q]
+    ) -> None:
+        for query in old - new - kept:
+            self._forget(query, index)
+        for query in new - old:
+            self._users.setdefault(query, set()).add(index)
 
     def _forget(self, query: Q, index: int) -> None:
         users = self._users[query]

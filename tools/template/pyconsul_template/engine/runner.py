@@ -13,9 +13,11 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import anyio
 from msgspec.structs import replace
@@ -24,7 +26,7 @@ from pyconsul_client.advice import WARNINGS_MAX, is_denied
 from pyconsul_client.errors import HiddenError, OptionsError
 from pyconsul_client.queries import Query
 from pyconsul_support.system.file_watcher import WatchedFiles
-from pyconsul_template.data.result import Rendered
+from pyconsul_template.data.result import Rendered, RenderedFiles
 from pyconsul_template.data.source import (
     Entry,
     Source,
@@ -46,6 +48,10 @@ from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.variables import without_values
 from pyconsul_template.settings.directories import list_templates
 from pyconsul_template.settings.plans import Settings, TemplatePlan, TemplateSource
+
+if TYPE_CHECKING:
+    from pyconsul_template.engine.keeper import Keeper, Render
+    from pyconsul_template.last_good.key_barrier import Read
 
 log = logging.getLogger("pyconsul_template")
 
@@ -141,6 +147,9 @@ class Runner:
         self.on_template_reload: Callable[[], None] = lambda: None
         self.on_edit: Callable[[], None] | None = None
         """If set, it is called for an edited template, which is then not compiled."""
+        self.read: Read | None = None
+        """Reads a query once, which ``keep_last_good`` requires."""
+        self._keepers: dict[int, Keeper] = {}
         self._edited: set[Path] = set()
         self._passing = asyncio.Lock()
         self._is_paused = False
@@ -241,6 +250,7 @@ class Runner:
         if not self.settings.once:  # It succeeds only if every template is rendered.
             plans = enumerate(self.settings.templates)
             self._inherited = {i for i, plan in plans if plan.destination in rendered}
+        self._keepers = last._keepers  # ``prepare`` continues from them.
         self.delivery.child_action = last.delivery.child_action
         self.delivery.variables.inherit(last.delivery.variables)
         self.delivery.inherit_commands(last.delivery)
@@ -271,6 +281,15 @@ class Runner:
         now = anyio.current_time()
         self.engine = Engine([plan.wait for plan in plans], now, self._inherited)
         self._checks_at = now + OUTAGE_CHECK_S
+        earlier, self._keepers = [*self._keepers.values()], {}
+        for index, plan in enumerate(plans):
+            if plan.keeps_last_good:
+                from pyconsul_template.engine.keeper import Keeper
+
+                assert self.read is not None
+                self._keepers[index] = Keeper(
+                    self, index, self._source, self.read, self._wake_up, earlier
+                )
 
     def release(self) -> None:
         """Start to write output, beginning with a new first render of each template."""
@@ -323,6 +342,8 @@ class Runner:
         finally:
             with anyio.CancelScope(shield=True):
                 await self.delivery.aclose()
+                for keeper in self._keepers.values():
+                    await keeper.aclose()
 
     async def _loop(self) -> None:
         while True:
@@ -391,6 +412,11 @@ class Runner:
             self.forget_unused()
             self.engine.has_dropped = False
         await self.delivery.release(self.engine)
+        for index, keeper in self._keepers.items():
+            with self._handling_errors(self.states[index]):
+                if await keeper.settle():
+                    await self.delivery.release(self.engine)
+                    self._wake.set()
         for index in self.delivery.pop_retries():
             self.engine.retry(index)
         failed = [state for state in self.states if state.retry_at < math.inf]
@@ -401,11 +427,19 @@ class Runner:
         return bool(failed)
 
     async def _update(self, index: int) -> None:
-        """Render and write one template, and decide whether its error is fatal."""
+        """Render and write one template."""
         state = self.states[index]
         state.has_failed, state.retry_at = False, math.inf
-        try:
+        with self._handling_errors(state):
             await self._render(index)
+        if not state.has_failed:
+            state.recover()
+
+    @contextmanager
+    def _handling_errors(self, state: TemplateState) -> Generator[None]:
+        """Record a failed render or write, and raise its error only if it is fatal."""
+        try:
+            yield
         except (OutputError, TemplateError) as error:
             state.fail(str(error))
             if self.is_held and isinstance(error, TemplateError):
@@ -413,26 +447,31 @@ class Runner:
             if self.settings.once or state.is_fatal(error):
                 raise
             log.error("%s; keeping the previous output", error)
-        if not state.has_failed:
-            state.recover()
 
-    async def _render(self, index: int) -> None:
+    def evaluate(self, index: int) -> Render:
+        """Render a template without delivering its output."""
         state, template = self.states[index], self._templates[index]
-        plan = state.plan
         state.renders += 1
         now = anyio.current_time()
         try:
             made = template.render()
             outcome = made.outcome
         except TemplateError as error:
-            made = without_values(error) if plan.variable else error
+            made = without_values(error) if state.plan.variable else error
             outcome = template.failed_outcome()
         if state.rendered_at:
             self._rest_s += (anyio.current_time() - now) * REST_SHARE
         state.has_secrets |= outcome.has_secrets
-        state.shortfalls = outcome.shortfalls
         sources = template.source_files() if self.settings.watch_templates else ()
         self._files.add(template.files().union(sources))
+        return made, outcome
+
+    async def _render(self, index: int) -> None:
+        keeper = None if self.is_held else self._keepers.get(index)
+        made, outcome = await keeper.render() if keeper else self.evaluate(index)
+        state, template = self.states[index], self._templates[index]
+        plan, now = state.plan, anyio.current_time()
+        state.shortfalls = outcome.shortfalls
         self._key_timeouts.update(index, outcome.missing, template.key_timeouts(), now)
         denied = wholly_denied(outcome.used)
         if not (denied or template.files()):
@@ -449,12 +488,20 @@ class Runner:
                 self._report_rejection(query, HiddenError())
                 state.fail(describe_error(query, HiddenError()), retries=False)
             return
+        if keeper and await keeper.update():
+            return
         if isinstance(made, TemplateError):
             raise made from None
         if self.is_held:
             is_live = None if plan.atomic_dir else self.is_live
             if not (is_live and all(is_live(each.query) for each in outcome.used)):
                 return
+        await self.install(index, made)
+
+    async def install(self, index: int, made: Rendered | RenderedFiles) -> None:
+        """Deliver a template's output, unless it is incomplete."""
+        state, outcome = self.states[index], made.outcome
+        plan = state.plan
         if outcome.complete:
             if not (state.rendered_at or self.has_previous_output):
                 _warn_of_empty_services(plan, outcome.used)
@@ -475,6 +522,7 @@ class Runner:
             self.delivery.next_timer(self.engine),
             self._key_timeouts.next_timer(),
             *(state.retry_at for state in self.states),
+            *(keeper.next_timer() for keeper in self._keepers.values()),
         )
         times = [self._checks_at, *(timer for timer in timers if timer is not None)]
         if self.settings.missing_timeout:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from pyconsul_template.actions import pending_marker
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups
-from pyconsul_template.actions.quiescence import Quiescence, Timers
+from pyconsul_template.actions.quiescence import WINDOW_S, Quiescence, Timers
 from pyconsul_template.data.result import (
     Output,
     Rendered,
@@ -293,6 +293,17 @@ class Delivery:
         if self._haproxy:
             await self._haproxy.after_commands(at_end=self._settings.once)
         self.commands.settle_rollbacks(self.is_untried)
+
+    async def run_now(self, plan: TemplatePlan, timers: Timers) -> None:
+        """Run a template's command if it is scheduled, because it judges an attempt."""
+        while True:
+            for change in self.groups.release_now(plan.group):
+                self.commands.add(change)
+            await self.release(timers)
+            waiting = {change.plan.command for change in self.commands.untried()}
+            if not (plan.command in waiting or self.is_untried(plan)):
+                return
+            await anyio.sleep(WINDOW_S)  # A `healthy` block or a map's wait delays it.
 
     def next_timer(self, timers: Timers) -> float | None:
         """Return when buffered output, a retry or a child reload is next due.

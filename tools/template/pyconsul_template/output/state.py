@@ -16,6 +16,7 @@ from pyconsul_template.errors import WriteError
 from pyconsul_template.settings.plans import TemplatePlan
 
 HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
+HELD_NAMES_MAX = 8
 
 
 class TemplateState(Struct):
@@ -39,6 +40,11 @@ class TemplateState(Struct):
     """The monotonic time of the next render after a failure."""
     has_failed: bool = False
     """Whether ``error`` is from the current render, whose check might still run."""
+    is_rejected: bool = False
+    """Whether ``check`` has rejected the output that ``keep_last_good`` delivered."""
+    held: list[str] = []
+    """The inputs that keep their last good value."""
+    held_error: str = ""
     is_first: bool = True
     """Whether no complete render has been delivered since the start or reload."""
     has_output: bool = False
@@ -74,7 +80,17 @@ class TemplateState(Struct):
         if error and self.is_ahead:
             return f"{error}; the running HAProxy is ahead of its file"
         texts = (f"{why}; reload HAProxy" for _, why in self.unrenewed.values())
-        return error or self.source_error or next(texts, "")
+        return error or self.source_error or self.held_problem or next(texts, "")
+
+    @property
+    def held_problem(self) -> str:
+        """Which inputs keep their last good value and why, or ``""``."""
+        if not self.held:
+            return ""
+        text = f"keeping the last good value of {', '.join(self.held[:HELD_NAMES_MAX])}"
+        if (more := len(self.held) - HELD_NAMES_MAX) > 0:
+            text += f" and {more} more"
+        return f"{text}: {self.held_error}" if self.held_error else text
 
     def visible_texts(self) -> dict[Path, bytes]:
         """Return the latest output of each file, for the ``/render`` endpoint.

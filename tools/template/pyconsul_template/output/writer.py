@@ -11,9 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change, Commands
-from pyconsul_template.data.result import Write
+from pyconsul_template.data.result import Rendered, Write
 from pyconsul_template.data.source import describe
-from pyconsul_template.errors import CommandError, RunError
+from pyconsul_template.errors import CommandError, RejectedOutputError, RunError
 from pyconsul_template.output import dry_run as dry
 from pyconsul_template.output.files import (
     line_changes,
@@ -175,6 +175,22 @@ class Writer:
             transaction.commit()
         _report(state, output)
 
+    async def rehearse(self, plan: TemplatePlan, made: Rendered) -> bool:
+        """Check output without installing it; return whether it would change a file.
+
+        Raises ``CommandError`` if the check fails, and ``OutputError``.
+        """
+        assert plan.target is not None
+        old, new = read_current(plan.target), plan.output_rules.encoded(made.content)
+        if old != new and (reason := plan.output_rules.rejection_reason(old, new)):
+            raise RejectedOutputError(reason, is_blank=not new.strip())
+        with FileTransaction() as transaction:
+            changes = transaction.stage_writes(plan, made.writes)
+            if plan.check is not None:
+                output = OutputFile(plan.target, old, new, made.writes)
+                await self._stage_and_check(transaction, plan, output)
+        return old != new or bool(changes)
+
     async def _stage(
         self,
         transaction: FileTransaction,
@@ -193,6 +209,7 @@ class Writer:
             await self._stage_and_check(transaction, plan, output)
         except CommandError as error:
             state.fail(f"check {error}")
+            state.is_rejected = True
             reason = f"{target.path} was not updated: check {error}"
             if self._settings.once:
                 raise RunError(reason) from None

@@ -209,6 +209,9 @@ def _plan(
         raise ConfigError(f"{where}: give either source or contents")
     if not block.destination and not dry and is_file:
         raise ConfigError(f"{where}: destination is missing")
+    if block.keep_last_good and (block.for_each or block.atomic_dir):
+        other = "for_each" if block.for_each else "atomic_dir"
+        raise ConfigError(f"{where}: give either keep_last_good or {other}")
     fatal = file.error_fatal, block.error_fatal, file.template_error_fatal
     run = block.exec or _command(block.command, block.command_timeout)
     notify, haproxy = _notify_targets(where, block)
@@ -253,6 +256,7 @@ def _plan(
         group=notify,
         haproxy=haproxy,
         servers_before_check=block.servers_before_check and not file.once,
+        keeps_last_good=block.keep_last_good and not (file.once or dry),
         command_only_reloads=block.command_only_reloads,
         runs_at_start=block.run_at_start == "always",
         health=health(where, block.healthy or (group.healthy if group else None)),

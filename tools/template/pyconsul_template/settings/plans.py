@@ -206,6 +206,8 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
     """The HAProxy stats socket for runtime updates that replace the command."""
     servers_before_check: bool = False
     """Whether changed servers reach HAProxy before ``check`` has accepted the file."""
+    keeps_last_good: bool = False
+    """Whether a bad input keeps its last good value while the others change."""
     command_only_reloads: bool | None = None
     """Whether the command only reloads HAProxy, if the user has said so."""
     health: HealthPlan | None = None

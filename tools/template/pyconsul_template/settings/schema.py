@@ -262,6 +262,12 @@ class TemplateBlock(SourceBlock):
         False,
         "Extension: update HAProxy's servers first, and run check in the background.",
     )
+    keep_last_good = field(
+        boolean,
+        False,
+        "Extension: if a change makes an update fail, keep that input's last good "
+        "value and apply the other changes.",
+    )
     command_only_reloads = maybe(
         boolean,
         "Extension: whether a runtime update of a map, an ACL file or a certificate "

@@ -42,6 +42,7 @@ _TEMPLATE_METRICS = (
         "Unix time of the last write.",
         "written_at",
     ),
+    ("held_inputs", "gauge", "Inputs that keep their last good value."),
     ("missing", "gauge", "Dependencies that the template is waiting for."),
     ("error", "gauge", "Whether the last render failed."),
     ("command_error", "gauge", "Whether the template's command failed."),
@@ -68,6 +69,8 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the last of those changes needed a reload."""
     skipped_instances: list[str] = []
     """A warning for each unusable instance that the output leaves out."""
+    held_inputs: list[str] = []
+    """The inputs that keep their last good value."""
     missing: list[str]
     """The dependencies that the template is waiting for."""
     shortfalls: dict[str, str] = {}
@@ -198,6 +201,7 @@ def status_of(
             runtime_updates=state.runtime_updates,
             haproxy_reloads=dict(state.haproxy_reloads),
             haproxy_reload_reason=state.haproxy_reload_reason,
+            held_inputs=state.held,
             skipped_instances=sorted(state.skipped),
             missing=sorted(describe(entry.query) for entry in missing.get(index, ())),
             shortfalls={describe(e.query): n for e, n in state.shortfalls.items()},
@@ -327,7 +331,7 @@ def explanation(status: Status) -> str:
             details = template.shortfalls
             names = (with_detail(n, details.get(n, "")) for n in template.missing)
             lines.append(f"{template.source} waits for {', '.join(names)}")
-        elif template.error:
+        if template.error and (template.held_inputs or not template.missing):
             lines.append(f"{template.source}: {template.error}")
         if template.command_error:
             lines.append(f"{template.source}: command {template.command_error}")

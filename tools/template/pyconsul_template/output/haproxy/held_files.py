@@ -304,6 +304,7 @@ class HeldFiles:
                 continue
             if (
                 other.error
+                or other.held
                 or index in timers.missing()
                 or (plan.rolls_back and plan.command in self._commands.errors)
                 or self._commands.rollbacks.error(plan)

@@ -1,0 +1,124 @@
+"""The search for the changes that a template can accept. It does no I/O.
+
+The caller judges each attempt that the search proposes. The search first tries all
+changes, and then none, because a failure without any change has another cause. It then
+adds groups of changes, and halves a group that fails. New changes go before those that
+are already held, so that old mistakes cannot use up the attempts.
+
+An accepted attempt always includes the previous one, and the last is the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from enum import IntEnum
+
+from msgspec import Struct
+
+from pyconsul_support.limits import Limit
+from pyconsul_template.last_good.changes import InputChange
+
+ATTEMPTS_MAX = Limit(32, "template_last_good_attempts")
+"""Attempts in one search of `keep_last_good`; the remaining changes are held until the
+next search.
+"""
+
+
+class Stage(IntEnum):
+    """The steps that can reject output, from the cheapest to the most intrusive."""
+
+    RENDER = 1
+    CHECK = 2
+    COMMAND = 3
+
+
+class Rejection(Struct, frozen=True):
+    """Why an attempt has failed."""
+
+    stage: Stage
+    error: str
+
+
+class Hold(Struct, frozen=True):
+    """The new value of a change that is held back."""
+
+    value: object
+    rejection: Rejection | None
+    """It is ``None`` if the attempts ran out before the change was tried separately."""
+
+
+Holds = dict[InputChange, Hold]
+Attempt = frozenset[InputChange]
+"""The changes that an attempt leaves out."""
+
+
+def still_held(holds: Holds, changes: Mapping[InputChange, object]) -> Holds:
+    """Return the holds whose input has been neither corrected nor changed again."""
+    return {c: h for c, h in holds.items() if c in changes and changes[c] == h.value}
+
+
+def last_stage(holds: Holds) -> Stage:
+    """Return the stage up to which a search must go to reconsider all holds."""
+    stages = (hold.rejection.stage for hold in holds.values() if hold.rejection)
+    return max(stages, default=Stage.RENDER)
+
+
+class Search:
+    """Iterate over ``attempts``, and call ``record`` for each."""
+
+    def __init__(
+        self, changes: Mapping[InputChange, object], holds: Holds, stage: Stage
+    ) -> None:
+        """Attempts are judged up to ``stage``. Holds from a later stage remain."""
+        holds = still_held(holds, changes)
+        self._new = [change for change in changes if change not in holds]
+        self._old = [
+            change
+            for change, hold in holds.items()
+            if hold.rejection is None or hold.rejection.stage <= stage
+        ]
+        self.holds: Holds = {c: Hold(changes[c], None) for c in self._new} | holds
+        """The changes that are not applied. The least recently tried is the first."""
+        self._verdicts: dict[Attempt, Rejection | None] = {}
+
+    def record(self, attempt: Attempt, rejection: Rejection | None) -> None:
+        """Store the verdict of an attempt, which is ``None`` if it was accepted."""
+        self._verdicts[attempt] = rejection
+
+    def attempts(self) -> Generator[Attempt]:
+        """Yield each attempt once. If none is accepted, no input is to blame."""
+        changes = self._new + self._old
+        if (yield from self._apply(changes)) or not (yield from self._apply([])):
+            return
+        count = None
+        while count != len(self.holds):  # A change can need one that came later.
+            count = len(self.holds)
+            for group in (self._new, self._old):
+                yield from self._bisect([c for c in group if c in self.holds])
+
+    def _bisect(self, group: list[InputChange]) -> Generator[Attempt]:
+        if len(self._verdicts) >= ATTEMPTS_MAX:
+            return
+        if not (yield from self._apply(group)) and len(group) > 1:
+            at = _middle(group)
+            yield from self._bisect(group[:at])
+            yield from self._bisect(group[at:])
+
+    def _apply(self, group: list[InputChange]) -> Generator[Attempt, None, bool]:
+        attempt = frozenset(self.holds).difference(group)
+        if attempt not in self._verdicts:
+            yield attempt
+        rejection = self._verdicts[attempt]
+        if rejection is None:
+            for change in group:
+                del self.holds[change]
+        elif len(group) == 1:
+            self.holds[group[0]] = Hold(self.holds.pop(group[0]).value, rejection)
+        return rejection is None
+
+
+def _middle(group: list[InputChange]) -> int:
+    """Return where to divide a group; one instance can replace another of its list."""
+    half = len(group) // 2
+    ends = (i for i in range(1, len(group)) if group[i].queries != group[i - 1].queries)
+    return min(ends, key=lambda at: abs(at - half), default=half)
