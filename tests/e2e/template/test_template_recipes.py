@@ -24,6 +24,7 @@ from pyconsul_template.settings.plans import TemplateSource
 APPLICATIONS = "docs/how-to/tools/template/applications.md"
 VALUE = ' it\'s "a" \\n $HOME `x` #=:\n\té☃😀 '
 KV = {"app/note": VALUE, "app/db/user": "ann", "app/a b=": "left out"}
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
 
 def render(text, **data):
@@ -185,15 +186,55 @@ def test_nginx_loses_a_bad_value_and_gets_its_fix(is_whole, agent, start, tmp_pa
     start("-g", "daemon off;", program=tuple(installed.split()))
     until("nginx has started", lambda: served() == b"one")
     tool = start("-config=c.hcl")
+    until("the saved inputs", lambda: any(tmp_path.glob("**/last-good/*.json")))
     agent.put("/v1/kv/nginx/keepalive", b"eight")
     tool.said('invalid value "eight"')
     until("the good file", lambda: "keepalive 8;" in destination.read_text())
     assert served() == b"one"
     register(agent, "a", two)
-    agent.put("/v1/kv/nginx/keepalive", b"16")
     until("nginx has the new instance", lambda: served() == b"two")
+    agent.put("/v1/kv/nginx/keepalive", b"16")
     until("the corrected file", lambda: "keepalive 16;" in destination.read_text())
     assert "does not name the new file" not in tool.text()
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="jq is not installed")
+def test_a_handler_runs_only_when_a_status_changes(agent, start, tmp_path):
+    found = blocks(
+        "docs/how-to/use/watches.md", "Run a handler only for status changes"
+    )
+    [(_, script), (_, command)] = found
+    (tmp_path / "on-status.sh").write_text(f"{script}\necho >>calls\n")
+    program, *words = shlex.split(command)
+    start(*words, program=(program,), PATH=PATH)
+    calls, log = tmp_path / "calls", tmp_path / "statuses.log"
+    until("the first call", lambda: "serfHealth" in log.read_text() and calls.exists())
+    log.write_text("")
+    for output, status in enumerate(["passing", "passing", "critical", "critical"]):
+        calls.unlink()
+        check = {"Name": "disk", "Status": status, "Output": str(output)}
+        body = {"Node": "a", "Address": "127.0.0.1", "Check": check}
+        agent.put("/v1/catalog/register", body)
+        until("the watch has run the filter", calls.exists)
+    assert log.read_text() == "a\tdisk\tpassing\na\tdisk\tcritical\n"
+
+
+def test_a_template_whose_source_is_in_kv(agent, start, tmp_path):
+    fetch, app, commands = blocks("docs/how-to/tools/template/source-in-kv.md")
+    (tmp_path / "fetch.hcl").write_text(fetch[1])
+    (tmp_path / "app.hcl").write_text(app[1])
+    (*_, key, source), once, daemon = map(shlex.split, commands[1].splitlines())
+    agent.put(f"/v1/kv/{key}", source.encode())
+    first = start(*once[1:], PATH=PATH)
+    assert first.process.wait(60) == 0, first.text()
+    tool = start(*daemon[1:], PATH=PATH)
+    tool.wrote("app.conf", "timeout = 30s")
+    agent.put(f"/v1/kv/{key}", b"{{ broken")
+    tool.said("app.conf.j2 was not updated")
+    agent.put("/v1/kv/app/timeout", b"5s")
+    tool.wrote("app.conf", "timeout = 5s")
+    agent.put(f"/v1/kv/{key}", f"read_{source}".encode())
+    tool.wrote("app.conf", "read_timeout = 5s")
 
 
 def test_the_handler_of_a_node_watch(agent, start, tmp_path):
@@ -201,13 +242,12 @@ def test_the_handler_of_a_node_watch(agent, start, tmp_path):
     [(_, example), (_, handler), (_, command)] = found
     (tmp_path / "write_nodes.py").write_text(handler)
     program, *words = shlex.split(command)
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    start(*words, program=(program,), PATH=path)
+    start(*words, program=(program,), PATH=PATH)
     output = tmp_path / "nodes.txt"
     until("the first call", output.read_text)
     register(agent, "web-1", 80)
     until("the new node", lambda: "127.0.0.1 web-1\n" in output.read_text())
-    printed = start("watch", "-type=nodes", program=(program,), PATH=path)
+    printed = start("watch", "-type=nodes", program=(program,), PATH=PATH)
     assert printed.process.wait(60) == 0
     assert json.loads(example)[0].keys() <= json.loads(printed.text())[0].keys()
     agent.put("/v1/catalog/deregister", {"Node": "web-1"})
