@@ -160,6 +160,8 @@ class Keeper:
         Returns ``False`` if that render has failed, and its inputs are not the cause.
         """
         self._deadline = math.inf
+        if self._barrier.is_behind:  # A key has changed during its verification.
+            self._loop.engine.retry(self._index)
         if self._stop_waiting() and self._accepted:
             self._state.has_output = True  # A search might succeed after the outage.
         try:
@@ -268,7 +270,7 @@ class Keeper:
     async def settle(self) -> bool:
         """Handle a rollback and the timers; return whether that needed a search."""
         state, now = self._state, anyio.current_time()
-        if self._deadline <= now or self._barrier.is_behind:
+        if self._deadline <= now:
             self._deadline = self._inputs.next_deadline(now)
             self._stop_waiting()
             self._render_again()
