@@ -2,6 +2,7 @@
 
 The demo renders an HAProxy configuration from health checks and KV data. It then
 shows the time and reloads that each change of an instance, a host name or a key needs.
+Finally, a bad key is held back while a failed instance still leaves HAProxy.
 Everything listens on free ports of 127.0.0.1 and stops at the end or on Ctrl-C.
 """
 
@@ -166,6 +167,7 @@ class Scene:
         block: dict[str, object] = {
             "source": str(HERE / "haproxy.cfg.j2"),
             "destination": str(self.config),
+            "keep_last_good": True,
         }
         hosts = {"source": str(HERE / "hosts.map.j2"), "destination": str(self.hosts)}
         self.hosts.touch()  # HAProxy's first check needs the file.
@@ -190,6 +192,7 @@ class Scene:
             "DEMO_MAP": str(self.hosts),
             "DEMO_PORT": str(self.port),
             "DEMO_SOCKET": str(self.folder / "haproxy.sock"),
+            "STATE_DIRECTORY": str(self.folder / "state"),
         }
         self.start("template", [str(program), "-config", str(settings)], environment)
         self.until("the first render", self.config.exists)
@@ -336,6 +339,23 @@ def show_host(scene: Scene) -> None:
             say(f"a request for {NEW_HOST} got status {error.code}")
 
 
+def show_bad_key(scene: Scene) -> None:
+    """Break the timeouts, and show that a failed instance is still removed."""
+    if scene.haproxy:
+        say("writing KV haproxy/timeouts/server = soon, which HAProxy rejects")
+        scene.put("kv/haproxy/timeouts/server", "soon")
+    else:
+        say("deleting KV haproxy/timeouts/, which the template requires")
+        http("DELETE", f"{scene.agent_url}/v1/kv/haproxy/timeouts/?recurse")
+    held = "keeping the last good value of keys below haproxy/timeouts/"
+    scene.until("the key to be held", lambda: held in scene.log_of("template"))
+    say(f"the tool is {held}; killing web-3")
+    mark = scene.mark()
+    scene.kill("web-3")
+    show_change(scene, mark)
+    show_traffic(scene)
+
+
 def play(scene: Scene) -> None:
     """Run the steps of the demo."""
     if not scene.haproxy:
@@ -385,6 +405,8 @@ def play(scene: Scene) -> None:
     scene.put("kv/haproxy/timeouts/server", "90s")
     show_change(scene, mark)
     show_traffic(scene)
+
+    show_bad_key(scene)
 
 
 def main() -> int:

@@ -167,8 +167,10 @@ def test_the_demo_itself_ends_well() -> None:
     assert "-  server web-2" in done.stdout
     assert "+shop.example.com web" in done.stdout
     assert "+  timeout server 90s" in done.stdout
+    assert "-  server web-3" in done.stdout.partition("keeping the last good value")[2]
     if "HAProxy is not installed" not in done.stdout:
-        assert re.findall(r"ms; reloads: (\d+)", done.stdout) == [*"00001"]
+        assert re.findall(r"ms; reloads: (\d+)", done.stdout) == [*"000010"]
+        assert "served by web-1\n" in done.stdout.partition("killing web-3")[2]
         results = re.findall(
             r"for shop.example.com (got status 503|was served)", done.stdout
         )
