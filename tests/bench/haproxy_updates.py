@@ -47,11 +47,16 @@ SHORT = (
 RELOAD = f"echo >>reloads; exec {HAPROXY} -D -f CFG -p pid -sf $(cat pid) >log 2>&1"
 RUNTIME = {"command": "sh reload", "haproxy_socket": "WORK/admin"}
 GUIDE = {"from": haproxy_guide.PAGE}
+WITHOUT_LAST_GOOD = GUIDE | {"omit": "keep_last_good"}
+BAD_KEY = GUIDE | {"bad": "/v1/kv/app/timeout"}
+KEYED = '  timeout client {{ key("app/timeout", "30s") }}\n' + SHORT
 ROWS = {
     "The file alone": (GO, {}),
     "Runtime API": (GO, RUNTIME),
     "Runtime API, `haproxy_servers`": (SHORT, RUNTIME),
-    "The guide's settings, `haproxy_servers`": (SHORT, GUIDE),
+    "The guide's settings, `haproxy_servers`": (KEYED, GUIDE),
+    "The same without `keep_last_good`": (KEYED, WITHOUT_LAST_GOOD),
+    "The guide's settings, while a key is bad": (KEYED, BAD_KEY),
     "Runtime API, with `check` first": (
         GO,
         RUNTIME | {"check": f"{HAPROXY} -c -q -f {{{{path}}}}"},
@@ -141,14 +146,22 @@ def balancer(server, text, settings, program):
     source = "t.ctmpl" if "{{ range" in text else "t.j2"
     config = {"template": [{"source": source, "destination": "cfg", **settings}]}
     files = {source: HEAD + text, "c.json": json.dumps(config)}
-    if settings is GUIDE:
+    if "from" in settings:
         [block] = haproxy_guide.section("Keep HAProxy up to date")
         block = haproxy_guide.localized(block, "WORK", "sh reload", HAPROXY)
         block = block.replace("haproxy.cfg.j2", source).replace("haproxy.cfg", "cfg")
+        if name := settings.get("omit"):
+            block = block.replace(name, f"# {name}")
         files = {source: HEAD + text, "c.hcl": block}
     with running_tool(server, program, files) as running:
         running.until((running.work / ("pid" if settings else "cfg")).read_text)
+        if key := settings.get("bad"):
+            Http(server.http_port)("PUT", key, b"soon")
+            log = running.work / "tool.log"
+            running.until(lambda: "last good value" in log.read_text())
         yield running
+        if key:
+            Http(server.http_port)("DELETE", key)
 
 
 def _add_instance(http, running, service, port, has_proxy):
