@@ -5,6 +5,8 @@ import re
 import shutil
 import signal
 import socket
+import time
+from contextlib import suppress
 
 import pytest
 from agent_stub import Stub, serving
@@ -28,8 +30,8 @@ CASES = {
     ],
     "empty": [{"contents": '{{ keyOrDefault "app/none" "" }}', "on_empty": "fail"}],
     "short": [{"contents": KEY, "min_ratio": 0.9}],
-    "unwritable": [{"contents": "a"}, {"contents": "b", "destination": "0/file"}],
-    "error": [{"contents": "a"}, {"contents": '{{ key "app/next" | parseInt }}'}],
+    "unwritable": [{"contents": "b", "destination": "0/file"}],
+    "error": [{"contents": '{{ key "app/next" | parseInt }}'}],
     "other output": [{"contents": "a"}, {"contents": '{{ file "0" }}'}],
 }
 
@@ -87,14 +89,14 @@ def test_acls_are_reported_in_the_same_way(tmp_path, agent, address):
     assert statuses == [0, 14, 14]
 
 
-def test_the_event_loop_repeats_no_request(tmp_path):
+def test_the_event_loop_repeats_only_an_unfinished_request(tmp_path):
     loop = '{{ range $n := loop 300 }}{{ key (printf "%s%d" $a $n) }}{{ end }}'
     template = {"contents": '{{ $a := key "a" }}{{ if $a }}' + loop + "{{ end }}"}
     with serving(Stub()) as server:
         address = f"-consul-addr=127.0.0.1:{server.server_port}"
         files = outcome(tmp_path / "run", [template], address, "-max-stale=0")[3]
     assert files["0"][0] == b"x" * 300
-    assert len(server.seen) == len(set(server.seen)) == 301
+    assert len(server.seen) - 1 <= len(set(server.seen)) == 301
 
 
 @pytest.mark.skipif(os.name == "nt", reason="Windows has no such signals")
@@ -111,17 +113,39 @@ def test_a_stop_signal_during_the_first_request(tmp_path, start, number, more):
     assert not (tmp_path / "out").exists()
 
 
-def test_a_request_without_a_response_counts_as_an_attempt(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        address = f"-consul-addr=127.0.0.1:{silent.getsockname()[1]}"
-        flags = address, "-consul-retry=false"
-        status, _, log, _ = outcome(tmp_path / "run", CASES["key"], *flags)
-        assert status == 14
-        assert "gave up after 1 attempts: no response within 10 s" in log
-        silent.setblocking(False)
-        silent.accept()[0].close()
-        with pytest.raises(BlockingIOError):
-            silent.accept()
+def test_the_timeout_ends_a_response_that_keeps_arriving(tmp_path, start):
+    with socket.create_server(("127.0.0.1", 0)) as slow:
+        slow.settimeout(30)
+        flags = "-once", "-once-timeout=1s", write(tmp_path, _template(KEY))
+        tool = start(*flags, f"-consul-addr=127.0.0.1:{slow.getsockname()[1]}")
+        with slow.accept()[0] as connection, suppress(ConnectionError):
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 9999\r\n\r\n")
+            for _ in range(3000):
+                connection.sendall(b" ")
+                time.sleep(0.01)
+            pytest.fail("the tool is still reading")
+        assert tool.process.wait(30) == 14
+
+
+@pytest.mark.skipif(os.name == "nt", reason="The plugins are shell commands")
+def test_a_plugin_runs_and_a_dump_prints_only_once(tmp_path, address):
+    def result(contents):
+        return outcome(tmp_path / "run", [{"contents": contents}], address)
+
+    failing = '{{ plugin "sh" "-c" "echo called >>calls; exit 1" }}'
+    assert result(failing)[3]["calls"][0] == b"called\n"
+    empty = '{{ range service "none" }}{{ end }}'
+    piped = '{{ key "app/a" | plugin "sh" "-c" "echo $0 >>calls" }}'
+    assert result(piped + empty)[3]["calls"][0] == b"1\n"
+    assert result('{{ key "app/a" | spew_dump }}' + empty)[1].count("\n") == 1
+
+
+def test_a_later_template_includes_the_new_output_of_an_earlier_one(tmp_path, address):
+    (tmp_path / "part").write_text("old")
+    (tmp_path / "part.j2").write_text("new")
+    (tmp_path / "main.j2").write_text('{{ key("app/a") }} {% include "part" %}')
+    run(tmp_path, "-once", "-template=part.j2:part", "-template=main.j2:out", address)
+    assert (tmp_path / "out").read_text() == "1 new"
 
 
 def _template(contents):

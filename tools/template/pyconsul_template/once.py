@@ -1,29 +1,28 @@
-"""Render and write the templates of ``-once`` without an event loop.
+"""Render and write a single template of ``-once`` without an event loop.
 
 Importing the event loop and the live queries would take over a third of the run time.
-This module handles only templates whose lookups all succeed at the first request. It
-leaves everything else, such as retries, missing keys, Vault and results that ACLs have
-filtered, to the service. It makes that decision before it writes anything, and the
-service continues with its responses.
+This module handles only a template whose lookups all succeed within ``DEADLINE_S``. It
+leaves everything else, such as retries, missing keys, Vault, plugins and results that
+ACLs have filtered, to the service. It makes that decision before any side effect, and
+the service continues with its responses.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import logging
-import math
 import os
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from contextvars import copy_context
 from random import Random
 
 from pyconsul_client.advice import is_single_key, omission
 from pyconsul_client.blocking.core import Verdict, ViewCore
-from pyconsul_client.errors import ClientError, TransportError
+from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
-from pyconsul_client.oneshot import request, without_loop
+from pyconsul_client.oneshot import stream, without_loop
 from pyconsul_client.options import Options
 from pyconsul_client.queries import Query
 from pyconsul_support.runtime.exits import FAILED, OK
@@ -44,13 +43,12 @@ from pyconsul_template.output.state import TemplateState
 from pyconsul_template.output.writer import Writer
 from pyconsul_template.settings.plans import Settings, TemplatePlan
 from pyconsul_template.settings.query_rules import view_rules
+from pyconsul_template.side_effects import FORBIDDEN, NeedsLoop
 
 log = logging.getLogger("pyconsul_template")
 
-LIMIT_SHARE = 0.1
-"""The share of a time limit for which a request waits, before that limit starts."""
-SEQUENTIAL_MAX_S = 0.05
-"""The time that sequential requests can lose before the event loop is faster."""
+DEADLINE_S = 0.25
+"""Seconds from the first request until the event loop takes over."""
 
 
 class Handover:
@@ -58,20 +56,16 @@ class Handover:
 
     def __init__(self) -> None:
         self.signals: list[int] = []
-        self.responses: dict[str, Response | TransportError] = {}
+        self.responses: dict[str, Response] = {}
         """The result of each request by its target. It counts as a first attempt."""
-        self.is_waiting = False
 
     def on_signal(self, number: int, _: object) -> None:
-        """Keep a signal for the service, and end the wait for a response."""
+        """Keep a signal for the service."""
         self.signals.append(number)
-        if self.is_waiting:
-            self.is_waiting = False
-            raise _NeedsLoopError
 
 
 def is_simple(settings: Settings) -> bool:
-    """Return whether the settings only ask to read from Consul and write files once."""
+    """Return whether the settings only ask to read from Consul and write one file."""
     features = (
         *(settings.children, settings.rollout, settings.register, settings.dedup),
         *(settings.explain, settings.data, settings.record),
@@ -82,7 +76,8 @@ def is_simple(settings: Settings) -> bool:
     return (
         settings.once
         and not any(features)
-        and all(map(_only_writes_a_file, settings.templates))
+        and len(settings.templates) == 1
+        and _only_writes_a_file(settings.templates[0])
         and _needs_no_resolver(settings.options)
     )
 
@@ -93,42 +88,37 @@ def _only_writes_a_file(plan: TemplatePlan) -> bool:
 
 
 def _needs_no_resolver(options: Options) -> bool:
-    """Neither a timeout nor a signal could interrupt the lookup of a host name."""
+    """The deadline could not interrupt the lookup of a host name."""
     with suppress(ValueError):
         return bool(ipaddress.ip_address(options.host))
     return options.host == "localhost"
 
 
 def run_once(settings: Settings, handover: Handover) -> int | None:
-    """Write all templates and return the exit status, or none and return ``None``."""
+    """Write the template and return the exit status, or else return ``None``."""
     try:
-        outputs = _render(settings, _Results(settings, handover))
-    except (_NeedsLoopError, ClientError, RunError, TemplateError):
+        results = _Results(settings, handover)
+        made = copy_context().run(_render, settings.templates[0], results)
+    except (NeedsLoop, ClientError, RunError, TemplateError):
         return None
     if handover.signals:
         return None
     try:
-        without_loop(_write(settings, outputs))
+        without_loop(_write(settings, made))
     except RunError as error:
         log.error("%s", error)
         return FAILED
     return OK
 
 
-class _NeedsLoopError(Exception):
-    """The run must wait, warn or send many requests."""
-
-
 class _Results:
-    """Collects the templates' queries, and reads each of them once."""
+    """Collects the template's queries, and reads each of them once."""
 
     def __init__(self, settings: Settings, handover: Handover) -> None:
         self._options, self._handover = settings.options, handover
         self._rules, self._random = view_rules(settings), Random()
-        limits = filter(None, (settings.once_timeout, settings.missing_timeout))
-        self._max_wait_s = min(limits, default=math.inf) * LIMIT_SHARE
         self._pending: list[tuple[Query, StoredResult]] = []
-        self._durations: list[float] = []
+        self._deadline = 0.0
 
     def get(self, query: Query) -> StoredResult:
         """Return the holder of a new query's result, which ``fetch`` fills in."""
@@ -139,84 +129,66 @@ class _Results:
         """Read the queries that have no result yet."""
         pending, self._pending = self._pending, []
         if not all(is_consul(query) for query, _ in pending):
-            raise _NeedsLoopError
-        while pending:
-            # Concurrent requests would take as long as one of them.
-            lost_s = (len(pending) - 1) * min(self._durations, default=0)
-            if lost_s > SEQUENTIAL_MAX_S:
-                raise _NeedsLoopError
-            self._read(*pending.pop())
+            raise NeedsLoop
+        self._deadline = self._deadline or time.monotonic() + DEADLINE_S
+        for query, result in pending:
+            self._read(query, result)
 
     def _read(self, query: Query, result: StoredResult) -> None:
         core = ViewCore(self._rules, self._random, blocking=query.blocking)
-        ask = core.ask(started_at := time.monotonic())
-        response = self._send(ask.target(query), ask.timeout)
-        self._durations.append(time.monotonic() - started_at)
+        response = self._send(core.ask(time.monotonic()).target(query))
         has_token = bool(self._options.token)
         is_key = is_single_key(query.path, query.params)
         if omission(
             response.headers, response.body, has_token=has_token, is_key=is_key
         ):
-            raise _NeedsLoopError
+            raise NeedsLoop
         if core.received(query, response, has_token=has_token) is Verdict.DISTRUSTED:
-            raise _NeedsLoopError
+            raise NeedsLoop
         result.store(core.data)
 
-    def _send(self, target: str, timeout_s: float) -> Response:
-        handover, wait_s = self._handover, min(timeout_s, self._max_wait_s)
-        try:
-            handover.is_waiting = True
-            if handover.signals:
-                raise _NeedsLoopError
-            reply = request("GET", target, options=self._options, timeout=wait_s)
-        except TransportError as error:
-            if isinstance(error.__cause__, TimeoutError) and wait_s == timeout_s:
-                text = f"no response within {timeout_s:g} s"
-                handover.responses[target] = TransportError(text)
-            raise
-        finally:
-            handover.is_waiting = False
-        response = Response(*reply)
+    def _time_left(self) -> float:
+        if (left_s := self._deadline - time.monotonic()) <= 0:
+            raise NeedsLoop
+        return left_s
+
+    def _send(self, target: str) -> Response:
+        status, headers, chunks = stream(
+            "GET", target, options=self._options, timeout=self._time_left()
+        )
+        with closing(chunks):
+            body = b"".join(chunk for chunk in chunks if self._time_left())
+        response = Response(status, headers, body)
         # The service's transport repeats these after a login, or on another connection.
         if response.status not in (403, 429):
-            handover.responses[target] = response
+            self._handover.responses[target] = response
         return response
 
 
-def _render(settings: Settings, results: _Results) -> list[Rendered]:
-    source = Source(results)
-    templates = [open_template(plan.source, source) for plan in settings.templates]
-    outputs: dict[int, Rendered] = {}
-    while len(outputs) < len(templates):
+def _render(plan: TemplatePlan, results: _Results) -> Rendered:
+    FORBIDDEN.set(True)
+    template = open_template(plan.source, Source(results))
+    while True:
+        made = template.render()
+        assert isinstance(made, Rendered)
+        if made.outcome.skipped:
+            raise NeedsLoop
+        if not made.outcome.waiting:
+            break
         results.fetch()
-        for index, template in enumerate(templates):
-            if index in outputs:
-                continue
-            made = template.render()
-            assert isinstance(made, Rendered)
-            # A template might read the output of another one.
-            if made.outcome.skipped or (template.files() and len(templates) > 1):
-                raise _NeedsLoopError
-            if not made.outcome.waiting:
-                _require_usable(settings.templates[index], made)
-                outputs[index] = made
-    return [outputs[index] for index in range(len(templates))]
-
-
-def _require_usable(plan: TemplatePlan, made: Rendered) -> None:
     if not made.outcome.complete or empty_services(made.outcome.used):
-        raise _NeedsLoopError
+        raise NeedsLoop
     rules = plan.output_rules
     current = read_current(plan.target) if plan.target and rules.min_ratio else None
     if rules.rejection_reason(current, rules.encoded(made.content)):
-        raise _NeedsLoopError
+        raise NeedsLoop
+    return made
 
 
-async def _write(settings: Settings, outputs: Sequence[Rendered]) -> None:
+async def _write(settings: Settings, made: Rendered) -> None:
     writer = Writer(settings, Commands(settings), print_to_stdout)
     writer.shows_diff = sys.stdout.isatty()
-    for plan, made in zip(settings.templates, outputs, strict=True):
-        causes = tuple(made.outcome.used)[:CAUSES_MAX]
-        state = TemplateState(plan, causes=causes, has_secrets=made.outcome.has_secrets)
-        if file := writer.compare(state, plan.target, made.content, made.writes):
-            await writer.write(state, [file], ())
+    plan, causes = settings.templates[0], tuple(made.outcome.used)[:CAUSES_MAX]
+    state = TemplateState(plan, causes=causes, has_secrets=made.outcome.has_secrets)
+    if file := writer.compare(state, plan.target, made.content, made.writes):
+        await writer.write(state, [file], ())

@@ -25,6 +25,7 @@ from pyconsul_client.http.responses import freshness_of
 from pyconsul_client.process import POLL_S, Child, Outcome, StartError
 from pyconsul_support.platform import signals
 from pyconsul_support.runtime.lifecycle import Lifecycle
+from pyconsul_support.runtime.reaper import reap_orphans
 from pyconsul_toolkit.watches.change_filter import ChangeFilter, Invocation
 from pyconsul_toolkit.watches.handlers import STOP_GRACE
 
@@ -50,6 +51,7 @@ def run_once(
             call = _invocation(plan, read(), diff=diff)
             if call is None:
                 return None
+            reap_orphans()
             with Lifecycle() as lifecycle, _waking() as wakeup:
                 lifecycle.systemd.ready()
                 status = _handle(plan, call, timeout or math.inf, wakeup)

@@ -22,6 +22,7 @@ from pyconsul_template.ctmpl.values import (
 )
 from pyconsul_template.ctmpl.verbs import go_syntax
 from pyconsul_template.errors import GoExecError
+from pyconsul_template.side_effects import before_side_effect
 
 if TYPE_CHECKING:
     from pyconsul_template.ctmpl.functions import Entries, Environment
@@ -71,6 +72,7 @@ def to_stdout(formatter: Callable[..., str]) -> Callable[..., str]:
     """Wrap ``formatter`` to write to stdout instead of the template's output."""
 
     def write(*values: Any) -> str:
+        before_side_effect()
         sys.stdout.buffer.write(go_bytes(formatter(*values)))
         sys.stdout.flush()
         return ""

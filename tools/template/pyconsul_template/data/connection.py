@@ -16,7 +16,6 @@ from typing import Any
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.client import Client
-from pyconsul_client.errors import TransportError
 from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
 from pyconsul_client.queries import Query, decode
@@ -63,14 +62,11 @@ class _Transport(HttpTransport):
 
     def __init__(self, options: Options, max_lanes: int | None) -> None:
         super().__init__(options, max_lanes)
-        self.responses: dict[str, Response | TransportError] = {}
+        self.responses: dict[str, Response] = {}
 
     async def fetch(self, target: str, within: float) -> Response:
         """Use the earlier result of a read, only once, or else send the read."""
-        earlier = self.responses.pop(target, None)
-        if isinstance(earlier, TransportError):
-            raise earlier
-        return earlier or await super().fetch(target, within)
+        return self.responses.pop(target, None) or await super().fetch(target, within)
 
 
 class Connection:

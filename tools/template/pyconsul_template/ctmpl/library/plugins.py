@@ -10,6 +10,7 @@ from pyconsul_support.limits import Limit
 from pyconsul_template.ctmpl.values import printed
 from pyconsul_template.data.modifications import copied
 from pyconsul_template.errors import GoExecError
+from pyconsul_template.side_effects import before_side_effect
 
 PLUGIN_GROUP = "pyconsul_template.plugins"
 PLUGIN_TIMEOUT_S = 30.0
@@ -25,6 +26,7 @@ def plugin(name: str, *args: Any) -> Any:
     A plugin is an entry point in the group ``pyconsul_template.plugins``. A program
     runs without a shell, and whitespace around its output is stripped.
     """
+    before_side_effect()
     if (own := _entry_point(name)) is not None:
         return own(*copied(args))
     texts = [text for arg in args if (text := printed(arg).strip())]
