@@ -34,13 +34,20 @@ import msgspec
 
 from pyconsul_support.timeouts import IdleTimeout, extended
 
-from ..advice import is_single_key
+from ..advice import ANONYMOUS, is_single_key, omission
 from ..backoff import backoff_delay
 from ..errors import HiddenError
 from ..http.responses import Freshness, Response, error_of, freshness_of
 from ..queries import Kind, Query, decode
+from .trust import (
+    OWN_TOKEN,
+    is_empty,
+    is_never_empty,
+    probe_passes,
+    probes_for,
+    shows_token,
+)
 from .trust import Trust as Trust
-from .trust import is_empty, probe_passes, probes_for
 from .trust import trust_of as trust_of
 
 if TYPE_CHECKING:
@@ -173,6 +180,7 @@ class ViewCore:
         "_tokens",
         "blocking",
         "data",
+        "has_default_token",
         "index",
         "inherited",
         "is_anonymous",
@@ -206,6 +214,8 @@ class ViewCore:
         self._last_item: Any = None
         self.is_denied = False
         """Whether ``data`` is an empty list that the token cannot read."""
+        self.has_default_token: bool | None = None
+        """Whether the agent's default token read the last empty list, if known."""
         self.is_anonymous = False
         """Whether ``on_denied_without_token`` applied to the last empty list."""
         self._probes: list[Request] = []
@@ -277,15 +287,27 @@ class ViewCore:
         status, headers, body = response.status, response.headers, response.body
         if self._probes:
             probe = self._probes.pop()
-            self._readable[probe] = probe_passes(
-                status, headers, body, has_token=not self.is_anonymous
+            self._readable[probe] = (
+                shows_token(status, body)
+                if probe == OWN_TOKEN
+                else probe_passes(
+                    status, headers, body, has_token=not self.is_anonymous
+                )
             )
             # The list is read again, because the token might have changed since.
             return self._discard(self._mode)
         if status != 200 and not (status == 404 and query.missing_is_data):
             raise error_of(response)
+        is_key = is_single_key(query.path, query.params)
+        if omission(headers, body, has_token=has_token, is_key=is_key) != ANONYMOUS:
+            self.has_default_token = None
+        elif self.has_default_token is None or self.is_denied or not self.is_settled:
+            self.has_default_token = self._can_read([OWN_TOKEN])
+            if self._probes:
+                return self._discard(self._mode)
+        has_token = has_token or bool(self.has_default_token)
         trust = trust_of(query.path, headers, body, has_token=has_token)
-        if trust is not Trust.COMPLETE and is_single_key(query.path, query.params):
+        if is_key:
             trust = Trust.COMPLETE  # An unreadable key is denied, not hidden.
         salt = b"%d %d" % (status, trust is Trust.COMPLETE)
         digest = hashlib.blake2b(body, digest_size=16, salt=salt).digest()
@@ -337,6 +359,9 @@ class ViewCore:
             return not is_unproven or self._can_read(probes_for(request)[:1])
         if mode == "accept":
             return True
+        is_guarded = self.rules.on_denied_without_token != "accept"
+        if is_guarded and trust is Trust.PARTIAL and is_never_empty(request):
+            return False
         if self._can_read(probes_for(request, self._last_item)):
             return True
         return not (self.data or self.inherited) and self._can_read(probes_for(request))

@@ -296,6 +296,7 @@ class View(Generic[Data]):
 
     def _note_omission(self, response: Response) -> None:
         has_token = self._options is None or bool(self._options.token)
+        has_token = has_token or bool(self.core.has_default_token)
         is_key = is_single_key(self.query.path, self.query.params)
         kind = omission(
             response.headers, response.body, has_token=has_token, is_key=is_key

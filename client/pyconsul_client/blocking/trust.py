@@ -39,6 +39,9 @@ _OF_ONE_SERVICE = (
     "/v1/catalog/connect/",
 )
 _SCOPE = ("dc", "ns", "partition")
+OWN_TOKEN: Request = ("/v1/acl/token/self", ())
+"""Without a token, this read shows whether the agent has a default token."""
+_ANONYMOUS_ID = b"00000000-0000-0000-0000-000000000002"
 
 
 class Trust(enum.Enum):
@@ -75,6 +78,17 @@ def is_named(request: Request) -> bool:
     """Return whether a read lists one KV prefix or one service."""
     path = request[0]
     return path.startswith((_KV, *_OF_ONE_SERVICE)) and not is_single_key(*request)
+
+
+def is_never_empty(request: Request) -> bool:
+    """Return whether a read lists all nodes, or all services including ``consul``."""
+    path, params = request
+    return path in (_NODES, _SERVICES) and dict(params).keys() <= {"dc", "near"}
+
+
+def shows_token(status: int, body: bytes) -> bool:
+    """Return whether a reply to ``OWN_TOKEN`` shows that requests are not anonymous."""
+    return status == 200 and _ANONYMOUS_ID not in body
 
 
 def probes_for(request: Request, item: Any = None) -> Sequence[Request]:

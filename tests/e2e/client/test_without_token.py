@@ -48,6 +48,9 @@ def render(tenant, tmp_path, lookups, *flags):
     [
         ("key service node", "ls(N) + service(N) + services()", "", None),
         ("node", "service(N)", "", None),
+        ("service", "services() + datacenters(true)", "", None),
+        ("node", "nodes()", "", None),
+        ("service", "services()", "-keep-hidden=false", "0"),
         ("service", "service(N)", "-keep-hidden=false", "0"),
         ("service", "service(N) + ls(N ~ '/none')", "", "0"),
         ("service", "service(N) + [key(N ~ '/none', '')]", "", "1"),
@@ -64,11 +67,12 @@ def test_a_template_needs_one_readable_source(
 
 
 @pytest.mark.parametrize("tenant", ["default"], indirect=True)
-def test_the_default_token_can_read_an_empty_list(tenant, tmp_path):
-    tenant.allow("")
+@pytest.mark.parametrize("without", ["node", "service"])
+def test_the_default_token_acts_like_an_explicit_one(tenant, tmp_path, without):
+    tenant.allow("", without)
     assert render(tenant, tmp_path, "service(N ~ '-none')") == "0"
-    done = run("envconsul", "-once", f"-prefix={tenant.name}/none", "echo", "started")
-    assert done.stdout == "started\n"
+    done = run("envconsul", "-once", f"-service-query={tenant.name}-none", "echo", "up")
+    assert (done.stdout, done.stderr) == ("up\n", "")
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,13 @@ from pyconsul_client.advice import (
     is_single_key,
     omission,
 )
-from pyconsul_client.blocking.trust import first_probes, probe_passes, probes_for
+from pyconsul_client.blocking.trust import (
+    OWN_TOKEN,
+    first_probes,
+    probe_passes,
+    probes_for,
+    shows_token,
+)
 from pyconsul_client.errors import (
     ApiError,
     ClientError,
@@ -166,6 +172,9 @@ async def fetch_one(
     has_token, is_single = bool(options.token), is_single_key(*question)
     kind = omission(headers, body, has_token=has_token, is_key=is_single)
     rows = _rows(status, body, is_key=is_key)
+    if kind == ANONYMOUS:
+        status, _, token = await io.get(target(OWN_TOKEN, stale=True))
+        kind = "" if shows_token(status, token) else kind
     if not is_key:
         return rows, kind
     try:

@@ -12,7 +12,14 @@ import msgspec
 
 from pyconsul_client.advice import read_permission
 from pyconsul_client.blocking.core import Rules, Verdict, ViewCore
-from pyconsul_client.blocking.trust import Trust, probe_passes, probes_for, trust_of
+from pyconsul_client.blocking.trust import (
+    OWN_TOKEN,
+    Trust,
+    probe_passes,
+    probes_for,
+    shows_token,
+    trust_of,
+)
 from pyconsul_client.errors import ApiError, HiddenError
 from pyconsul_client.http.responses import Response, error_of, freshness_of
 from pyconsul_client.outage import is_outage
@@ -167,6 +174,10 @@ class Store:
         trust = trust_of(
             path, response.headers, response.body, has_token=agent.has_token
         )
+        if trust is Trust.PARTIAL and response.status == 404:
+            reply = await agent.request("GET", Query(*OWN_TOKEN).target())
+            if shows_token(reply.status, reply.body):
+                return listing(response)
         if trust is Trust.UNKNOWN:
             for probe in probes_for((path, (("recurse", ""),))):
                 reply = await agent.request("GET", Query(*probe).target())

@@ -17,12 +17,18 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote, urlencode
 
 from pyconsul_client.advice import (
+    ANONYMOUS,
     describe_omission,
     is_single_key,
     omission,
     read_permission,
 )
-from pyconsul_client.blocking.trust import first_probes, probe_passes
+from pyconsul_client.blocking.trust import (
+    OWN_TOKEN,
+    first_probes,
+    probe_passes,
+    shows_token,
+)
 from pyconsul_client.commandline import Command, Flags, WrongUsageError, did_you_mean
 from pyconsul_client.errors import (
     ApiError,
@@ -302,6 +308,9 @@ def _get(
             raise HiddenError
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
+    if kind == ANONYMOUS:
+        code, _, token = _send(options, OWN_TOKEN)
+        kind = "" if shows_token(code, token) else kind
     if kind and status in (200, 404):
         hint(f"{path}: {describe_omission(kind, path)}")
     if status == 404 and path.startswith("/v1/kv/"):

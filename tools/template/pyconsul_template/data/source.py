@@ -440,27 +440,28 @@ def wholly_denied(used: Iterable[Entry]) -> frozenset[Entry]:
     return frozenset(entry for entry in denied if entry.omission == DENIED)
 
 
-def denied_without_token(used: Iterable[Entry]) -> frozenset[Entry]:
+_PUBLIC = ("/v1/catalog/datacenters", "/v1/agent/connect/ca/roots", "reachable:")
+"""The lookups that have a result without any permission."""
+
+
+def denied_without_token(used: Collection[Entry]) -> frozenset[Entry]:
     """Return a render's unreadable lists if it has no token and no readable source.
 
     The agent does not report whether it has hidden items from such a request, so the
-    rule is narrower than ``wholly_denied``: a result from any other lookup ends it.
+    rule is narrower than ``wholly_denied``: any lookup that shows a permission ends it.
     """
-    denied: list[Entry] = []
-    for entry in used:
-        query, omission = entry.query, entry.omission
-        if not is_consul(query):
-            return frozenset()
-        if omission == ANONYMOUS_DENIED:
-            denied.append(entry)
-        elif entry.view.ready:
-            # No probe exists for a list such as ``nodes``, so it proves nothing.
-            is_unproven = omission == ANONYMOUS and not is_named(
-                (query.path, query.params)
-            )
-            if not is_unproven:
-                return frozenset()
-    return frozenset(denied)
+    if any(map(_shows_permission, used)):
+        return frozenset()
+    return frozenset(entry for entry in used if entry.omission == ANONYMOUS_DENIED)
+
+
+def _shows_permission(entry: Entry) -> bool:
+    query = entry.query
+    if query.path.startswith(_PUBLIC) or entry.omission == ANONYMOUS_DENIED:
+        return False
+    if entry.omission == ANONYMOUS:  # No probe exists for a list such as ``checks``.
+        return is_named((query.path, query.params))
+    return entry.view.ready or not is_consul(query)
 
 
 class ViewsLike(Reader, Protocol):
