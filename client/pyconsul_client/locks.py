@@ -73,6 +73,10 @@ The rest must outlast an election of the servers, which can take over 10 s.
 """
 WAITER_RENEWAL = 0.5
 _NO_RESPONSE = "the agent did not respond in time"
+_NOT_HELD = (
+    "its session no longer holds the key; the agent might have left or failed, "
+    "or the session or the key was deleted"
+)
 _DELAYED = "the lock has no holder, but the lock delay of an ended session applies"
 
 _log = logging.getLogger("pyconsul_client.locks")
@@ -586,7 +590,7 @@ class Lock:
                 continue
             failures, self._denied_at = 0, None
             if not is_held:
-                return "the lock was released or acquired by another client"
+                return _NOT_HELD
 
 
 class Candidate:

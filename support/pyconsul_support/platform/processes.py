@@ -75,13 +75,13 @@ def popen(
         return child
 
 
-def start_watchdog(pid: int, grace_s: float) -> Process:
+def start_watchdog(pid: int, grace_s: float, *, whole_tree: bool = False) -> Process:
     """Start the watchdog of a child, which outlives this process; raise OSError."""
     from subprocess import PIPE, Popen
 
     from .watchdog import command
 
-    argv, flags = command(pid, grace_s)
+    argv, flags = command(pid, grace_s, whole_tree=whole_tree)
     return Popen(argv, 0, stdin=PIPE, creationflags=flags, start_new_session=True)
 
 

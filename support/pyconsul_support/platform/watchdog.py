@@ -17,6 +17,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 
 TICK_S = 0.25
 CHUNK = 4096
@@ -35,7 +36,9 @@ def clock() -> float:
         return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-def command(pid: int, grace: float) -> tuple[list[str], int]:
+def command(
+    pid: int, grace: float, *, whole_tree: bool = False
+) -> tuple[list[str], int]:
     """Return the arguments and creation flags of the watchdog for the child ``pid``."""
     if sys.platform == "win32":
         from subprocess import CREATE_NO_WINDOW
@@ -47,7 +50,8 @@ def command(pid: int, grace: float) -> tuple[list[str], int]:
         argv = [sys.executable, "-P", "-m", __name__, job.name if job else ""]
         return argv, CREATE_NO_WINDOW
     else:
-        return [sys.executable, "-I", "-S", __file__, str(pid), str(grace)], 0
+        scope = "tree" if whole_tree else "group"
+        return [sys.executable, "-I", "-S", __file__, str(pid), str(grace), scope], 0
 
 
 def _is_readable(source: int, timeout_s: float) -> bool:
@@ -90,22 +94,78 @@ def watch(source: int) -> bool:
                 continue
 
 
-def end(group: int, grace: float) -> None:
-    """Send SIGTERM to a process group, and SIGKILL after ``grace`` seconds."""
+def _process_table() -> list[list[bytes]]:
+    """Return the PID, state, parent and group of each process that can be examined."""
+    rows: list[list[bytes]] = []
+    with suppress(OSError):
+        if sys.platform == "linux":
+            # In a new PID namespace, /proc can still describe the outer one.
+            is_visible = os.readlink("/proc/self") == str(os.getpid())
+            for pid in (
+                filter(bytes.isdigit, os.listdir(b"/proc")) if is_visible else ()
+            ):
+                with suppress(OSError), open(b"/proc/%s/stat" % pid, "rb", 0) as file:
+                    rows.append([pid, *file.read().rpartition(b")")[2].split()[:3]])
+        elif sys.platform != "win32":
+            from subprocess import run
+
+            argv = ["/bin/ps", "-A", "-opid=", "-ostate=", "-oppid=", "-opgid="]
+            output = run(argv, capture_output=True, check=False).stdout
+            rows = [line.split() for line in output.splitlines()]
+    return [row for row in rows if len(row) == 4]
+
+
+def descendants(groups: set[int]) -> dict[int, int]:
+    """Map each live process of ``groups``, or of a group below them, to its group."""
+    rows = [
+        (int(pid), int(parent), int(group))
+        for pid, state, parent, group in _process_table()
+        if not state.startswith(b"Z")
+    ]
+    found: dict[int, int] = {}
+    while more := {
+        pid: group
+        for pid, parent, group in rows
+        if pid not in found and (group in groups or parent in found)
+    }:
+        found |= more
+        groups = {*groups, *more.values()}
+    return found
+
+
+def _send(groups: set[int], number: int) -> set[int]:
+    """Signal process groups, and return those that still exist."""
     if sys.platform == "win32":
         raise NotImplementedError
-    try:
-        # A stopped child must be continued to handle SIGTERM.
-        os.killpg(group, signal.SIGTERM)
-        os.killpg(group, signal.SIGCONT)
-        until = time.monotonic() + grace
-        while time.monotonic() < until:
-            os.killpg(group, 0)
-            time.sleep(TICK_S / 5)
-        os.killpg(group, signal.SIGKILL)
-    except (ProcessLookupError, PermissionError):
+    reached: set[int] = set()
+    for group in groups:
         # The group has exited or, on macOS, contains only zombies.
-        pass
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
+            reached.add(group)
+    return reached
+
+
+def end(group: int, grace: float, *, whole_tree: bool = False) -> None:
+    """Send SIGTERM to a process group, and SIGKILL after ``grace`` seconds.
+
+    ``whole_tree`` includes the groups of all descendants.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+
+    def extended(groups: set[int]) -> set[int]:
+        return groups.union(descendants(groups).values() if whole_tree else ())
+
+    if whole_tree:
+        _send({group}, signal.SIGSTOP)  # It must not start another step.
+    # A stopped child must be continued to handle SIGTERM.
+    groups = _send(_send(extended({group}), signal.SIGTERM), signal.SIGCONT)
+    until = time.monotonic() + grace
+    while groups and time.monotonic() < until:
+        time.sleep(TICK_S / 5)
+        groups = _send(extended(groups), 0)
+    _send(groups, signal.SIGKILL)
 
 
 if __name__ == "__main__" and not watch(0):
@@ -114,4 +174,4 @@ if __name__ == "__main__" and not watch(0):
 
         terminate_by_name(sys.argv[1])
     else:
-        end(int(sys.argv[1]), float(sys.argv[2]))
+        end(int(sys.argv[1]), float(sys.argv[2]), whole_tree="tree" in sys.argv[3:])

@@ -1,6 +1,7 @@
 """The event loop of ``pyconsul lock`` adopts what the command has begun without it."""
 
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -157,3 +158,36 @@ def test_jobs_of_any_length_never_overlap(agent, lock, tmp_path):
         list(pool.map(work, range(3)))
     assert (tmp_path / "log").read_text().split() == ["in", "out"] * 12
     assert read(agent, "/v1/session/list") == []
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.mark.skipif(not shutil.which("setsid"), reason="needs setsid and timeout")
+@pytest.mark.parametrize("launcher", ["timeout 90", "setsid --fork --wait timeout 90"])
+@pytest.mark.parametrize("cause", ["loss", "SIGINT", "SIGHUP", "SIGKILL"])
+def test_a_stop_reaches_other_process_groups(agent, lock, tmp_path, launcher, cause):
+    (tmp_path / "step").write_text(f"exec 2>&-; trap ': >asked' TERM; {LOOP}")
+    code = "import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL)"
+    process = lock(
+        "job", f"{launcher} sh step; true", code=f"{code}; start.GRACE_S = 2"
+    )
+    step = psutil.Process(int(process.stdout.readline()))
+    try:
+        polling.until(lambda: len(psutil.Process(process.pid).children()) == 2)
+        if cause == "loss":
+            agent.request("DELETE", "/v1/kv/job/.lock")
+        else:
+            process.send_signal(signal.Signals[cause])
+        polling.until(lambda: has_ended(step))
+    finally:
+        if not has_ended(step):
+            step.kill()
+    assert (tmp_path / "asked").exists()
+    if cause == "SIGHUP":
+        assert ending(process)[0] == -signal.SIGHUP
+        assert_free(agent)

@@ -21,7 +21,7 @@ from pyconsul_support.runtime.exits import FAILED, ToolError
 if TYPE_CHECKING:
     from asyncio import Task
 
-    from pyconsul_support.platform.process_tree import Handling
+    from pyconsul_support.platform.process_tree import Handling, Member
 
     from .signalling.final_stop import FinalStop
     from .signalling.process_group import ProcessGroup
@@ -83,7 +83,7 @@ class ChildProcess:
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
         self._ending: Task[None] | None = None
-        self._is_suspended = False
+        self._is_suspended = self._has_whole_tree = False
         self.can_delay_kill: Callable[[], bool] = lambda: True
         """Returns whether processes can get more time than the kill timeout."""
         self.on_late_signal: Callable[[], None] = lambda: None
@@ -158,6 +158,14 @@ class ChildProcess:
         else:
             self._send(number, to_all=self._target == "group")
 
+    def include_descendants(self) -> None:
+        """Extend the coming stop to the descendants in other process groups.
+
+        Call this before any signal, because an orphan cannot be traced to the child.
+        """
+        self._has_whole_tree = True
+        self._group.include_descendants()
+
     def stop(self, number: int, *, is_quit: bool = False) -> None:
         """Send the application and its start script a stop signal.
 
@@ -170,10 +178,17 @@ class ChildProcess:
         elif self._target != "auto" or not self._group.stop(
             number, follows_launchers=not is_ctrl_c
         ):
-            self._group.note_signalled(number, to_all=self._target == "group")
+            to_all = self._target == "group"
+            steps: list[Member] = []
+            if to_all and self._has_whole_tree:
+                processes.suspend_group(self.pid)  # It must not start another step.
+                # A shell forwards no signal. Other programs get the time to do so.
+                steps = self._group.detached_steps()
+            self._group.note_signalled(number, to_all=to_all)
             # A stopped process must be continued to handle the signal.
             for each in (number, signals.SIGCONT):
-                self._send(each, to_all=self._target == "group")
+                self._send(each, to_all=to_all)
+            self._group.ask(steps, number)
         self._last_signal = self._stop_signal = number
 
     async def finish_stop(self) -> None:

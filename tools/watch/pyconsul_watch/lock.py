@@ -124,7 +124,8 @@ def _hold(settings: Settings) -> int:
     sys.stdout.flush()
     reap_orphans()
     start = Start(settings)
-    with signals.handling(STOP_SIGNALS, start.on_signal):
+    hangup = {signals.SIGHUP}.intersection(signals.forwarded())
+    with signals.handling((*STOP_SIGNALS, *hangup), start.on_signal):
         if (status := start.run()) is not None:
             return status
         with loading():
@@ -132,7 +133,11 @@ def _hold(settings: Settings) -> int:
 
             from .lock_run import run
 
-        return anyio.run(run, settings, start)
+        status = anyio.run(run, settings, start)
+    if signals.SIGHUP in start.signals:  # The caller must not see a success.
+        signal.raise_signal(signals.SIGHUP)
+        return 128 + signals.SIGHUP  # PID 1 ignores the signal.
+    return status
 
 
 def timeout_of(flags: Flags) -> float:

@@ -26,6 +26,7 @@ from pyconsul_toolkit.supervisor_rules import ChildRules
 
 from .lock_start import GRACE_S, STOP_SIGNALS, TTL_S, Start, spawn
 from .messages import fail, fail_with_advice
+from .remote_exec.hangup import surviving_hangup
 
 if TYPE_CHECKING:
     from pyconsul_client import Lock
@@ -58,6 +59,7 @@ async def run(settings: Settings, start: Start | None = None) -> int:
             for number in STOP_SIGNALS:
                 signals.add_handler(loop, number, holder.on_stop_signal, number)
                 handlers.callback(signals.remove_handler, loop, number)
+            handlers.enter_context(surviving_hangup(holder.on_hangup))
             for number in tuple(start.signals):
                 signal.raise_signal(number)
             holder.say(f"Setting up {what}")
@@ -108,9 +110,16 @@ class LockHolder:
         )
         # The first SIGTERM comes from the stop itself.
         is_extra = number != signal.SIGTERM or self._over.is_set()
-        if self._child is not None and is_extra:
+        if self._child and self._process and is_extra:
+            self._process.include_descendants()
             self._child.send(number)
         self._over.set()
+
+    def on_hangup(self) -> None:
+        """Stop as for SIGTERM, but only once, because a shell repeats the hangup."""
+        self._start.signals.append(signals.SIGHUP)
+        if not self._stopped:
+            self.on_stop_signal(signal.SIGTERM)
 
     async def run(self) -> int:
         """Acquire the lock, run the child and clean up; return the exit status."""
@@ -228,7 +237,9 @@ class LockHolder:
     async def _guard(self, pid: int) -> None:
         """Keep a watchdog running. Without one, the child could outlive the lock."""
         lock, running = self._lock, self._start.watchdog
-        await keep_watchdog(pid, GRACE_S, fail, lambda: lock.left, running)
+        await keep_watchdog(
+            pid, GRACE_S, fail, lambda: lock.left, running, whole_tree=True
+        )
         if self._lock.held:
             self._lost = "its watchdog does not stay running"
             self._over.set()
@@ -256,4 +267,6 @@ class LockHolder:
         else:
             self.say("Shutdown triggered, killing child")
         self.say(f"Terminating child pid {child.pid}")
+        assert self._process is not None
+        self._process.include_descendants()
         await child.stop(0)

@@ -113,7 +113,7 @@ class Start:
     def _run_child(self) -> bool:
         """Return whether the child has succeeded within ``SHORT_S``."""
         self.process = process = spawn(self._settings)
-        self.watchdog = processes.start_watchdog(process.pid, GRACE_S)
+        self.watchdog = processes.start_watchdog(process.pid, GRACE_S, whole_tree=True)
         processes.extend_watchdog(self.watchdog, self._left_s())
         until = time.monotonic() + SHORT_S
         while process.poll() is None and not self.signals and time.monotonic() < until:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from pyconsul_support.platform import process_tree
 from pyconsul_support.platform.process_tree import Handling, Member
 from pyconsul_support.platform.signals import SIGCONT, SIGKILL
+from pyconsul_support.platform.watchdog import descendants
 
 from . import scripts
 from .launchers import launcher_of
@@ -53,9 +54,21 @@ class ProcessGroup:
         """The processes that have had a stop signal from the tool or a launcher."""
         self._detached: set[Member] = set()
         """The processes that a launcher runs outside the group."""
+        self._groups: set[int] = set()
+        """The process groups of all descendants, after ``include_descendants``."""
         self._at_first_stop: set[Member] | None = None
         self._foreground: list[Member] = []
         self._follows_launchers = False
+
+    def include_descendants(self) -> None:
+        """From now on, count the descendants in other process groups as members."""
+        self._groups.add(self._pid)
+        self.members()
+
+    def detached_steps(self) -> list[Member]:
+        """Return the commands that a shell in the group runs in another group."""
+        shells = {m.pid for m in set(self.members()) - self._detached if m.is_shell}
+        return [each for each in self._detached if each.parent_pid in shells]
 
     def members(self) -> list[Member]:
         """Return the live processes.
@@ -63,6 +76,11 @@ class ProcessGroup:
         In a group that another program leads, an orphan might be that program's. It is
         found only if an earlier call has seen it.
         """
+        if self._groups:
+            tree = descendants(self._groups)
+            self._groups = set(tree.values())
+            outside = (pid for pid, group in tree.items() if group != self._pid)
+            self._detached.update(filter(None, map(process_tree.find, outside)))
         detached = [each for each in self._detached if each.is_alive]
         if self._has_group:
             return process_tree.in_group(self._pid) + detached
@@ -156,9 +174,10 @@ class ProcessGroup:
 
     def note_signalled(self, number: int, *, to_all: bool) -> None:
         """Record that the child, or its whole group, gets a stop signal."""
-        members = self.members()
+        members = set(self.members())
         if self._at_first_stop is None:
-            self._at_first_stop = set(members)
+            self._at_first_stop = members
+        members = members - self._detached
         self._stopping |= {m for m in members if not ignores(m, number)}
         self._asked.update(members if to_all else self._roots)
 

@@ -1,4 +1,4 @@
-"""Lets ``pyconsul exec`` outlive its terminal, because its end would stop commands."""
+"""Lets ``exec`` and ``lock`` outlive their terminal, so that they can clean up."""
 
 from __future__ import annotations
 
