@@ -8,6 +8,7 @@ import asyncio
 import json
 from collections import Counter, defaultdict
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from exec_world import Servers
@@ -19,8 +20,10 @@ from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.records import UserEvent
 from pyconsul_client import Client
 from pyconsul_client.errors import ClientError
+from pyconsul_watch.remote_exec.broadcast import Broadcast
 from pyconsul_watch.remote_exec.collector import Collector
 from pyconsul_watch.remote_exec.job import Session
+from pyconsul_watch.remote_exec.results import NodeResponse
 
 LINES = [b"1", b"2", b"3"]
 
@@ -83,6 +86,9 @@ def execute(monkeypatch, random, names, outages, doomed=()):
                 loop.call_later(random.random(), agent.receive, event)
         collector = Collector(session, 2.0, show)
         await collector.run(None)
+        if not outages:  # Only the output that came with the last exit status remains.
+            keys = (await session.client.kv.keys(session.key_prefix)).value
+            commands["stored"] = sum("/out/" in key for key in keys)
         return collector.results
 
     monkeypatch.setattr(remote_exec, "_execute", command)
@@ -114,3 +120,29 @@ def test_every_command_runs_once_to_its_end(seed, monkeypatch):
 def test_a_lasting_outage_is_an_error(monkeypatch):
     with pytest.raises(ClientError, match="No cluster leader"):
         execute(monkeypatch, Random(1), ["n1"], [(0, 1e6)])
+
+
+def test_output_is_deleted_once_it_has_been_read(monkeypatch):
+    _, output, commands = execute(monkeypatch, Random(1), ["n1", "n2"], [])
+    assert output == {"n1": LINES, "n2": LINES}
+    assert commands["stored"] <= 1
+
+
+@pytest.mark.parametrize(
+    ("writes", "end"),
+    [(range(100), 30), (range(19, 100, 20), 59), ((0, 1, 2, 90, 91), None)],
+)
+def test_a_hangup_ends_only_a_command_that_keeps_writing(writes, end):
+    async def main():
+        flags = SimpleNamespace(text=str, switch=lambda _: False, seconds=lambda _: 2)
+        job = Broadcast(flags, None, {})
+        job.hang_up()
+        for second in range(100):
+            try:
+                await job._show(NodeResponse("n1", "out", b"x" * (second in writes)))
+            except asyncio.CancelledError:
+                return second
+            await asyncio.sleep(1.001)
+        return None
+
+    assert run(main) == end

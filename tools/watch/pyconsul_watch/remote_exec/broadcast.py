@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from functools import partial
 
 from pyconsul_client.advice import read_permission
 from pyconsul_client.client import Client
@@ -24,9 +23,12 @@ from .hangup import HUNG_UP
 from .job import EVENT, Session
 from .nodes import LocalAgent, any_server, local_agent, matching_nodes
 from .report import NODE_FAILED, print_response
+from .results import NodeResponse
 
 SILENT_SHOWN = 10
 """Maximum number of unresponsive nodes in the hint."""
+UNSEEN_WRITES, UNSEEN_GAP_S = 3, 15.0
+"""After a hangup, the job ends when a node has written so often, at such intervals."""
 
 
 class Broadcast:
@@ -46,6 +48,8 @@ class Broadcast:
         """The ACL permission that the current step needs."""
         self._has_fired = False
         self._is_hung_up = False
+        self._unseen: dict[str, list[float]] = {}
+        """The times of each node's writes that count towards ``UNSEEN_WRITES``."""
 
     async def run(self, job: dict[str, object]) -> int:
         """Run the job on the matching nodes and return the exit status."""
@@ -55,7 +59,7 @@ class Broadcast:
         except ClientError as error:
             return fail_with_advice(str(error), error, self._permission)
         except asyncio.CancelledError:
-            return fail("Interrupted")
+            return fail(HUNG_UP if self._is_hung_up else "Interrupted")
 
     def hang_up(self) -> bool:
         """Record a hangup, and return whether commands must get the time to finish."""
@@ -105,14 +109,21 @@ class Broadcast:
         self._info(f"Fired remote execution event: {event}")
         return await self._gather(agent, foreign=wanted != datacenter)
 
+    async def _show(self, response: NodeResponse) -> None:
+        # A reader that pauses the output must not stop the session's renewals.
+        await asyncio.to_thread(print_response, response, verbose=self._verbose)
+        if self._is_hung_up and response.data:
+            now = asyncio.get_running_loop().time()
+            times = self._unseen.setdefault(response.node, [now])
+            if now - times[-1] >= UNSEEN_GAP_S:
+                times.append(now)
+            if len(times) == UNSEEN_WRITES:
+                raise asyncio.CancelledError
+
     async def _gather(self, agent: LocalAgent, *, foreign: bool) -> int:
         """Print the nodes' responses, and return the exit status."""
         self._permission = f'key:write on "{self._flags.text("prefix")}/"'
-        # A reader that pauses the output must not stop the session's renewals.
-        show = partial(
-            asyncio.to_thread, partial(print_response, verbose=self._verbose)
-        )
-        collector = Collector(self._session, self._wait, show)
+        collector = Collector(self._session, self._wait, self._show)
         results = collector.results
         selected: set[str] = set()
 

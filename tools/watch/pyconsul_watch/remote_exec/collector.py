@@ -12,6 +12,7 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable
 
+from pyconsul_client.api.txn import kv_op
 from pyconsul_client.caller import Caller, Read
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import error_of
@@ -159,6 +160,7 @@ class Collector:
             batch = new[start : start + _READS]
             reads = map(self._response, batch)
             responses = await asyncio.gather(*reads, return_exceptions=True)
+            output: list[str] = []
             for key, response in zip(batch, responses, strict=True):
                 if isinstance(response, BaseException):
                     raise response
@@ -167,6 +169,16 @@ class Collector:
                     self.results.record(response)
                     await self._show(response)
                     self._response_at = self._now()
+                    if response.kind == "out":
+                        output.append(key)
+            if output and self.results.unfinished:
+                await self._delete(output)
+
+    async def _delete(self, keys: list[str]) -> None:
+        """Delete output that has been read. The job's cleanup removes any remainder."""
+        with contextlib.suppress(ClientError):
+            await self._client.txn.apply([kv_op("delete", key) for key in keys])
+        self._response_at = self._now()
 
     async def _response(self, key: str) -> NodeResponse | None:
         node, _, kind = key.removeprefix(self._session.key_prefix).partition("/")
