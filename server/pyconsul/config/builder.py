@@ -17,6 +17,7 @@ from pyconsul import CONSUL_VERSION
 from pyconsul.config.addresses import AddressResolver, HostFacts
 from pyconsul.config.audit import audit_config
 from pyconsul.config.definitions import (
+    CHECK_STATES,
     check_from_config,
     raise_config_errors,
     service_from_config,
@@ -122,11 +123,12 @@ class _Builder:
         result_fields = self._section(AgentConfig, "")
         result_fields |= self._sections()
         result_fields["services"] = tuple(
-            service_from_config(service, self._problems)
+            service_from_config(self._with_known_status(service), self._problems)
             for service in raw.get("services", [])
         )
         result_fields["checks"] = tuple(
-            check_from_config(check, self._problems) for check in raw.get("checks", [])
+            check_from_config(self._with_known_status(check), self._problems)
+            for check in raw.get("checks", [])
         )
         telemetry = raw.get("telemetry", {})
         result_fields["prometheus_retention"] = self._duration(
@@ -264,6 +266,26 @@ class _Builder:
         has_acls = fields["acl_enabled"]
         by_acls = fields["acl_default_policy"] if has_acls else "allow"
         return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
+
+    def _with_known_status(self, raw: Mapping[str, Any]) -> dict[str, Any]:
+        """Copy a service or check, with ``critical`` for each unknown initial status.
+
+        Consul starts with any status in a file (observed).
+        """
+        copy = dict(raw)
+        for key in ("check", "connect", "sidecar_service"):
+            if raw.get(key):
+                copy[key] = self._with_known_status(raw[key])
+        if raw.get("checks"):
+            copy["checks"] = [*map(self._with_known_status, raw["checks"])]
+        if (status := raw.get("status")) and status not in CHECK_STATES:
+            name = raw.get("id") or raw.get("name", "")
+            self._warnings.append(
+                f'check[{name}].status: "{status}" is not passing, warning or '
+                "critical, so the check starts as critical"
+            )
+            copy["status"] = "critical"
+        return copy
 
     def _sections(self) -> dict[str, Any]:
         limits = self._section(Limits, "limits")

@@ -268,10 +268,6 @@ def test_a_wrong_check_in_a_file_names_itself() -> None:
     ("definition", "text"),
     [
         (CheckDefinition(ttl=1), "Failed to register check '': CheckID missing"),
-        (
-            CheckDefinition(name="a", ttl=1, status="fine"),
-            "Failed to register check 'a': Bad check status",
-        ),
     ],
 )
 def test_checks_of_files_are_looked_at(definition: CheckDefinition, text: str) -> None:

@@ -141,11 +141,9 @@ def _family(address: str) -> int:
 
 
 def validate_file_check(definition: CheckDefinition) -> None:
-    """Raise ``ConsulError`` if a configured check has no ID or an invalid status."""
+    """Raise ``ConsulError`` if a configured check has no ID."""
     if not definition.key and not definition.name:
         raise ConsulError("CheckID missing")
-    if definition.status and definition.status not in CHECK_STATES:
-        raise ConsulError("Bad check status")
 
 
 def _validate_checks(definition: ServiceDefinition, prefix: str) -> None:
