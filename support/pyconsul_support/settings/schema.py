@@ -21,7 +21,7 @@ would use half of the startup time budget.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
@@ -290,7 +290,17 @@ def load_text(
     ``name`` selects the format by its extension, and identifies the source in errors.
     """
     values = _lower_keys(parse(text, name), schema)
-    return check(arrange(values, text, name), schema, name, text=text)
+    # Blocks that ``arrange`` moves are under a known key only afterwards.
+    values = _lower_keys(arrange(values, text, name), schema)
+    return check(values, schema, name, text=text)
+
+
+def with_lower_keys(values: Values, names: Collection[str]) -> Values:
+    """Copy ``values``, with the keys that match one of ``names`` in lower case."""
+    return {
+        key.lower() if str(key).lower() in names else key: value
+        for key, value in values.items()
+    }
 
 
 def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
@@ -411,7 +421,9 @@ def _line_of(text: str, key: str) -> str:
         return ""
     import re
 
-    match = re.search(rf'^[^#\n]*?"?\b{re.escape(key)}\b"?\s*[=:{{"]', text, re.M)
+    match = re.search(
+        rf'^[^#\n]*?"?\b{re.escape(key)}\b"?\s*[=:{{"]', text, re.M | re.I
+    )
     return "" if match is None else f":{text.count(chr(10), 0, match.end()) + 1}"
 
 

@@ -23,7 +23,7 @@ def upgraded(
     If the file sets both a deprecated key and its replacement, the replacement takes
     precedence.
     """
-    result = dict(values)
+    result = schema.with_lower_keys(values, keys)
     moved: Values = {}
     for key, paths in keys.items():
         if key not in result or (key == "consul" and not isinstance(result[key], str)):

@@ -13,6 +13,7 @@ from typing import Any, cast
 from pyconsul_client.errors import OptionsError, SettingsError
 from pyconsul_support.formats import hcl
 from pyconsul_support.limits import Limit
+from pyconsul_support.settings.schema import with_lower_keys
 from pyconsul_support.system.text_file import read_text
 from pyconsul_toolkit.watches.plans import WatchPlan, read_plans
 from pyconsul_toolkit.watches.spec import AGENT_ONLY
@@ -70,7 +71,7 @@ def _reason(error: OSError) -> str:
 
 
 def _watches(text: str) -> list[dict[str, Any]]:
-    watches: Any = hcl.loads(text).get("watches", [])
+    watches: Any = with_lower_keys(hcl.loads(text), ["watches"]).get("watches", [])
     items = cast("list[Any]", watches) if isinstance(watches, list) else [watches]
     if not all(isinstance(item, dict) for item in items):
         raise SettingsError("watches: expected a list of watches")

@@ -27,7 +27,7 @@ SUFFIXES = (*directories.SUFFIXES, ".conf", ".cfg")
 """Suffixes of the files that must be valid if they are in a directory."""
 _DEPRECATED = {"consul": ("consul.address",)}
 """consul-template 0.42 accepts only this one of its early keys (observed)."""
-_DECIMAL = re.compile(r"""\bperms["']?\s*[=:]\s*([1-9]\d*)\b""")
+_DECIMAL = re.compile(r"""\bperms["']?\s*[=:]\s*([1-9]\d*)\b""", re.IGNORECASE)
 
 
 def all_files(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_support.settings.schema import as_list
+from pyconsul_support.settings.schema import as_list, with_lower_keys
 from pyconsul_template.errors import ConfigError
 from pyconsul_toolkit.vault_settings import NOT_A_PROXY
 
@@ -24,6 +24,7 @@ _TELEMETRY = (
 
 def translate(values: Values, name: str) -> Values:
     """Return the raw values of the file ``name`` in the form of the schema."""
+    values = with_lower_keys(values, (*_CONNECTION_REUSE, *_ROTATION, "log_format"))
     values = {k: value for k, value in values.items() if k not in _CONNECTION_REUSE}
     if values.pop("log_format", "") not in ("", "standard"):
         raise ConfigError(f'{name}: log_format: only "standard" is supported')
@@ -41,7 +42,8 @@ def translate(values: Values, name: str) -> Values:
     blocks = as_list(values.get("cache", ""))
     if all(hasattr(block, "keys") for block in blocks):
         # use_auto_auth_token affects only the requests of a listener.
-        keys = {key for block in blocks for key in block} - {"use_auto_auth_token"}
+        keys = {str(key).lower() for block in blocks for key in block}
+        keys.discard("use_auto_auth_token")
         if keys and "listener" not in values:
             raise ConfigError(
                 f"{name}: cache: {', '.join(sorted(keys))}: {NOT_A_PROXY}; "
@@ -52,20 +54,20 @@ def translate(values: Values, name: str) -> Values:
 
 
 def _has_key(block: Any, keys: tuple[str, ...]) -> bool:
-    return hasattr(block, "keys") and any(key in block for key in keys)
+    return hasattr(block, "keys") and any(str(key).lower() in keys for key in block)
 
 
 def _without(block: Any, keys: tuple[str, ...]) -> Any:
     if not _has_key(block, keys):
         return block
-    return {key: block[key] for key in block if key not in keys}
+    return {key: block[key] for key in block if str(key).lower() not in keys}
 
 
 def _child(block: Any, name: str) -> Any:
     """Translate an ``exec`` block of Vault Agent's process supervisor."""
     if not _has_key(block, _RESTART):
         return block
-    child: dict[str, Any] = dict(block)
+    child = with_lower_keys(block, _RESTART)
     if child.pop("restart_on_secret_changes", "always") != "always":
         raise ConfigError(
             f'{name}: exec.restart_on_secret_changes: only "always" is supported; '
