@@ -445,7 +445,9 @@ class Command(click.Command):
         """Return the error message for an unknown flag, and a "did you mean" hint."""
         known = {flag.label: f"-{flag.label}" for flag in self.flags()}
         text = f"flag provided but not defined: -{name}"
-        return text, did_you_mean(name, known)
+        # The tools prefix the connection flags of Consul's own commands.
+        prefixed = f"consul-{name}"
+        return text, did_you_mean(prefixed if prefixed in known else name, known)
 
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
         """Raise the usage error for an invalid command line."""

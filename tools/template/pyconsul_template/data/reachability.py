@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import msgspec
 
+from pyconsul_client.advice import is_denied
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.queries import Queries, Query
 from pyconsul_client.transport import HttpTransport
 from pyconsul_template.data.polling import PollingProvider
+
+log = logging.getLogger("pyconsul_template")
 
 INTERVAL_S = 15.0
 PROBE_TIMEOUT_S = 10.0
@@ -23,6 +27,8 @@ class ReachabilityProvider(PollingProvider):
 
     A query lists the datacenters to probe in its ``dc`` parameters.
     """
+
+    _denied: frozenset[str] = frozenset()
 
     def _interval(self, query: Query) -> float:
         return INTERVAL_S
@@ -55,4 +61,13 @@ class ReachabilityProvider(PollingProvider):
         if all(errors) and errors and errors[0]:
             # The local agent is probably at fault, so keep the previous list.
             raise errors[0]
-        return [name for name, error in zip(names, errors, strict=True) if not error]
+        error_of = dict(zip(names, errors, strict=True))
+        denied = frozenset(name for name in names if is_denied(error_of[name]))
+        for name in sorted(denied - self._denied):
+            log.warning(
+                "datacenter %s counts as unreachable, because it rejects the ACL token "
+                "(status 403); use a global token, and check its replication",
+                name,
+            )
+        self._denied = denied
+        return [name for name in names if not error_of[name]]

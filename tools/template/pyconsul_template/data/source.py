@@ -407,6 +407,11 @@ def describe_error(query: Query, error: Exception | None) -> str:
     """Describe a query's error, with the permission or setting to check."""
     if error is None:
         return ""
+    if query.kind is Kind.SERVICES and "No path to datacenter" in str(error):
+        return (
+            f"{error}; the argument of services is a datacenter, so use service for "
+            "the instances of a service"
+        )
     return explained(error, query.path) if is_consul(query) else str(error)
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
 from pyconsul_support.system.terminal import printable
+from pyconsul_template.errors import RunError
 
 _RED, _GREEN, _CYAN, _BOLD, _END = (f"\x1b[{code}m" for code in (31, 32, 36, 1, 0))
 NOT_A_FILE = "(no destination)"
@@ -44,6 +46,14 @@ def _colored(line: str) -> str:
 
 def print_to_stdout(text: str) -> None:
     """Print dry-run output to stdout, preserving any bytes that are not valid UTF-8."""
-    sys.stdout.flush()
-    sys.stdout.buffer.write(text.encode("utf-8", "surrogateescape") + b"\n")
-    sys.stdout.buffer.flush()
+    try:
+        sys.stdout.flush()
+        sys.stdout.buffer.write(text.encode("utf-8", "surrogateescape") + b"\n")
+        sys.stdout.buffer.flush()
+    except BrokenPipeError:
+        raise  # The tool ends silently, as with SIGPIPE.
+    except OSError as error:
+        # Otherwise, Python would flush the buffer again when it exits.
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), sys.stdout.fileno())
+        raise RunError(f"standard output: {error.strerror}") from error

@@ -82,8 +82,13 @@ def check_inside(path: Path, resolved: Path, root: Path | None) -> None:
 def read_current(target: Target) -> bytes | None:
     """Return the content of the destination file, or ``None`` if it does not exist."""
     with file_errors(target.path), contextlib.suppress(FileNotFoundError):
-        return target.path.read_bytes()
+        return b"" if _is_stream(target.path) else target.path.read_bytes()
     return None
+
+
+def _is_stream(path: Path) -> bool:
+    """Return whether a path is a pipe or a device, whose read could wait forever."""
+    return path.is_fifo() or path.is_char_device()
 
 
 def line_changes(old: bytes | None, new: bytes) -> tuple[int, int]:
@@ -117,6 +122,9 @@ def stage(target: Target, content: bytes) -> TemporaryOutput:
         final = real_path(target.path.parent) / target.path.name
     check_inside(target.path, final, target.root)
     with file_errors(target.path):
+        if _is_stream(target.path):
+            advice = "use -dry to print the output"
+            raise OutputError(f"{target.path}: not a regular file; {advice}")
         if target.create_directories:
             final.parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
         try:
