@@ -49,8 +49,10 @@ def test_the_agent_rejects_another_scope(once, text, env, message):
 
 class OneDatacenterIsDown(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(500 if "dc=dc2" in self.path else 200)
-        body = b'["dc3", "dc2", "dc1"]' if "datacenters" in self.path else b"{}"
+        self.send_response(
+            500 if "dc=dc2" in self.path else 403 if "dc=dc4" in self.path else 200
+        )
+        body = b'["dc3", "dc2", "dc1", "dc4"]' if "datacenters" in self.path else b"{}"
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -64,4 +66,5 @@ def test_an_unreachable_datacenter_is_omitted(tmp_path):
         done = run(tmp_path, address, "-once", "-template=t.ctmpl:out")
         server.shutdown()
     assert done.returncode == 0, done.stderr
-    assert (tmp_path / "out").read_text() == "[dc3 dc1] [dc3 dc2 dc1]"
+    assert (tmp_path / "out").read_text() == "[dc3 dc1] [dc3 dc2 dc1 dc4]"
+    assert "dc4 counts as unreachable, because it rejects the ACL" in done.stderr

@@ -360,3 +360,13 @@ def test_numbers_are_read_as_in_go() -> None:
     words = ["-http-port=0x1F90", "-dns-port=010", "-serf-lan-port=8_301"]
     ports = parse_flags(words, AGENT_FLAGS).scalars["ports"]
     assert ports == {"http": 8080, "dns": 8, "serf_lan": 8301}
+
+
+def test_an_unknown_initial_status_is_critical() -> None:
+    check = 'check { id = "c" ttl = "5m" status = "failing" }'
+    sidecar = f"connect {{ sidecar_service {{ {check} }} }}"
+    made = config("-dev", f'-hcl={check} service {{ name = "db" {check} {sidecar} }}')
+    (service,) = made.services
+    checks = *made.checks, *service.checks, *service.connect.sidecar_service.checks
+    assert [each.status for each in checks] == ["critical"] * 3
+    assert any('check[c].status: "failing"' in text for text in made.warnings)

@@ -131,8 +131,11 @@ FILES = {
         ("yaml", "420", 0o644, True),
     ],
 )
-def test_a_numeric_mode(suffix, written, mode, warns, tmp_path):
-    result = settings(tmp_path / f"c.{suffix}", FILES[suffix] % written)
+@pytest.mark.parametrize("key", ["perms", "Perms"])
+def test_a_numeric_mode(suffix, written, mode, warns, key, tmp_path):
+    result = settings(
+        tmp_path / f"c.{suffix}", FILES[suffix].replace("perms", key) % written
+    )
     assert result.templates[0].target.mode == mode
     advice = [text.rpartition("; ")[2] for text in result.warnings]
     assert advice == [f'write "{mode:04o}"'] * warns
@@ -154,3 +157,8 @@ def test_a_check_without_the_new_file_gets_one_warning(check, count, tmp_path):
     result = settings(tmp_path / "c.json", json.dumps({"template": blocks}))
     assert sum("rollback" in text for text in result.warnings) == count
     assert all(plan.check for plan in result.templates)
+
+
+def test_translated_and_moved_keys_match_in_any_case(tmp_path):
+    text = 'Log_Format = "standard"\nExec "App" { Command = "true" }\n'
+    assert len(settings(tmp_path / "c.hcl", text + FILES["hcl"] % "0640").children) == 1

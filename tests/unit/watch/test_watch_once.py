@@ -4,6 +4,7 @@ import json
 import signal
 
 import pytest
+from watch_mains import watch_main
 from watch_process import KEY, PAIR, Command, put, until
 
 STOPPED = "The watch was stopped before it had finished.\n"
@@ -81,3 +82,10 @@ def test_a_stop_before_the_first_result_is_no_success(agent, tmp_path):
         command.process.terminate()
         status, output, errors = ending(command)
         assert (status, output, errors.endswith(STOPPED)) == (1, "", True)
+
+
+def test_orphans_are_reaped_while_the_command_runs(agent, tmp_path, monkeypatch):
+    put(agent, 0, 5)
+    reaping = tmp_path / "reaping"
+    monkeypatch.setattr("pyconsul_watch.once.reap_orphans", reaping.touch)
+    assert watch_main(["-once", *KEY, f"test -e {reaping}"]) == 0
