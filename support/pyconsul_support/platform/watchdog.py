@@ -157,8 +157,6 @@ def end(group: int, grace: float, *, whole_tree: bool = False) -> None:
     def extended(groups: set[int]) -> set[int]:
         return groups.union(descendants(groups).values() if whole_tree else ())
 
-    if whole_tree:
-        _send({group}, signal.SIGSTOP)  # It must not start another step.
     # A stopped child must be continued to handle SIGTERM.
     groups = _send(_send(extended({group}), signal.SIGTERM), signal.SIGCONT)
     until = time.monotonic() + grace

@@ -21,7 +21,7 @@ from pyconsul_support.runtime.exits import FAILED, ToolError
 if TYPE_CHECKING:
     from asyncio import Task
 
-    from pyconsul_support.platform.process_tree import Handling, Member
+    from pyconsul_support.platform.process_tree import Handling
 
     from .signalling.final_stop import FinalStop
     from .signalling.process_group import ProcessGroup
@@ -83,7 +83,7 @@ class ChildProcess:
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
         self._ending: Task[None] | None = None
-        self._is_suspended = self._has_whole_tree = False
+        self._is_suspended = False
         self.can_delay_kill: Callable[[], bool] = lambda: True
         """Returns whether processes can get more time than the kill timeout."""
         self.on_late_signal: Callable[[], None] = lambda: None
@@ -163,7 +163,6 @@ class ChildProcess:
 
         Call this before any signal, because an orphan cannot be traced to the child.
         """
-        self._has_whole_tree = True
         self._group.include_descendants()
 
     def stop(self, number: int, *, is_quit: bool = False) -> None:
@@ -179,12 +178,9 @@ class ChildProcess:
             number, follows_launchers=not is_ctrl_c
         ):
             to_all = self._target == "group"
-            steps: list[Member] = []
-            if to_all and self._has_whole_tree:
-                processes.suspend_group(self.pid)  # It must not start another step.
-                # A shell forwards no signal. Other programs get the time to do so.
-                steps = self._group.detached_steps()
             self._group.note_signalled(number, to_all=to_all)
+            # A shell forwards no signal. Other programs get the time to do so.
+            steps = self._group.detached_steps() if to_all else ()
             # A stopped process must be continued to handle the signal.
             for each in (number, signals.SIGCONT):
                 self._send(each, to_all=to_all)
