@@ -24,6 +24,7 @@ UNUSED_BY_TEMPLATES = """
 """
 # On a busy machine, these time limits would start the event loop.
 PATIENT_LOCK = "from pyconsul_watch import lock_start as m; m.SHORT_S = m.TIMEOUT_S = 6"
+PATIENT_TEMPLATE = "from pyconsul_template import once; once.DEADLINE_S = 60"
 
 
 def modules_of(agent, module, function, *arguments, first=""):
@@ -63,7 +64,9 @@ def test_rendering_once_imports_no_optional_feature(
 ):
     (tmp_path / name).write_text(text)
     flags = "-once", f"-template={tmp_path / name}:{tmp_path / 'out'}{command}"
-    modules = modules_of(agent, "pyconsul_template.cli", "main", *flags)
+    modules = modules_of(
+        agent, "pyconsul_template.cli", "main", *flags, first=PATIENT_TEMPLATE
+    )
     assert (tmp_path / "out").read_text() == "1"
     assert libraries_in(modules) == {"click", *loop, *libraries}
     assert not modules & {*UNUSED.split(), *UNUSED_BY_TEMPLATES.split()}

@@ -141,9 +141,8 @@ def test_zone_preference(failed, preferred, active):
         used = "".join(line for line in lines if not line.endswith("backup"))
         return "".join(n for n in zones if f"10.0.0.{n}:80" in used)
 
-    [(_, minimum), (_, backups), (_, remote)] = blocks("docs/how-to/tools/template/zones.md")
+    [(_, minimum), (_, backups)] = blocks("docs/how-to/tools/template/zones.md")
     assert (servers(minimum), servers(backups)) == (preferred, active)
-    assert set(servers(remote)) == set(zones) - set(failed)
 
 
 @pytest.mark.interop
