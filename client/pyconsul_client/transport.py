@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Protocol
 import anyio
 import anyio.lowlevel
 
-from pyconsul_support.timeouts import relayed
+from pyconsul_support.timeouts import for_target, names_datacenter
 
 from .caller import Requester
 from .errors import (
@@ -57,7 +57,7 @@ from .http.connection_limit import (
 )
 from .http.fetch_pool import FetchPool, FetchRequest
 from .http.http1_pool import IdleConnections, Slots
-from .http.http2_pool import Http2Pool
+from .http.http2_pool import DISTANT_FETCHES_MAX, DISTANT_S, FETCHES_MAX, Http2Pool
 from .http.responses import MAX_REDIRECTS, REDIRECTS, Response, redirect_target
 from .http.responses import REQUEST_TIMEOUT as REQUEST_TIMEOUT
 from .options import Options
@@ -70,6 +70,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("pyconsul_client")
 
 POOL_SIZE = 8
+DISTANT_POOL_SIZE = 64
+"""Replaces ``POOL_SIZE`` for fetches that cross a slow link."""
 CALLS_MAX = 32
 """The maximum number of concurrent API calls that do not block; others are queued."""
 YIELD_S = 0.25
@@ -156,6 +158,11 @@ class HttpTransport:
         # A low lane limit is meant to save connections, so it also caps the pool.
         pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
         self._slots = anyio.Semaphore(pool, fast_acquire=True)
+        self._distant_slots = anyio.Semaphore(DISTANT_POOL_SIZE, fast_acquire=True)
+        self._is_local = options.is_local
+        self._fastest_s = math.inf
+        """The fastest fetch from another host or datacenter."""
+        self._is_distant = False
         self._fetch_pool = FetchPool()
         self._calls = Slots(CALLS_MAX)
         self._crowded_calls = Slots(POOL_SIZE // 2)
@@ -179,6 +186,7 @@ class HttpTransport:
             is_tls=options.tls,
             max_connections=self.max_lanes,
             is_enabled=http2,
+            is_local=self._is_local,
         )
 
     @cached_property
@@ -290,7 +298,18 @@ class HttpTransport:
         The request uses a shared connection. ``target`` is the URL path with its query
         string, and ``within`` is the timeout in seconds.
         """
-        return await self.follow(self._fetch, target, within)
+        started_at = anyio.current_time()
+        response = await self.follow(self._fetch, target, within)
+        if not self._is_local or names_datacenter(target):
+            self._note_latency(anyio.current_time() - started_at)
+        return response
+
+    def _note_latency(self, seconds: float) -> None:
+        """Send more fetches at once if even the fastest one was slow."""
+        if seconds < self._fastest_s and not self._configured_lanes:
+            self._fastest_s, self._is_distant = seconds, seconds >= DISTANT_S
+            workers = DISTANT_FETCHES_MAX if self._is_distant else FETCHES_MAX
+            self._fetch_pool.resize(workers)
 
     def soon(self, question: FetchRequest) -> bool:
         """Queue the non-blocking ``GET`` request ``question`` for a background worker.
@@ -304,10 +323,12 @@ class HttpTransport:
         return True
 
     async def _fetch(self, target: str, within: float) -> Response:
-        response = await self.http2.fetch(target, within)
+        response = await self.http2.fetch(target, within, is_distant=self._is_distant)
         if response is not None:
             return response
-        async with self._slots:
+        # The larger pool must stay well below the agent's connection limit.
+        has_room = self._is_distant and len(self._lanes) < MODEST and not self.trims
+        async with self._distant_slots if has_room else self._slots:
             if self._renewals.has_backlog:
                 await self._yield_to_renewals()
             connection = await self._idle.take()
@@ -455,8 +476,7 @@ class HttpTransport:
     ) -> Response:
         """Send a request, and repeat it if it was denied with a replaced token."""
         options = self._options
-        if "?dc=" in target or "&dc=" in target:
-            within = relayed(within)
+        within = for_target(within, target)
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()
             response = await get(options.prefix + target, within)

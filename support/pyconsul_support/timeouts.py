@@ -31,6 +31,16 @@ def relayed(timeout: float) -> float:
     return extended(timeout, RELAY_S) if isinstance(timeout, IdleTimeout) else timeout
 
 
+def for_target(timeout: float, target: str) -> float:
+    """Return the timeout for an HTTP request with this path and query string."""
+    return relayed(timeout) if names_datacenter(target) else timeout
+
+
+def names_datacenter(target: str) -> bool:
+    """Return whether an HTTP request might be relayed to another datacenter."""
+    return "?dc=" in target or "&dc=" in target
+
+
 def expiry(timeout: float, sent_at: float, received_at: float) -> float:
     """Return when a request times out, given when data last arrived for it."""
     if received_at > sent_at and isinstance(timeout, IdleTimeout):

@@ -27,11 +27,20 @@ class FetchPool:
     def __init__(self) -> None:
         self._queue: deque[FetchRequest] = deque()
         self._workers: set[asyncio.Task[None]] = set()
+        self._size = WORKERS
 
     def add(self, request: FetchRequest) -> None:
         """Queue a request; it starts in a later event loop iteration."""
         self._queue.append(request)
-        if len(self._workers) < WORKERS:
+        self._start_workers(1)
+
+    def resize(self, size: int) -> None:
+        """Change the maximum number of workers. Running workers continue."""
+        self._size = size
+        self._start_workers(len(self._queue))
+
+    def _start_workers(self, count: int) -> None:
+        for _ in range(min(count, self._size - len(self._workers))):
             worker = asyncio.get_running_loop().create_task(self._work())
             self._workers.add(worker)
             worker.add_done_callback(self._workers.discard)

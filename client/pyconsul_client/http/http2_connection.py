@@ -81,6 +81,8 @@ class Http2Connection:
         self.is_http1_only = False
         """Whether the server has shown that it does not support HTTP/2."""
         self.is_closed = False
+        self.round_trip_s = math.inf
+        """The time that the exchange of prefaces took."""
         self.load = 0
         """The number of requests that the pool currently has on this connection."""
         self._core = core.Connection(self, is_client=True, max_header_bytes=MAX_HEAD)
@@ -231,7 +233,7 @@ class Http2Connection:
         if stream.extra(TLSAttribute.alpn_protocol, "h2") != "h2":
             self.is_http1_only = True
             return False
-        data = b""
+        data, started_at = b"", anyio.current_time()
         try:
             with anyio.fail_after(REPLY_TIMEOUT_S):
                 await stream.send(self._core.data_to_send())
@@ -245,6 +247,7 @@ class Http2Connection:
             return False
         except _STREAM_ERRORS:
             return False
+        self.round_trip_s = anyio.current_time() - started_at
         return self._core.can_open
 
     async def _read(self, stream: ByteStream) -> None:

@@ -7,6 +7,9 @@ server might then have been replaced, so the pool tries HTTP/2 again.
 
 Each connection reserves 32 streams for initial reads, so blocking queries cannot occupy
 every stream. A request whose connection closes is retried once.
+
+A distant server gets several connections. Each starts with a small congestion window,
+and a lost packet delays all of its streams by at least a round trip.
 """
 
 from __future__ import annotations
@@ -32,6 +35,12 @@ FETCHES_MAX = 32
 
 Blocking queries leave this many streams free.
 """
+DISTANT_S = 0.04
+"""The round-trip time from which waiting, rather than CPU time, limits the client."""
+DISTANT_FETCHES_MAX = 512
+"""Replaces ``FETCHES_MAX`` if responses take at least ``DISTANT_S``."""
+SPREAD_CONNECTIONS, SPREAD_STREAMS = 24, 12
+"""A distant server gets up to this many connections, one per this many requests."""
 STREAMS_MAX = 1000
 """The maximum concurrent requests per connection, even if the server allows more."""
 RETRY_S = 60.0
@@ -50,6 +59,7 @@ class Http2Pool:
         is_tls: bool,
         max_connections: int,
         is_enabled: bool,
+        is_local: bool = False,
     ) -> None:
         """Create an empty pool; ``header_lines`` returns HTTP/1.1 request headers."""
         self._connect = connect
@@ -68,6 +78,9 @@ class Http2Pool:
         self._http1_until = -math.inf if is_enabled else math.inf
         self._connections: list[Http2Connection] = []
         self._fetches = anyio.Semaphore(FETCHES_MAX, fast_acquire=True)
+        self._distant_fetches = anyio.Semaphore(DISTANT_FETCHES_MAX, fast_acquire=True)
+        self._round_trip_s = 0.0 if is_local else math.inf
+        """The fastest handshake so far."""
 
     @property
     def is_active(self) -> bool:
@@ -84,7 +97,9 @@ class Http2Pool:
         if self._is_enabled:
             self._http1_until = min(self._http1_until, anyio.current_time())
 
-    async def fetch(self, target: str, within: float) -> Response | None:
+    async def fetch(
+        self, target: str, within: float, *, is_distant: bool = False
+    ) -> Response | None:
         """Send a ``GET`` that is not a blocking query, and return the response.
 
         Return ``None`` if the caller must use HTTP/1.1 instead. ``within`` is the
@@ -92,7 +107,7 @@ class Http2Pool:
         """
         if self._is_http1():
             return None
-        async with self._fetches:
+        async with self._distant_fetches if is_distant else self._fetches:
             return await self.get(target, within, is_blocking=False)
 
     async def get(
@@ -145,6 +160,12 @@ class Http2Pool:
         limit.
         """
         room = self._room(is_blocking)
+        # A pool without blocking queries has a limit of 0.
+        limit = self._connection_limit() or SPREAD_CONNECTIONS
+        if DISTANT_S <= self._round_trip_s < math.inf:
+            self._connections.sort(key=lambda connection: connection.load)
+            if self._count_usable() < min(limit, SPREAD_CONNECTIONS):
+                room = min(room, SPREAD_STREAMS)
         for connection in self._connections:
             load = connection.load
             if load < room and load < connection.max_streams and connection.is_usable:
@@ -152,14 +173,16 @@ class Http2Pool:
         self._connections = [
             candidate for candidate in self._connections if not candidate.is_closed
         ]
-        usable = sum(candidate.is_usable for candidate in self._connections)
-        if usable >= max(self._connection_limit(), 1):
+        if self._count_usable() >= limit:
             raise ConnectionRefusedByLimitError("too many concurrent requests")
         # A program that uses only HTTP/1.1 starts faster without this module.
         from .http2_connection import Http2Connection
 
         self._connections.append(Http2Connection(self._connect))
         return self._connections[-1]
+
+    def _count_usable(self) -> int:
+        return sum(connection.is_usable for connection in self._connections)
 
     async def _wait_for(self, connection: Http2Connection, within: float) -> None:
         """Wait up to ``within`` seconds for a new connection's HTTP/2 handshake.
@@ -179,6 +202,7 @@ class Http2Pool:
             raise copy.copy(connection.connect_error)
         if connection.is_usable and connection.max_streams > 0:
             self._streams = min(connection.max_streams, STREAMS_MAX)
+            self._round_trip_s = min(self._round_trip_s, connection.round_trip_s)
             return
         await connection.aclose()
         retry_at = anyio.current_time() + RETRY_S

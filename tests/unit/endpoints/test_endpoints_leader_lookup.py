@@ -44,4 +44,4 @@ def test_the_error_for_a_token_that_is_not_stored(leader, has_caught_up, error):
         return await pending if pending else resolver.resolve("secret")
 
     with pytest.raises(error):
-        jumping_time.run(main())
+        jumping_time.run(main)

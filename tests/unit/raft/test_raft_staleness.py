@@ -10,7 +10,6 @@ from polling import until_async
 from raft_machines import PATIENT, Machine, cluster, go, leader, stop
 from raft_membership import add_nonvoter
 
-from pyconsul.net.raft.snapshots import SnapshotLimits
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
 from pyconsul.raft.messages import (
@@ -149,11 +148,11 @@ def test_servers_report_lag_and_recovery_over_the_wire():
 
 def test_a_snapshot_waits_until_a_new_server_can_apply_it():
     async def main():
-        limits = SnapshotLimits(trailing_logs=0)
-        machines = await cluster(None, settings=PATIENT, snapshot_limits=limits)
+        machines = await cluster(None, settings=PATIENT)
         first = leader(machines.values())
         for command in b"a", b"b":
-            await first.propose(command)
+            for _ in range(10):
+                await first.propose(command)
             await first.snapshot()
         machines["d"] = new = Machine("d", None)
         driver = await new.start()

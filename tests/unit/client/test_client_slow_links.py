@@ -1,0 +1,276 @@
+"""The client's timeouts, compression, keepalives and connections on a slow link."""
+
+import asyncio
+import contextlib
+import gzip
+import socket
+import tracemalloc
+
+import idle_time
+import pytest
+from polling import until_async
+
+from pyconsul_client import Client, Views, oneshot, transport
+from pyconsul_client.errors import ProtocolError, TransportError
+from pyconsul_client.http import http2_connection
+from pyconsul_client.http.asyncio_connection import ResponseParser
+from pyconsul_client.options import Options, resolve
+from pyconsul_support.http2 import frames, hpack
+from pyconsul_support.limits import Limit
+from pyconsul_support.outbound import http_client
+from pyconsul_support.timeouts import IdleTimeout
+
+GZIP = [(b"content-encoding", b"gzip")]
+PROTOCOLS = ["asyncio", "anyio", "http2"]
+
+
+class SlowServer:
+    """Sends every response in pieces, with a pause before each."""
+
+    def __init__(self, pieces, pause_s=0.0, headers=(), http2=False):
+        self.pieces, self.pause_s, self.headers = pieces, pause_s, list(headers)
+        self.http2 = http2
+        self.requests, self.writers, self.tasks = [], [], []
+        self.running = self.peak = self.dropped_request = 0
+
+    async def __aenter__(self):
+        self.server = await asyncio.start_server(self.accept, "127.0.0.1", 0)
+        port = self.server.sockets[0].getsockname()[1]
+        self.options = resolve({}, address=f"127.0.0.1:{port}")
+        return self
+
+    async def __aexit__(self, *_):
+        self.server.close()
+        for task in self.tasks:
+            task.cancel()
+        for writer in self.writers:
+            writer.transport.abort()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+
+    def accept(self, reader, writer):
+        self.writers.append(writer)
+        serve = self.serve_http2 if self.http2 else self.serve_http1
+        self.tasks.append(asyncio.create_task(serve(reader, writer)))
+
+    async def respond(self, writer, head, pieces):
+        self.running += 1
+        self.peak = max(self.peak, self.running)
+        for piece in (head + pieces[0], *pieces[1:]):
+            await asyncio.sleep(self.pause_s)
+            writer.write(piece)
+        self.running -= 1
+
+    async def serve_http1(self, reader, writer):
+        length = b"content-length", b"%d" % sum(map(len, self.pieces))
+        lines = b"".join(b"%b: %b\r\n" % pair for pair in (*self.headers, length))
+        while True:
+            self.requests.append(await reader.readuntil(b"\r\n\r\n"))
+            if len(self.requests) == self.dropped_request:
+                return writer.close()
+            await self.respond(
+                writer, b"HTTP/1.1 200 OK\r\n%b\r\n" % lines, self.pieces
+            )
+
+    async def serve_http2(self, reader, writer):
+        await reader.readexactly(len(frames.PREFACE))
+        await asyncio.sleep(self.pause_s)
+        writer.write(frames.frame(frames.SETTINGS, 0, 0, b""))
+        block = hpack.encode([(b":status", b"200"), *self.headers])
+        while True:
+            head = await reader.readexactly(9)
+            payload = await reader.readexactly(int.from_bytes(head[:3]))
+            if head[3] == frames.HEADERS:
+                self.requests.append(payload)
+                stream = int.from_bytes(head[5:])
+                start = frames.frame(frames.HEADERS, frames.END_HEADERS, stream, block)
+                data = [frames.frame(frames.DATA, 0, stream, p) for p in self.pieces]
+                data[-1] += frames.frame(frames.DATA, frames.END_STREAM, stream, b"")
+                self.tasks.append(
+                    asyncio.create_task(self.respond(writer, start, data))
+                )
+
+
+@pytest.fixture
+def _remote(monkeypatch):
+    monkeypatch.setattr(Options, "is_local", False)
+
+
+@pytest.fixture
+def fetch(protocol, monkeypatch):
+    """A function that returns a response's body, and the request that was sent."""
+    if protocol == "anyio":
+        monkeypatch.setattr(transport, "is_asyncio", lambda: False)
+
+    async def main(pieces, within=30.0, target="/v1/x", keepalive=0, **more):
+        async with SlowServer(pieces, http2=protocol == "http2", **more) as server:
+            server.options.keepalive = keepalive
+            if protocol == "oneshot":
+                body = await send(server, "GET")
+            else:
+                http = transport.HttpTransport(server.options, http2=server.http2)
+                async with contextlib.aclosing(http):
+                    body = (await http.fetch(target, within)).body
+            [request] = server.requests
+            return body, request
+
+    return lambda *args, **more: idle_time.run(main(*args, **more))
+
+
+async def send(server, method, pool=None):
+    arguments = {"options": server.options, "pool": pool}
+    return (await asyncio.to_thread(oneshot.request, method, "/v1/x", **arguments))[2]
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_only_a_total_timeout_ends_a_response_that_keeps_arriving(fetch):
+    assert fetch([b"x"] * 10, IdleTimeout(0.05), pause_s=0.01)[0] == b"x" * 10
+    with pytest.raises(TransportError, match="no response within"):
+        fetch([b"x"] * 10, 0.05, pause_s=0.01)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_an_agent_can_be_silent_for_longer_while_it_relays_a_request(fetch):
+    assert fetch([b"x"], IdleTimeout(0.02), "/v1/x?dc=far", pause_s=0.05)[0] == b"x"
+    for within, target in (IdleTimeout(0.02), "/v1/x"), (0.02, "/v1/x?dc=far"):
+        with pytest.raises(TransportError, match="no response within"):
+            fetch([b"x"], within, target, pause_s=0.05)
+
+
+@pytest.mark.parametrize(
+    ("given", "kind"), [({}, IdleTimeout), ({"timeout": 60.0}, float)]
+)
+def test_a_timeout_that_the_user_sets_is_a_total(given, kind):
+    class Recorder:
+        async def request(self, *_, within, **__):
+            raise LookupError(type(within))
+
+    client = Client("127.0.0.1:1", transport=Recorder(), **given)
+    with pytest.raises(LookupError) as caught:
+        asyncio.run(client.kv.get("key"))
+    assert caught.value.args == (kind,)
+
+
+def test_only_loopback_and_unix_sockets_are_local():
+    for address in "127.0.3.1:1", "localhost:1", "[::1]:1":
+        assert resolve({}, address=address).is_local
+    for address in "10.0.0.1:1", "127.example.com:1":
+        assert not resolve({}, address=address).is_local
+
+
+@pytest.mark.parametrize("protocol", [*PROTOCOLS, "oneshot"])
+class TestEachProtocol:
+    def test_loopback_needs_no_gzip(self, fetch):
+        assert b"gzip" not in fetch([b"x"])[1]
+
+    @pytest.mark.usefixtures("_remote")
+    def test_another_host_is_asked_for_gzip(self, fetch):
+        packed = gzip.compress(b"a" * 600_000) + gzip.compress(b"b")
+        body, request = fetch([packed[:7], packed[7:]], headers=GZIP)
+        assert body == b"a" * 600_000 + b"b"
+        assert b"gzip" in request
+
+    def test_damaged_gzip_is_an_error(self, fetch):
+        for body in gzip.compress(b"a" * 100)[:-4], b"plain text":
+            with pytest.raises(ProtocolError, match="malformed gzip"):
+                fetch([body], headers=GZIP)
+
+    def test_keepalives_have_the_configured_interval(self, fetch, intervals):
+        for keepalive in 0, 7.0, -1:
+            fetch([b"x"], keepalive=keepalive)
+        assert intervals == [15, 7]
+
+
+@pytest.fixture
+def intervals(monkeypatch):
+    """The keepalive intervals that the kernel reports, for the sockets that get one."""
+    found, original = [], socket.socket.setsockopt
+    interval = socket.IPPROTO_TCP, socket.TCP_KEEPINTVL
+
+    def record(sock, *option):
+        original(sock, *option)
+        if option[:2] == interval:
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            found.append(sock.getsockopt(*interval))
+
+    monkeypatch.setattr(socket.socket, "setsockopt", record)
+    return found
+
+
+def test_connections_to_vault_and_webhooks_have_keepalives(intervals):
+    async def main():
+        client = http_client(timeout=None, proxies=False, keepalive_s=7)
+        async with SlowServer([b"x"]) as server, client:
+            await client.get(server.options.url)
+
+    asyncio.run(main())
+    assert intervals == [7]
+
+
+@pytest.mark.parametrize("protocol", ["http2", "oneshot"])
+def test_the_size_limit_applies_after_decompression(fetch, monkeypatch):
+    for module in http2_connection, oneshot:
+        monkeypatch.setattr(module, "MAX_BODY", Limit(5000, "client_body_bytes"))
+    with pytest.raises(ProtocolError, match="5000 bytes"):
+        fetch([gzip.compress(bytes(5001))], headers=GZIP)
+
+
+def test_decompression_stops_at_the_size_limit():
+    head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n"
+    response = head + gzip.compress(bytes(16 << 20), 1)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ProtocolError, match="larger than 500000 bytes"):
+            ResponseParser(max_body=500_000, decompresses=True).feed(response)
+        assert tracemalloc.get_traced_memory()[1] < 4 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):
+    monkeypatch.setattr(oneshot, "IDLE_S", 600)
+
+    async def main():
+        pool = oneshot.ConnectionPool()
+        async with SlowServer([b"x"]) as server:
+            for method in "PUT", "GET", "PUT":
+                assert await send(server, method, pool) == b"x"
+            [writer] = server.writers
+            writer.close()
+            await writer.wait_closed()
+            assert await send(server, "PUT", pool) == b"x"
+            server.dropped_request = 5
+            assert await send(server, "GET", pool) == b"x"
+            server.dropped_request = 7
+            with pytest.raises(TransportError, match=r": EOF$"):
+                await send(server, "PUT", pool)
+            assert len(server.requests) == 7
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("_remote")
+@pytest.mark.parametrize(
+    ("http2", "max_lanes", "pause_s", "peaks", "connections"),
+    [
+        (True, None, 0.001, range(33), [1]),
+        (True, None, 0.08, range(100, 151), range(8, 25)),
+        (True, 0, 0.08, range(100, 151), range(8, 25)),
+        (True, 2, 0.05, range(33), [2]),
+        (False, None, 0.08, range(64, 73), range(64, 150)),
+    ],
+)
+def test_a_distant_agent_gets_more_requests_at_once(
+    http2, max_lanes, pause_s, peaks, connections
+):
+    async def main():
+        async with SlowServer([b"[]"], pause_s, http2=http2) as server:
+            http = transport.HttpTransport(server.options, max_lanes, http2=http2)
+            client = Client(options=server.options, transport=http)
+            async with client, Views(client, lambda _: None, patient=True) as views:
+                for number in range(150):
+                    views.get(client.queries.kv_key(f"k{number}"))
+                await until_async(lambda: len(server.requests) >= 150)
+            assert server.peak in peaks
+            assert len(server.writers) in connections
+
+    idle_time.run(main())
