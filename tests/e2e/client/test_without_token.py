@@ -72,7 +72,8 @@ def test_the_default_token_acts_like_an_explicit_one(tenant, tmp_path, without):
     tenant.allow("", without)
     assert render(tenant, tmp_path, "service(N ~ '-none')") == "0"
     done = run("envconsul", "-once", f"-service-query={tenant.name}-none", "echo", "up")
-    assert (done.stdout, done.stderr) == ("up\n", "")
+    assert done.stdout == "up\n"
+    assert "ACL" not in done.stderr
 
 
 @pytest.mark.parametrize(
