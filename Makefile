@@ -33,6 +33,7 @@
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
+#   make test-pods  runs the Helm chart's README in real pods (as root)
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
@@ -73,7 +74,7 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 
 .DEFAULT_GOAL := test
 .PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-operations test-posix test-windows test-image test-hosts dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-operations test-posix test-windows test-image test-hosts test-pods dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-client-restart bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
@@ -196,6 +197,10 @@ test-dist-full: $(VENV)/.dev
 # It needs root, mmdebstrap, iproute2 and nftables. ARGS=--short runs CI's part.
 test-hosts: $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m hosts $(ARGS)
+
+# This release check is not part of CI. See tests/pods/README.md and ARGS=--help.
+test-pods: $(VENV)/.dev
+	PYTHONPATH=tests $(BIN)/python -m pods $(ARGS)
 
 # This target is not part of CI. It also needs gcc-aarch64-linux-gnu and Linux 6.7.
 test-dist-arm64: $(VENV)/.dev

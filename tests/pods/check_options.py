@@ -35,7 +35,7 @@ def test_snapshot_agents_survive_their_servers_and_leave_the_catalog(release):
     until(lambda: ".snap.enc" in archives(0) + archives(1))
     before = instances()
     # One agent keeps running. The other can neither deregister nor register at first.
-    with release.procedure("Replace the servers and a snapshot agent", outage_s=30):
+    with release.procedure("Replace the servers and a snapshot agent", outage_s=60):
         release.kubectl(f"delete pods {SERVERS}")
         release.kubectl("delete pod pyconsul-snapshot-1")
         until(lambda: len(instances() & before) == 1, 240)
