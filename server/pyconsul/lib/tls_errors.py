@@ -22,13 +22,22 @@ _CLIENT_ALERTS = {
 }
 
 
-def describe_handshake_error(error: OSError) -> str:
-    """Return a message that says which side rejected a TLS handshake, and why."""
+def describe_handshake_error(error: OSError, *, awaits_roots: bool = False) -> str:
+    """Return a message that says which side rejected a TLS handshake, and why.
+
+    ``awaits_roots`` says that this server still lacks the CA of its client agents.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         cause = error.verify_message
         fix = "add its CA to ca_file"
         if "expired" in cause or "not yet valid" in cause:
             fix = "renew the certificate or its CA, and check both hosts' clocks"
+        elif awaits_roots and "issuer" in cause:
+            return (
+                "rejected: this server cannot verify the certificates of auto_encrypt "
+                "and auto_config until the cluster has a leader; client agents retry. "
+                f"If the peer has its own certificate, {fix} ({cause})"
+            )
         return f"rejected: its certificate is not trusted: {cause}: {fix}"
     reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
     if text := _LOCAL_REASONS.get(reason):

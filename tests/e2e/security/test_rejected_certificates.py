@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from certificates import server_files
-from secure_site import SecureSite
+from secure_site import SecureSite, until
 from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.agent.cluster import auto_encrypt
@@ -18,6 +18,7 @@ from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.testing import run_agent
 from pyconsul.types.durations import HOUR
+from pyconsul_client.errors import ClientError
 
 WINDOW_S = 2.0
 
@@ -35,6 +36,26 @@ def test_a_client_recovers_after_its_server_gets_a_new_mesh_root(tmp_path):
             "rejected the agent certificate"
             in (client.process.directory / "log").read_text()
         )
+
+
+def test_a_restarted_server_without_a_leader_does_not_blame_the_client(tmp_path):
+    with SecureSite(tmp_path) as site:
+        site.type("pyconsul secure-init -datacenter=shops 10.0.0.1 10.0.0.2")
+        first, second = site.start("10.0.0.1"), site.start("10.0.0.2")
+        client = site.start("10.0.0.9", "client")
+        site.wait()
+        second.process.close()
+        first.process.close()
+        first.process.start()
+        log = first.process.directory / "log"
+
+        def has_rejected():
+            with contextlib.suppress(ClientError):
+                client.request("GET", "/v1/status/leader")
+            return "until the cluster has a leader" in log.read_text()
+
+        until(has_rejected)
+        assert "not trusted" not in log.read_text()
 
 
 @pytest.fixture(scope="module")

@@ -181,6 +181,8 @@ class RpcServer:
         self._tasks = Tasks()
         self.is_server: Callable[[str], bool] = lambda _: False
         """Returns whether an IP address belongs to another server."""
+        self.awaits_roots: Callable[[], bool] = lambda: False
+        """Returns whether the CA of the client agents' certificates is unknown."""
         # Servers have their own queue, so that Raft never waits behind client agents.
         self._server_handshakes = HandshakeQueue(self._tasks.start)
         self._client_handshakes = HandshakeQueue(self._tasks.start, handshake_threads())
@@ -476,7 +478,7 @@ class RpcServer:
             )
         except OSError as error:
             peer = plain.get_extra_info("peername")
-            reason = describe_handshake_error(error)
+            reason = describe_handshake_error(error, awaits_roots=self.awaits_roots())
             _log.warning('rpc: TLS handshake failed: from=%s error="%s"', peer, reason)
             plain.abort()
             secured = None
