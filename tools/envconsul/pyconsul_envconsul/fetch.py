@@ -31,9 +31,10 @@ from pyconsul_client.errors import (
     OptionsError,
     ProtocolError,
 )
-from pyconsul_client.oneshot import request
+from pyconsul_client.oneshot import ConnectionPool, request
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.timeouts import IdleTimeout, for_target
 
 from .sources import KeyValues, datacenter_of
 
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from .config import Config
     from .sources import QueryResult, SourceQuery
 
-TIMEOUT = 30.0
+TIMEOUT = IdleTimeout(30.0)
 """Socket timeout for the agent's response, in seconds."""
 _SAFE = frozenset(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~/"
@@ -62,10 +63,12 @@ class Blocking:
 
     def __init__(self, options: Options) -> None:
         self._options = options
+        self._pool = ConnectionPool()
 
     async def get(self, target: str) -> Reply:
         """Return the status, headers and body of a read; raises ClientError."""
-        return request("GET", target, options=self._options, timeout=TIMEOUT)
+        options, timeout = self._options, for_target(TIMEOUT, target)
+        return request("GET", target, options=options, timeout=timeout, pool=self._pool)
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some seconds."""
