@@ -28,7 +28,6 @@ from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import truncated_output
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 from pyconsul_support.outbound import tls_context
-from pyconsul_support.platform.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import (
     DOCKER_HOST,
     HAS_NAMED_PIPES,
@@ -36,6 +35,7 @@ from pyconsul_support.platform.sockets import (
     NO_UNIX_SOCKETS,
     connect_named_pipe,
 )
+from pyconsul_support.system.keepalive import enable_keepalive
 
 DEFAULT_HOST = DOCKER_HOST
 RESPONSE_BYTES = 1 << 16
