@@ -37,7 +37,7 @@ from typing import Any, Generic, TypeVar
 {imports}
 from ..api.kv_history import Point
 from ..caller import CLIENT_TIMEOUT, PLAIN
-from ..http.responses import REQUEST_TIMEOUT
+from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
 

@@ -24,7 +24,6 @@ from ..api.kv_history import (
 from ..api.query import PreparedQuery, PreparedQueryResult
 from ..caller import CLIENT_TIMEOUT, PLAIN, Found, Page, Read
 from ..client import Client
-from ..http.responses import REQUEST_TIMEOUT
 from ..locks import LockRules
 from ..options import Options
 from ..records import (
@@ -43,6 +42,7 @@ from ..records import (
     TxnResponse,
     UserEvent,
 )
+from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
 
