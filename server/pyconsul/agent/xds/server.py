@@ -19,7 +19,6 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul.agent.listener_options import explain_bind_errors
-from pyconsul.agent.xds.data_sources import DataSources, ProxyAgent
 from pyconsul.agent.xds.tls_detection import GrpcTls, TlsDetector, TlsMode
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import grpc_accepts_tls, grpc_requires_tls
@@ -35,6 +34,7 @@ from pyconsul_support.system.keepalive import enable_keepalive
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.backend import Backend
+    from pyconsul.agent.xds.data_sources import DataSources, ProxyAgent
     from pyconsul.agent.xds.streams import Proxies
     from pyconsul.net.peering.acceptor import PeerAcceptor
     from pyconsul.net.rpc.streaming.grpc_server import BidiMethod
@@ -167,6 +167,8 @@ class XdsServer:
 
     def _begin(self) -> _Thread:
         """Start the thread that serves xDS, when the first client connects."""
+        from pyconsul.agent.xds.data_sources import DataSources
+
         loop = asyncio.get_running_loop()
         config = self._config
         settings = Settings(
