@@ -246,8 +246,6 @@ class Keeper:
         if holds.keys() != self._holds.keys():
             self._reviews = 0
         self._holds = holds
-        errors = (hold.rejection.error for hold in holds.values() if hold.rejection)
-        self._state.held_error = min(errors, default="")
         if not holds:
             self._review_at = math.inf
         elif not all(hold.rejection for hold in holds.values()):
@@ -342,6 +340,11 @@ class Keeper:
         state = self._state
         late = self._barrier.waiting_since(anyio.current_time() - FIRST_RESULT_S)
         state.held = sorted({*self._names, *map(describe, late)})
+        rejections = filter(None, (hold.rejection for hold in self._holds.values()))
+        other = (
+            "the template's other keys cannot be read from the leader" if late else ""
+        )
+        state.held_error = min((each.error for each in rejections), default=other)
         if state.held != self._logged:
             self._logged = state.held
             text = state.held_problem or "all inputs are current again"
