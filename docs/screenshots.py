@@ -54,7 +54,7 @@ def take(browser: Any, address: str, token: str) -> None:
             # The servers publish their coordinates some time after they start.
             page.locator(".atlas .passing").nth(21).wait_for(timeout=90_000)
         if name == "timeline":
-            page.locator(".track").first.hover(position={"x": 800, "y": 8})
+            page.locator(".track").first.hover(position={"x": 680, "y": 8})
         target = HERE / "images" / f"ui-{name}.png"
         page.screenshot(path=target)
         page.close()
@@ -67,7 +67,7 @@ def main() -> None:
     from ui import shop
     from ui_data import toggle_check
 
-    chromium = shutil.which("chromium")
+    chromium = shutil.which("chromium") or shutil.which("chromium-headless-shell")
     if chromium is None:
         sys.exit("chromium is not installed: apt-get install chromium fonts-inter")
     with tempfile.TemporaryDirectory() as folder, shop() as api:

@@ -72,7 +72,7 @@ def test_a_change_comes_by_itself_and_disturbs_nothing(browser: Any, shop: str) 
 def test_the_keyboard_leads_from_a_failure_to_its_changes(browser, shop):
     page = browser.new_page()
     page.goto(f"{shop}overview")
-    timeline = page.get_by_role("region", name="Health in the last 24 hours")
+    timeline = page.get_by_role("region", name="Health in the last")
     timeline.get_by_role("link", name="legacy-soap").focus()
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
@@ -89,7 +89,7 @@ def test_charts_have_local_times_values_and_a_range(browser, shop):
     assert re.fullmatch(r"Jan 5, (2026, )?17:30", axis[0])
     assert axis[1:] == ["18:30", "19:30", "20:30", "21:30"]
 
-    page.goto(f"{shop}changes")
+    page.goto(f"{shop}changes?range=24h")
     readout = page.locator(".readout")
     box = page.locator("#t-\\/legacy-soap .track").bounding_box()
     right, y = box["x"] + box["width"] - 1, box["y"] + 8
