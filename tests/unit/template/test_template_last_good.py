@@ -171,6 +171,18 @@ async def test_a_crash_that_leaves_a_bad_attempt_installed_is_repaired(site):
 
 
 @scenario
+async def test_a_resumed_command_that_succeeds_later_leaves_no_error(site):
+    site.template(KEY, **ROLLBACK)
+    await site.start(wait=0.01)
+    site.task.cancel()
+    site.accepts = lambda _: False
+    await site.start()
+    assert "exit status 1" in site.problem
+    site.accepts = bool
+    assert (await site.after(5), site.problem) == ("1", "")
+
+
+@scenario
 async def test_small_steps_do_not_get_past_min_ratio(site):
     site.write({"k": "x\n" * 5, "m": "y\n" * 5})
     site.template(KEYS + servers(), min_ratio=0.5, wait="100ms", **CHECK)

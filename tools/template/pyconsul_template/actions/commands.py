@@ -196,7 +196,11 @@ class Commands:
     def rejection(self, plan: TemplatePlan) -> str:
         """Return why the command of a template with ``rollback`` rejects its output."""
         # After a crash, a bad file can be installed without a way to roll it back.
-        is_stuck = plan.rolls_back and self.is_pending(plan.command)
+        is_stuck = plan.rolls_back and any(
+            change.plan.output_name == plan.output_name
+            and not (change.is_applied or change.is_optional)
+            for change in self.unapplied()
+        )
         return self.rollbacks.error(plan) or (self.last_error(plan) if is_stuck else "")
 
     def settle_rollbacks(self, is_pending: Callable[[TemplatePlan], bool]) -> None:

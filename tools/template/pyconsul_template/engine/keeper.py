@@ -312,6 +312,8 @@ class Keeper:
             await self._deliver(*found)
             if is_shared and self._holds:  # A change might need another file's.
                 self._review_within(retry_delay(1))
+        elif self._state.retry_at == math.inf:
+            self._state.recover()  # The command's own error lasts as long as its cause.
 
     async def _review(self) -> None:
         """Try the held changes again, because the cause can be outside them."""
