@@ -88,7 +88,10 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
     monkeypatch.setenv("DEMO_MAP", "/etc/haproxy/hosts.map")
     tags = ["public", "live", "host=-a.example", "host=b }\n x", "host=c\n"]
     web = [{**instance, "tags": tags} for instance in instances]
-    data = parse_data(json.dumps({"services": {"web": web, "a b?c=d": web}}), "data")
+    services, kv = {"web": web, "a b?c=d": web}, {"haproxy/timeouts/server": "30s"}
+    data = parse_data(json.dumps({"services": services, "kv": kv}), "data")
+    # A data file would repeat the local instances for another datacenter.
+    text = text.replace("web@dc2", "remote")
     template = open_template(TemplateSource(contents=text), Source(data))
     output, path = template.render().content.decode(), tmp_path / "conf"
     if output.startswith("location"):
