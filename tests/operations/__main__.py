@@ -18,8 +18,10 @@ HERE = Path(__file__).resolve().parent
 sys.path[:1] = [str(HERE.parent), str(HERE.parent / "support")]
 
 from deployment.releases import Programs  # noqa: E402
+from lossy_link import TUN, LossyLink  # noqa: E402
 
 from operations import expected, plans, runner  # noqa: E402
+from operations.results import Result  # noqa: E402
 
 # The shell is PID 1 and reaps orphans. Its exit ends every process of the day.
 ISOLATE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc"]
@@ -52,7 +54,7 @@ def steps_of(seed, options):
 
 
 def run_seed(seed, options):
-    """Print a seed's result. Return whether it passed."""
+    """Print a seed's result. Return its verdict."""
     root, started = Path(tempfile.mkdtemp(prefix=f"day-{seed}-")), time.monotonic()
     flags = [f"--seeds={seed}"]
     flags += [f"--{n}={v}" for n in ("steps", "programs") if (v := getattr(options, n))]
@@ -65,25 +67,26 @@ def run_seed(seed, options):
             stderr=log,
         )
     try:
-        result = json.loads((root / "result.json").read_text())
+        result = Result(*json.loads((root / "result.json").read_text()))
     except FileNotFoundError:
         end = (root / "log").read_text()[-1000:]
-        result = {"findings": [f"test: the day did not end: {end}"], "cpu": 0}
-    known = set(map(expected.fault_of, result["findings"])) - {None}
-    new = [text for text in result["findings"] if not expected.fault_of(text)]
-    line = f"{'FAILED' if new else 'passed'} seed {seed} ({plans.set_up_of(seed)})"
-    line += f" in {time.monotonic() - started:.0f} s, CPU {result['cpu']:.0f} s"
+        result = Result([f"test: the day did not end: {end}"])
+    known = set(map(expected.fault_of, result.findings)) - {None}
+    line = f"{result.verdict} seed {seed} ({plans.set_up_of(seed)})"
+    line += f": {result.completed_steps} of {len(steps_of(seed, options))} steps"
+    line += f" in {time.monotonic() - started:.0f} s, CPU {result.cpu_s:.0f} s"
+    line += f", {result.stalled_share:.0%} excused by stalls"
     lines = [line + f"; expected: {', '.join(sorted(known))}" * bool(known)]
-    if new:
+    if new := result.unexpected:
         repeat = shlex.quote(shlex.join(flags))
         lines += [*new, f"Steps: {plans.to_text(steps_of(seed, options))}"]
         lines.append(f"Repeat: make test-operations ARGS={repeat}")
-    if new or options.keep:
+    if result.verdict != "passed" or options.keep:
         lines.append(f"Logs: {root}")
     else:
         shutil.rmtree(root)
     print("\n    ".join(lines), flush=True)
-    return not new
+    return result.verdict
 
 
 def main():
@@ -96,15 +99,26 @@ def main():
         runner.run(options.inside, set_up, steps, tested, options.seconds)
     if options.list:
         for seed in seeds:
-            print(seed, plans.set_up_of(seed), plans.to_text(steps_of(seed, options)))
+            print(
+                seed,
+                f"({plans.set_up_of(seed)})",
+                plans.to_text(steps_of(seed, options)),
+            )
         return 0
     for program in ("curl", "haproxy", "ip", "unshare"):
         if not shutil.which(program):
             return f"This test needs the program {program}."
+    if not LossyLink.possible():
+        return f"This test needs access to {TUN}."
+    # The longest days start first.
+    seeds.sort(key=lambda seed: not plans.set_up_of(seed).link)
     with ThreadPoolExecutor(options.jobs) as pool:
         results = list(pool.map(lambda seed: run_seed(seed, options), seeds))
-    failed = results.count(False)
-    print(f"{len(seeds) - failed} passed, {failed} failed")
+    failed = results.count("FAILED")
+    counts = [
+        f"{results.count(v)} {v}" for v in ("passed", "inconclusive") if v in results
+    ]
+    print(*counts, f"{failed} failed", sep=", ")
     return int(failed > 0)
 
 

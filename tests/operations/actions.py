@@ -7,12 +7,13 @@ take place at that point. Afterwards, the action follows the manual's recovery s
 import contextlib
 import functools
 import math
-import re
 import signal
 
-from operations import network, rules, users
-from operations.day import ALERT_FOR_S, FRONT, SERVERS, Host
+from operations import network, remote_rules, rules, users
+from operations.day import ALERT_FOR_S
+from operations.host import FRONT, PLANNED, REMOTE_DATACENTER, SERVERS, Host
 from operations.journal import EVERYTHING
+from operations.remote import WATCHED_KEY
 from operations.rules import DETECTION_S, PROPAGATION_S
 
 action = contextlib.contextmanager
@@ -82,6 +83,19 @@ def maintenance(day, name):
     returns(day, host)
 
 
+@action
+def patch(day, name):
+    """Drain a host as the guides' loops do, which must spare the last serving one."""
+    is_last = day.serving == [day.hosts[name]]
+    line = f"pyconsul wait -node={name} -drainable -timeout={3 if is_last else 30}s"
+    status, output = day.attempt(line)
+    if status and not is_last:
+        day.report("command", f"`{line}` exited with {status}: {output}")
+    with contextlib.nullcontext() if status else maintenance(day, name):
+        day.sleep(1)
+        yield
+
+
 def restart_in_turn(day, names):
     """Run the loop of the host maintenance guide."""
     for host in map(day.hosts.get, names):
@@ -132,9 +146,9 @@ def power_off(day, name, how):
         host.absences.remove("off")
 
 
-def start_new_host(day, host):
+def start_new_host(day, host, release=None):
     host.install_agent()
-    host.install_app()
+    host.install_app(release)
     day.wait(lambda: day.own_checks_pass(host), DETECTION_S)
 
 
@@ -145,13 +159,13 @@ def terminate(host):
 
 
 @action
-def add_host(day):
+def add_host(day, release=None):
     host = day.spare = day.spare or Host(day, "c5")
     host.absences.append("new")
     day.hosts[host.name] = host
-    start_new_host(day, host)
+    start_new_host(day, host, release)
     host.absences.remove("new")
-    returns(day, host)
+    returns(day, host, DETECTION_S)
     rules.hosts_run(day, PROPAGATION_S, mode=day.mode)
     yield
     maint(day, host, "-enable")
@@ -263,7 +277,9 @@ def switch_versions(day):
         live = {host.name for host in day.clients if host.colour == colour}
         others = set(day.hosts) - live
         with rules.readers_avoid(day, "live.web", others, "not live"):
-            rules.readers_use(day, "live.web", live)
+            if live & {host.name for host in day.serving}:
+                # A deployment can have drained the only live host.
+                rules.readers_use(day, "live.web", live, DETECTION_S)
             if colour == "green":
                 yield
     day.run("pyconsul override delete web-live")
@@ -271,21 +287,13 @@ def switch_versions(day):
 
 @action
 def weight_canary(day):
-    def expect(**weights):
-        def have_arrived():
-            found = users.haproxy_weights(day).items()
-            return all(weights[day.hosts[n].colour] == w for n, w in found)
-
-        if not day.is_haproxy_frozen:
-            rules.eventually(day, f"HAProxy lacks the weights {weights}", have_arrived)
-
     day.run("pyconsul override set -service=web -weight=3 web-stable")
     day.run("pyconsul override set -service=web -tag=green -weight=1 web-canary")
-    expect(blue=3, green=1)
+    rules.haproxy_has_weights(day, blue=3, green=1)
     yield
     day.run("pyconsul override delete web-stable")
     day.run("pyconsul override delete web-canary")
-    expect(blue=1, green=1)
+    rules.haproxy_has_weights(day, blue=1, green=1)
 
 
 # Deployments
@@ -307,24 +315,16 @@ def start_exec(day, batch):
 @contextlib.contextmanager
 def rolling_restart(day, batch, is_repeat=False):
     release, started = day.release, day.now()
-    size = max(len(day.clients) * int(batch[:-1]) // 100, 1)
-    must_succeed = (
-        release.startswith("good") and day.is_intact and size < len(day.serving)
-    )
+    must_succeed = release.startswith("good") and day.is_intact and len(day.serving) > 1
     process, result = start_exec(day, batch), {}
     yield result
     status, output = day.finish(process)
     if day.is_excused(["cluster"], started, day.now()):
         must_succeed = False
     # A finished node that restarts for another reason stops the run.
-    restarts = ["change_key", *["add_cache"] * (day.set_up == "template")]
+    restarts = ["change_key", *["add_cache"] * (day.set_up.app == "template")]
     if any(day.has_overlapped(name, started) for name in restarts):
         must_succeed = False
-    # The run names each drained host that has left the catalog, as the guide says.
-    if is_repeat and status == 2 and (lost := re.findall(r"-node=\S*(c\d)", output)):
-        for name in lost:
-            repair(day, day.hosts[name])
-        status, output = day.finish(start_exec(day, batch))
     if must_succeed:
         has_rival = day.has_overlapped(f"deploy_again:{batch}", started)
         run = "repeated" if is_repeat else "concurrent" if has_rival else "single"
@@ -343,14 +343,14 @@ def repair(day, host):
         if host.is_intact:
             day.report("exec", f"the guide's repair ended with {status}: {output}")
         host.deploy()
-    elif any(name.startswith(f"exec:{host.name}:") for name in rules.rule_names(day)):
+    elif host.name in rules.drained_by_exec(day):
         day.report("exec", "a drain is left after the guide's repair")
 
 
 def repair_hosts(day):
     """Restart each host that runs a bad release, and resume the other hosts."""
     for host in day.clients:
-        if not (host.app.directory / "installed").read_text().startswith("good"):
+        if not host.has_good_release:
             repair(day, host)
     for name in rules.rule_names(day):
         if name.startswith("exec:"):
@@ -378,6 +378,41 @@ def deploy_again(day, batch):
 
 
 @action
+def deploy_and_scale(day, change):
+    """An autoscaler adds a host with the old release, or removes one, during a run."""
+    old = day.release
+    # The run goes from c2 to the added host, and ends with the called agent's.
+    slow = day.hosts["c2" if change.endswith("early") else FRONT]
+    with contextlib.ExitStack() as added:
+        if change.startswith("leaves"):
+            added.enter_context(add_host(day))
+        day.release = day.version("good")
+        with rolling_restart(day, "25%") as result, slow.restarting:
+            day.wait(lambda: slow.name in rules.drained_by_exec(day), 2 * DETECTION_S)
+            if change.startswith("leaves"):
+                added.close()
+            else:
+                added.enter_context(add_host(day, old))
+        if result["status"] == 0:
+            rules.no_drain_is_left(day, "status 0")
+        repair_hosts(day)
+    yield
+
+
+@contextlib.contextmanager
+def unrepaired(day):
+    """Within the block, the hosts stay as a stopped run has left them."""
+    drained = rules.drained_by_exec(day)
+    left = [(host, "drained") for host in day.clients if host.name in drained]
+    left += [(host, "broken") for host in day.clients if not host.has_good_release]
+    for host, why in left:
+        host.absences.append(why)
+    yield
+    for host, why in left:
+        host.absences.remove(why)
+
+
+@action
 def deploy_badly(day, quality, recovery):
     bad = day.release = day.version(quality)
     with contextlib.ExitStack() as stack:
@@ -385,12 +420,15 @@ def deploy_badly(day, quality, recovery):
             alerts = [f"alert {host.name}" for host in day.clients]
             stack.enter_context(day.excuse(bad, *alerts))
         outage_start = day.now()
-        with rolling_restart(day, "25%"):
+        # Of two hosts, the first fails under traffic only while the second is drained.
+        is_exposed = quality == "fragile" and len(day.serving) == 2
+        with day.excuse(*["outage"] * is_exposed), rolling_restart(day, "25%"):
             pass
         if not rules.a_bad_release_spares_a_host(day, bad):
             # That finding covers the outage that follows.
             stack.enter_context(day.excuse("outage", since=outage_start))
-        yield
+        with unrepaired(day):
+            yield
         day.release = day.version("good")
         if recovery == "repeat":
             with rolling_restart(day, "50%", is_repeat=True):
@@ -402,13 +440,14 @@ def deploy_badly(day, quality, recovery):
 def interrupt_deploy(day, how):
     day.release = day.version("good")
     process = start_exec(day, "50%")
-    day.wait(lambda: any(n.startswith("exec:") for n in rules.rule_names(day)), 30)
+    day.wait(lambda: rules.drained_by_exec(day) or process.poll() is not None, 30)
     day.sleep(1)
     process.send_signal(signal.SIGINT if how == "ctrl-c" else signal.SIGHUP)
     rules.a_deployment_reports_the_truth(day, day.release, day.finish(process)[0])
     if how == "hangup":
         rules.no_drain_is_left(day, "a hangup")
-    yield
+    with unrepaired(day):
+        yield
     with rolling_restart(day, "50%", is_repeat=True):
         pass
     repair_hosts(day)
@@ -428,17 +467,24 @@ def wait_for_rollout(day):
 
 @action
 def change_key(day):
-    day.mode = day.version("good")
-    put_mode(day, day.mode)
-    yield
-    # A host that is down or failing can keep the command waiting.
-    if day.is_intact:
-        status, output = wait_for_rollout(day)
-        if status:
-            day.report("rollout", f"`wait` exited with {status}: {output}")
-        rules.hosts_run(day, 3, mode=day.mode)
-    else:
-        rules.hosts_run(day, 2 * DETECTION_S, mode=day.mode)
+    is_alone = len(day.serving) == 1
+    is_held = is_alone and any(PLANNED & set(host.absences) for host in day.clients)
+    # Beside peers that have merely failed, a rollout restarts the last serving host.
+    with day.excuse(*["outage"] * (is_alone and not is_held)):
+        day.mode = day.version("good")
+        put_mode(day, day.mode)
+        yield
+        if is_held:
+            rules.the_last_serving_host_is_held(day)
+            return
+        # A host that is down or failing can keep the command waiting.
+        if day.is_intact:
+            status, output = wait_for_rollout(day)
+            if status:
+                day.report("rollout", f"`wait` exited with {status}: {output}")
+        rules.hosts_run(day, 3 if day.is_intact else 2 * DETECTION_S, mode=day.mode)
+        for host in day.serving:
+            returns(day, host, DETECTION_S)
 
 
 @action
@@ -470,23 +516,19 @@ def change_key_badly(day, quality, recovery):
 @action
 def change_timeout(day, quality):
     """Change the key that HAProxy's template reads. HAProxy rejects a bad value."""
-    value = f"{30 + int(day.version('timeout').partition('-')[2])}s"
+    value = day.new_timeout()
     if quality == "good":
         day.run(f"pyconsul kv put app/timeout {value}")
         yield
         rules.haproxy_follows(day, value)
         return
-    # The manual says that HAProxy keeps its old servers until the key is corrected.
-    with day.excuse("old servers"):
-        day.is_haproxy_frozen = True
-        day.run("pyconsul kv put app/timeout soon")
-        rules.a_rejected_file_is_reported(day)
-        yield
-        if "soon" in (day.haproxy_directory / "haproxy.cfg").read_text():
-            day.report("effect", "HAProxy's file has a value that it rejects")
-        day.run(f"pyconsul kv put app/timeout {value}")
-        rules.haproxy_follows(day, value)
-        day.is_haproxy_frozen = False
+    day.run("pyconsul kv put app/timeout soon")
+    rules.a_rejected_file_is_reported(day)
+    yield
+    if "soon" in (day.haproxy_directory / "haproxy.cfg").read_text():
+        day.report("effect", "HAProxy's file has a value that it rejects")
+    day.run(f"pyconsul kv put app/timeout {value}")
+    rules.haproxy_follows(day, value)
 
 
 @action
@@ -498,7 +540,7 @@ def add_cache(day):
             return len(users.dns(day, "cache")) == count
 
         rules.eventually(day, f"DNS lacks {count} cache instances", is_listed)
-        if day.set_up == "template":
+        if day.set_up.app == "template":
             rules.hosts_run(day, 2 * DETECTION_S, caches=str(count))
             for host in day.serving:
                 returns(day, host)
@@ -510,3 +552,39 @@ def add_cache(day):
     yield
     day.api("catalog/deregister", "PUT", {"Node": "external"})
     expect(0)
+
+
+# The second datacenter
+
+
+@action
+def deploy_remotely(day):
+    remote = day.remote
+    remote.release = day.version("remote")
+    line = exec_line(day, f"-datacenter={REMOTE_DATACENTER} -batch=1")
+    status, output = day.attempt(line, "exec")
+    rules.a_good_release_succeeds(day, "remote", status, output)
+    if not status and remote.host.state().release != remote.release:
+        day.report("exec", "status 0, but the remote host runs its old release")
+    yield
+
+
+@action
+def cut_link(day, length, template):
+    """Lose the other datacenter. A long cut lasts until the replicator reports it."""
+    remote = day.remote
+    with day.excuse("link", "alert cluster"):
+        remote.is_cut = True
+        remote.link.cut()
+        key = remote.edit()
+        remote.api(f"kv/{WATCHED_KEY}", "PUT", day.version("watched"))
+        if template == "restarts":
+            day.template.restart()
+        remote_rules.local_updates_continue(day)
+        yield
+        if length == "long":
+            remote_rules.an_edit_arrives_or_is_reported(day, key)
+            remote_rules.local_updates_continue(day)
+        remote.link.repair()
+        remote.is_cut = False
+        remote_rules.everything_catches_up(day)

@@ -1,37 +1,25 @@
 """The cluster, the applications and the tools, set up as the guides describe."""
 
-import collections
 import json
 import os
-import re
 import shlex
-import shutil
 import signal
 import subprocess
-import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
 import haproxy_guide
-from deployment.processes import Process
 from manual_policies import policies, policy
-from typed_docs import blocks
 
 from operations import network
+from operations.host import CLIENTS, FRONT, ROLLOUT_GUIDE, SERVERS, Host
 from operations.journal import Journal
+from operations.remote import Remote
 
-SERVERS = ("s1", "s2", "s3")
-CLIENTS = ("c1", "c2", "c3", "c4")
-FRONT = "c1"
-"""The host of HAProxy, the alerts and the operator's commands. It never crashes."""
-SET_UPS = ("plain", "envconsul", "plain", "template")
 ALERT_FOR_S = 6
-APP = [sys.executable, "-IS", str(Path(__file__).with_name("app.py"))]
 CALLBACK = f"http://{network.ADMIN}:9000"
 TEMPLATE_STATUS = "127.0.0.1:8800"
 EXEC_GUIDE = "docs/how-to/use/exec.md"
-ROLLOUT_GUIDE = "docs/how-to/tools/rollouts.md"
 READ_ALL = """
 node_prefix "" { policy = "read" }
 service_prefix "" { policy = "read" }
@@ -40,142 +28,7 @@ USER_POLICY = """
 key_prefix "day/" { policy = "write" }
 session_prefix "" { policy = "write" }
 """
-SERVER_SETTINGS = """
-keep_leases = true
-performance { raft_multiplier = 3 }
-autopilot { server_stabilization_time = "1s", min_quorum = 3 }
-"""
-SERVICE = """service {{
-  name = "{}"
-  port = 8080
-  tags = ["{}"]
-  check {{ http = "http://127.0.0.1:8080/health", interval = "1s", timeout = "1s" }}
-}}
-"""
 IDLE_PROXY = "frontend http\n  mode http\n  timeout client 30s\n  bind :80\n"
-CHILD_TEMPLATE = """template {
-  destination = "web.conf"
-  contents = "{{ key('config/web/mode') }} {{ service('cache') | map(attribute='port') | join(' ') }}"
-}"""  # noqa: E501
-
-AppState = collections.namedtuple("AppState", "pid release mode caches requests ok")
-
-
-class Host:
-    """A machine with an agent and an application: ``db`` on servers, else ``web``."""
-
-    def __init__(self, day, name):
-        self.name, self.day, self.directory = name, day, day.root / name
-        self.is_server = name in SERVERS
-        self.address = f"10.0.0.{int(name[1]) + (0 if self.is_server else 10)}"
-        self.service = "db" if self.is_server else "web"
-        self.colour = "blue" if name in CLIENTS[:2] else "green"
-        self.config, self.data = self.directory / "config", Path("/run/data", name)
-        self.absences = []
-        """Why the host should get no requests, such as ``drained`` or ``failed``."""
-        self.restarting = threading.Lock()
-        network.add_host(name, self.address)
-
-    @property
-    def is_intact(self):
-        return set(self.absences) <= {"drained", "in maintenance"}
-
-    def command(self, words):
-        program = words[0]
-        if program.startswith(("pyconsul", "envconsul")):
-            words = self.day.programs.command(words)
-        return ["ip", "netns", "exec", self.name, *words]
-
-    def unit(self, name, words, token=None):
-        (self.directory / name).mkdir(parents=True, exist_ok=True)
-        environ = self.day.environ(token)
-        unit = Process(self.directory / name, words, environ, self, self.name)
-        self.day.units.append(unit)
-        return unit
-
-    def install_agent(self):
-        source = f"server-{self.address}" if self.is_server else "client"
-        shutil.copytree(self.day.root / "shops" / source, self.config)
-        settings = 'retry_interval = "1s"\n'
-        if self.is_server:
-            settings += SERVER_SETTINGS
-        else:
-            settings += "disable_remote_exec = false\n"
-            settings += f'remote_exec_commands = [["{self.day.deploy_script}"]]\n'
-        if self.is_server or not self.day.has_rollouts:
-            settings += SERVICE.format(self.service, self.colour)
-        (self.config / "site.hcl").write_text(settings)
-        flags = [f"-config-dir={self.config}", f"-data-dir={self.data}"]
-        self.agent = self.unit(
-            "agent", ["pyconsul", "agent", f"-node={self.name}", *flags]
-        )
-        self.agent.start()
-
-    def install_app(self):
-        if self.is_server or not self.day.has_rollouts:
-            self.app = self.unit("app", APP)
-        else:
-            tool = (
-                "envconsul" if self.day.set_up == "envconsul" else "pyconsul-template"
-            )
-            words = [tool, "-kill-signal=SIGTERM", "-config=web.hcl"]
-            self.app = self.unit("app", words, "web")
-            (self.app.directory / "web.hcl").write_text(self._rollout_settings())
-        (self.app.directory / "installed").write_text(self.day.release)
-        self.app.start()
-
-    def _rollout_settings(self):
-        """Return the guide's recommended configuration, with shorter times."""
-        text = blocks(ROLLOUT_GUIDE, "Recommended configuration")[0][1]
-        rollout = f'''bake = "3s"
-  host = "{self.name}"
-  healthy {{ stable = "1s" }}
-  probe {{ command = "{self.day.root}/probe" }}'''
-        register = f'''register {{
-  id = "web"
-  tags = ["{self.colour}"]
-  drain = "1s"
-  interval = "1s"'''
-        changes = {
-            r'bake += "\w+"': rollout,
-            r"register \{": register,
-            "/var/lib/web/": "",
-        }
-        if self.day.set_up == "template":
-            changes[r"prefix \{.*\}"] = CHILD_TEMPLATE
-        else:
-            text += "upcase = true\n"
-        for old, new in changes.items():
-            text, count = re.subn(old, new, text)
-            assert count == 1, f"the guide's configuration lacks {old}"
-        return text + f'exec {{ command = {json.dumps(APP)}, kill_signal = "SIGTERM" }}'
-
-    def deploy(self):
-        """Do what the deployment script asks of the host's service manager."""
-        with self.restarting:
-            (self.app.directory / "installed").write_text(self.day.release)
-            self.app.restart()
-
-    def state(self):
-        """Ask the application itself. Return None if it does not respond."""
-        try:
-            with network.on(self.name):
-                status, text, _ = network.fetch("127.0.0.1:8080", "/health")
-        except network.ERRORS:
-            return None
-        return AppState(*text.split(), status == 200)
-
-    def has_run(self, mode):
-        return mode in (self.app.directory / "starts").read_text().split()
-
-    def power_off(self):
-        self.agent.close()
-        self.app.close()
-
-    def erase(self):
-        shutil.rmtree(self.data)
-        shutil.rmtree(self.config)
-        (self.app.directory / "cache.json").unlink(missing_ok=True)
 
 
 class Callbacks(BaseHTTPRequestHandler):
@@ -188,7 +41,7 @@ class Callbacks(BaseHTTPRequestHandler):
             day.log(f"alert: {json.loads(body)['text']}")
             day.alerts += [(day.now(), a) for a in json.loads(body)["alerts"]]
         elif self.path == "/deploy":
-            day.hosts[day.names({self.client_address[0]}).pop()].deploy()
+            day.hosts_by_address[self.client_address[0]].deploy()
         else:
             reply = str(day.probe_status())
         self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{reply}".encode())
@@ -198,19 +51,20 @@ class Day(Journal):
     def __init__(self, root, set_up, programs):
         super().__init__()
         self.root, self.set_up, self.programs = root, set_up, programs
-        self.has_rollouts = set_up != "plain"
+        self.has_rollouts = set_up.app != "plain"
         self.release, self.mode, self.serial = "good-0", "good-0", 0
         self.units, self.alerts, self.tokens = [], [], {}
+        self.hosts_by_address = {}
         self.deploy_script = root / "deploy-web"
         self.users = self.spare = None
-        self.is_haproxy_frozen = False
-        """While HAProxy rejects its new file, it keeps its old servers."""
         self.slots_free_at = 0.0
         """Until this time, a lost host might still reserve a slot of the rollout."""
         self.rush = threading.Event()
         """While it is set, the writers do not pause."""
-        network.create()
-        self.hosts = {name: Host(self, name) for name in SERVERS + CLIENTS}
+        self._zones = network.create()
+        names = SERVERS + CLIENTS[: set_up.fleet]
+        self.hosts = {name: Host(self, name) for name in names}
+        self.remote = Remote(self) if set_up.link else None
         self.front = self.hosts[FRONT]
 
     @property
@@ -226,11 +80,15 @@ class Day(Journal):
         return all(host.is_intact for host in self.clients)
 
     def names(self, addresses):
-        return {h.name for h in list(self.hosts.values()) if h.address in addresses}
+        return {self.hosts_by_address[address].name for address in addresses}
 
     def version(self, quality):
         self.serial += 1
         return f"{quality}-{self.serial}"
+
+    def new_timeout(self):
+        self.serial += 1
+        return f"{30 + self.serial}s"
 
     def environ(self, token):
         environ = {"PATH": os.environ["PATH"], "HOME": str(self.root)}
@@ -247,6 +105,7 @@ class Day(Journal):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            start_new_session=True,
         )
 
     def finish(self, process):
@@ -270,10 +129,10 @@ class Day(Journal):
         if not self.wait(lambda: self.attempt(line, token, host)[0] == 0, 90):
             raise AssertionError(f"`{line}` never succeeded")
 
-    def api(self, path, method="GET", body=None):
+    def api(self, path, method="GET", body=None, host=FRONT):
         """Call the API as the administrator, and repeat the call after an error."""
         token = self.tokens["admin"]
-        reply = self.wait(lambda: network.api(FRONT, token, path, method, body), 60)
+        reply = self.wait(lambda: network.api(host, token, path, method, body), 60)
         assert reply, f"{method} {path} never succeeded"
         return reply[0]
 
@@ -319,6 +178,8 @@ class Day(Journal):
         self.every(2, lambda: [unit.restart_if_exited() for unit in self.units])
         self.retry(f"pyconsul wait -nodes={len(self.hosts)}")
         self._create_tokens()
+        if self.remote:
+            self.remote.start()
         self.run("pyconsul kv history -enable config/")
         self.run(f"pyconsul kv put config/web/mode {self.mode}", "rollout")
         for host in self.hosts.values():
@@ -336,23 +197,27 @@ class Day(Journal):
         )
         self.run(f"pyconsul acl policy update -name=agents -rules='{agents}'")
         for name, rules in {
-            "exec": policy(EXEC_GUIDE, 'event "_rexec"'),
+            "exec": policy(EXEC_GUIDE, 'event "_rexec"')
+            + 'service "consul" { policy = "read" }' * bool(self.remote),
             "haproxy": policy(haproxy_guide.PAGE),
             "alerts": policy("docs/how-to/use/alerts.md", "service/alerts/"),
             "web": policy(ROLLOUT_GUIDE, '"rollouts/web/"')
             + READ_ALL.replace('service_prefix ""', 'service "cache"')
-            * (self.set_up == "template"),
+            * (self.set_up.app == "template"),
             "rollout": policy(ROLLOUT_GUIDE, '"config/"'),
             "user": READ_ALL + USER_POLICY,
         }.items():
-            self.api("acl/policy", "PUT", {"Name": name, "Rules": rules})
-            token = self.api("acl/token", "PUT", {"Policies": [{"Name": name}]})
-            self.tokens[name] = token["SecretID"]
+            self.create_token(name, rules)
+
+    def create_token(self, name, rules):
+        self.api("acl/policy", "PUT", {"Name": name, "Rules": rules})
+        token = self.api("acl/token", "PUT", {"Policies": [{"Name": name}]})
+        self.tokens[name] = token["SecretID"]
 
     def _start_haproxy(self):
         words = ["pyconsul-template", "-config=haproxy.hcl"]
         words.append(f"-status-addr={TEMPLATE_STATUS}")
-        tool = self.front.unit("template", words, "haproxy")
+        tool = self.template = self.front.unit("template", words, "haproxy")
         directory = self.haproxy_directory = tool.directory
         reload = f"test ! -e haproxy.pid || kill -{signal.SIGUSR2:d} $(cat haproxy.pid)"
         for name, heading in {
@@ -360,6 +225,9 @@ class Day(Journal):
             "haproxy.hcl": "Keep HAProxy up to date",
         }.items():
             text = haproxy_guide.section(heading)[0]
+            if self.remote and name.endswith(".j2"):
+                [backend] = haproxy_guide.section("Use another datacenter as a backup")
+                text = text.partition("\nbackend web")[0] + "\n" + backend
             text = haproxy_guide.localized(text, directory, reload, "haproxy")
             (directory / name).write_text(text)
         # HAProxy already runs with its package's file when the tool starts.

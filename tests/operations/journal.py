@@ -20,10 +20,21 @@ class Period:
     end: float = math.inf
 
 
+def covered_share(periods, start, end):
+    """Return the share of a time span that lies within ordered periods."""
+    covered, position = 0.0, start
+    for period in periods:
+        covered += max(min(period.end, end) - max(period.start, position), 0)
+        position = max(position, period.end)
+    return covered / (end - start)
+
+
 class Journal:
     def __init__(self):
         self.findings = []
         self.actions, self.excuses = [], []
+        self.stalls = []
+        self.completed_steps = 0
         self.is_over = threading.Event()
         self._started, self._lost = time.monotonic(), 0.0
         self.every(0, self._tick)
@@ -42,7 +53,7 @@ class Journal:
         self._lost += late
         if late > STALL_S:
             self.log(f"the machine stalled for {late:.1f} s")
-            self.excuses.append(Period((EVERYTHING,), before, self.now() + 10))
+            self.stalls.append(Period((EVERYTHING,), before, self.now() + 10))
 
     def sleep(self, seconds):
         self.wait(lambda: False, seconds)
@@ -115,6 +126,6 @@ class Journal:
     def is_excused(self, labels, start, end):
         return any(
             period.start <= end and start <= period.end
-            for period in self.excuses
+            for period in self.excuses + self.stalls
             if {EVERYTHING, *labels} & set(period.labels)
         )

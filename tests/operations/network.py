@@ -8,6 +8,9 @@ import socket
 import struct
 import subprocess
 
+from lossy_link import LINKS, Direction, LossyLink
+
+LOCAL, REMOTE = "10.0.0.0/24", "10.1.0.0/24"
 ADMIN = "10.0.0.100"
 ERRORS = (OSError, http.client.HTTPException)
 
@@ -17,20 +20,38 @@ def ip(commands):
 
 
 def create():
-    """Create the switch. The caller has its own network and mount namespaces."""
+    """Create the switch, and return the link between the zones.
+
+    The caller has its own network and mount namespaces. Each host is in its own zone,
+    and sends all packets through the caller's namespace.
+    """
     ip(f"""
         mount -t tmpfs none /run
         ip link set lo up
         ip link add switch address 02:00:00:00:00:01 up type bridge
-        ip address add {ADMIN}/24 dev switch""")
+        ip address add {ADMIN}/24 dev switch
+        ip route add {REMOTE} dev switch
+        echo 1 > /proc/sys/net/ipv4/ip_forward""")
+    return LossyLink(LINKS["zones"], [_direction(LOCAL, LOCAL)])
+
+
+def link_datacenters(name):
+    return LossyLink(
+        LINKS[name], [_direction(LOCAL, REMOTE), _direction(REMOTE, LOCAL)]
+    )
+
+
+def _direction(source, target):
+    return Direction([f"iif switch from {source} to {target}"])
 
 
 def add_host(name, address):
     ip(f"""
         ip netns add {name}
         ip link add {name} master switch up type veth peer name eth0 netns {name}
-        ip -n {name} -batch - <<< 'address add {address}/24 dev eth0
+        ip -n {name} -batch - <<< 'address add {address}/32 dev eth0
           link set eth0 up
+          route add default via {ADMIN} dev eth0 onlink congctl cubic
           link set lo up'""")
 
 

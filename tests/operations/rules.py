@@ -6,7 +6,8 @@ import re
 import threading
 
 from operations import network, users
-from operations.day import ALERT_FOR_S, FRONT, TEMPLATE_STATUS
+from operations.day import ALERT_FOR_S, TEMPLATE_STATUS
+from operations.host import FRONT
 
 PROPAGATION_S = 10
 """The limit for a change, which the manual calls immediate, to reach every reader."""
@@ -62,7 +63,7 @@ def eventually(day, text, condition, seconds=PROPAGATION_S):
 
 def readers_use(day, name, hosts, seconds=PROPAGATION_S):
     """Wait until each reader sends requests to at least one of these hosts."""
-    for reader in users.readers(day, name):
+    for reader in users.READERS[name]:
         text = f"{reader.__name__} does not use a healthy instance of {name}"
         eventually(day, text, lambda r=reader: r(day, name) & hosts, seconds)
 
@@ -91,7 +92,7 @@ def readers_avoid(day, name, hosts, why, seconds=PROPAGATION_S):
                 day.report("effect", text.replace("still", "again"))
                 return
 
-    for reader in users.readers(day, name):
+    for reader in users.READERS[name]:
         event = threading.Event()
         threads.append((day.spawn(observe, reader, event), event))
     for _, event in threads:
@@ -114,25 +115,34 @@ def a_rejected_file_is_reported(day):
     eventually(day, text, lambda: template_health(day) == 503)
     line = f"pyconsul-template status -status-addr={TEMPLATE_STATUS}"
     status, output = day.attempt(line, None)
-    if status != 14 or "check haproxy -c" not in output:
-        day.report("effect", f"`status` does not explain a rejected file: {output}")
+    if status != 14 or "app/timeout" not in output:
+        day.report("effect", f"`status` does not name a rejected key: {output}")
 
 
-def haproxy_follows(day, value):
+def haproxy_follows(day, value, seconds=PROPAGATION_S):
     """Wait until HAProxy has a key's value and the healthy servers."""
     file = day.haproxy_directory / "haproxy.cfg"
 
     def has_servers():
         return users.haproxy(day, "web") == users.health_api(day, "web")
 
-    eventually(day, "HAProxy lacks a key", lambda: value in file.read_text())
+    eventually(day, "HAProxy lacks a key", lambda: value in file.read_text(), seconds)
     eventually(day, "HAProxy keeps old servers after a key's change", has_servers)
-    text = "the template tool's /health fails with a valid key"
-    eventually(day, text, lambda: template_health(day) == 200)
+    if not (day.remote and day.remote.is_cut):
+        text = "the template tool's /health fails with a valid key"
+        eventually(day, text, lambda: template_health(day) == 200)
+
+
+def haproxy_has_weights(day, **weights):
+    def have_arrived():
+        found = users.haproxy_weights(day).items()
+        return all(weights[day.hosts[n].colour] == w for n, w in found)
+
+    eventually(day, f"HAProxy lacks the weights {weights}", have_arrived)
 
 
 def a_good_release_succeeds(day, run, status, output):
-    """This applies only if no host has failed, and no batch takes all healthy ones."""
+    """This applies only if no host has failed, and at least two hosts serve."""
     if status:
         reasons = re.findall(r"^==> .*: (?:unhealthy|silent|unknown).*", output, re.M)
         reason = (reasons or output.splitlines() or [""])[-1]
@@ -164,7 +174,7 @@ def a_bad_release_spares_a_host(day, release):
 
 
 def no_drain_is_left(day, after):
-    if day.is_intact and any(name.startswith("exec:") for name in rule_names(day)):
+    if day.is_intact and drained_by_exec(day):
         day.report("exec", f"a drain is left after {after}")
 
 
@@ -173,6 +183,16 @@ def a_bad_value_stops_at_the_canary(day, mode, status):
     if status != 2 or count > 1:
         text = f"{mode} ran on {count} serving hosts, and `wait` exited with {status}"
         day.report("rollout", text)
+
+
+def the_last_serving_host_is_held(day):
+    def is_explained():
+        day.sleep(2)
+        output = day.attempt("pyconsul rollout status rollouts/web", "rollout")[1]
+        return "last serving" in output and "rollout release" in output
+
+    text = "`rollout status` does not explain why the last serving host waits"
+    eventually(day, text, is_explained, DETECTION_S + slot_wait_s(day))
 
 
 def a_release_names_the_failed_value(day, preview):
@@ -255,10 +275,18 @@ def rule_names(day):
     return [rule["Name"] for rule in day.api("overrides") or ()]
 
 
-def everything_is_healthy(day):
+def drained_by_exec(day):
+    return {name.split(":")[1] for name in rule_names(day) if name.startswith("exec:")}
+
+
+def the_fleet_serves(day):
+    hosts_run(day, DETECTION_S, mode=day.mode, ok=True)
     for host in day.hosts.values():
         readers_use(day, host.service, {host.name}, DETECTION_S)
-    hosts_run(day, DETECTION_S, mode=day.mode, ok=True)
+
+
+def everything_is_healthy(day):
+    the_fleet_serves(day)
     if day.has_rollouts:
         status = "pyconsul rollout status rollouts/web"
 

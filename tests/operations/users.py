@@ -8,9 +8,9 @@ import time
 from dataclasses import dataclass
 
 from operations import network
-from operations.day import FRONT
+from operations.host import FRONT, REMOTE_DATACENTER
+from operations.remote import WATCHED_KEY
 
-HOSTS = ("c1", "c2", "c3")
 TTL_S = 10
 
 Failure = collections.namedtuple("Failure", "user labels start end text")
@@ -27,7 +27,7 @@ class Tenure:
 
 class Users:
     def __init__(self, day):
-        self.day = day
+        self.day, self.started = day, day.now()
         self.failures, self.acknowledged = [], []
         self.tenures = {"lock": [], "lease": []}
         self.successes = {}
@@ -40,7 +40,9 @@ class Users:
         for _ in range(2):
             day.every(0.3, self.request)
         day.every(0.7, self.look_up)
-        for host in HOSTS:
+        if day.remote:
+            day.every(0.5, self.block_remotely)
+        for host in [client.name for client in day.clients[:3]]:
             day.every(0.01, self.write, host)
             day.every(1, self.hold_lock, host)
             day.every(1, self.hold_lease, host)
@@ -57,6 +59,7 @@ class Users:
             reply = network.api(host, token, path, method, body, 900 if waits else 40)
         except network.ERRORS as error:
             labels = [f"agent {host}", "cluster", *["connections"] * waits]
+            labels += ["link"] * ("dc=" in path)
             # An earlier crash does not explain the end of a query that survived it.
             start = self.day.now() if waits else start
             self._fail(f"{user} on {host}", labels, start, error)
@@ -74,11 +77,15 @@ class Users:
             status, text = "no response", error
         if status == 500:
             _, release, mode, *_ = text.split()
-            labels = ["application", "old servers", release, mode]
+            labels = ["application", release, mode]
             self._fail("request", labels, start, f"500 from {release} {mode}")
         elif status != 200:
-            labels = ["application", "old servers", "outage"]
+            labels = ["application", "outage"]
             self._fail("request", labels, start, status)
+        elif "remote" in text:
+            self._fail(
+                "request", ["application", "outage"], start, "only a backup serves"
+            )
 
     def look_up(self):
         start = self.day.now()
@@ -99,6 +106,13 @@ class Users:
         if index := self._call("read", host, path)[1]:
             path += f"&wait=10m&index={index}"
             self._call("blocking query", host, path, waits=True)
+
+    def block_remotely(self):
+        path = f"kv/{WATCHED_KEY}?dc={REMOTE_DATACENTER}"
+        index = self._call("remote read", FRONT, path)[1]
+        while index:
+            query = f"{path}&wait=2s&index={index}"
+            index = self._call("remote blocking query", FRONT, query, waits=True)[1]
 
     def hold_lock(self, host):
         """Act like the lock of Consul's Go library, which any failed read ends."""
@@ -167,7 +181,7 @@ def health_api(day, service):
     return {entry["Node"]["Node"] for entry in entries}
 
 
-def haproxy_weights(day):
+def haproxy_weights(day, *, backups=False):
     with socket.socket(socket.AF_UNIX) as admin:
         admin.connect(str(day.haproxy_directory / "admin"))
         admin.sendall(b"show stat\n")
@@ -176,7 +190,9 @@ def haproxy_weights(day):
     return {
         day.names({row["addr"].partition(":")[0]}).pop(): int(row["weight"])
         for row in rows
-        if row["status"].startswith("UP") and int(row["weight"])
+        if row["status"].startswith("UP")
+        and int(row["weight"])
+        and int(row["bck"]) == backups
     }
 
 
@@ -215,8 +231,3 @@ READERS = {
     "live.web": (dns, check_tags),
     "db": (dns, health_api),
 }
-
-
-def readers(day, name):
-    """Return the readers that must follow a service's health."""
-    return [r for r in READERS[name] if not (r is haproxy and day.is_haproxy_frozen)]
