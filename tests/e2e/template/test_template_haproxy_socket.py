@@ -408,14 +408,15 @@ def test_wrong_addresses(tmp_path: Path) -> None:
 
 @pytest.mark.grants("key:write", "session:write")
 @pytest.mark.parametrize("early", sampled([True, False], 0))
+@pytest.mark.parametrize("keeps", [False, True])
 def test_a_rollout_holds_back_only_a_rejected_key(
-    make: Make, start: Start, agent: RunningAgent, early: bool
+    make: Make, start: Start, agent: RunningAgent, early: bool, keeps: bool
 ) -> None:
     scene = make()
     socket_keys = {"haproxy_socket": str(scene.socket), "servers_before_check": early}
     rollout = {"lock": PREFIX, "healthy": {"stable": "0s"}}
     (scene.folder / "rollout.json").write_text(json.dumps({"rollout": rollout}))
-    start(write(scene, **socket_keys), "-config=rollout.json")
+    start(write(scene, keep_last_good=keeps, **socket_keys), "-config=rollout.json")
     until_statuses(agent, "current")
     put(agent, timeout="soon")
     until_statuses(agent, "failed")
