@@ -224,7 +224,8 @@ def test_who_reaches_nobody_is_told_why(agent, capfd, flags, reason):
     code, out, err = run(capfd, *words)
     assert (code, out) == (0, "0 / 0 node(s) completed / acknowledged\n")
     silent = "==> n1: no response\n==> n2: no response\n"
-    assert err == (silent if flags == "-service=web" else "")
+    assert err.startswith((silent if flags == "-service=web" else "") + reason)
+    assert ("-service-name" in err) == ("-service" in reason)
     out = run(capfd, "-verbose", *words)[1]
     assert out.splitlines()[-2].startswith(reason)
 

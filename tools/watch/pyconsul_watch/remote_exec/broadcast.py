@@ -21,7 +21,7 @@ from ..messages import fail, fail_to_query, fail_with_advice, print_stderr
 from .collector import Collector
 from .hangup import HUNG_UP
 from .job import EVENT, Session
-from .nodes import LocalAgent, any_server, local_agent, matching_nodes
+from .nodes import SERVICE_HINT, LocalAgent, any_server, local_agent, matching_nodes
 from .report import NODE_FAILED, print_response
 from .results import NodeResponse
 
@@ -152,7 +152,13 @@ class Broadcast:
         if is_unreached:
             print_stderr(self._unreached_message())
         elif reason := self._no_response_hint(collector.expected, results.acked):
-            (_print if self._verbose else hint)(reason)
+            self._info(reason)
+            if not results.acked:
+                print_stderr(reason)
+            elif not self._verbose:
+                hint(reason)
+        if "service" in self._patterns and not (results.acked or selected):
+            print_stderr(SERVICE_HINT)
         self._info(f"Completed in {time.monotonic() - self._began:0.2f} seconds")
         return NODE_FAILED if results.failed or is_unreached else 0
 
