@@ -166,7 +166,10 @@ def test_a_probe_of_the_agent_sees_a_drain_only_on_request(cluster):
 
 
 def test_a_probe_sees_the_drain_while_the_agent_leaves(tmp_path):
-    settings = {"performance": {"raft_multiplier": 1, "leave_drain_time": "60s"}}
+    settings = {
+        "leave_on_terminate": True,
+        "performance": {"raft_multiplier": 1, "leave_drain_time": "60s"},
+    }
     with closing(Cluster(tmp_path, 1, 1, settings=settings)) as own:
         own.start()
         server, client = own.servers[0], own.clients[0]
