@@ -16,8 +16,8 @@ parser.add_argument("--part", action="append", choices=PARTS, help="default: all
 parser.add_argument(
     "--jobs",
     type=int,
-    default=len(PARTS),
-    help="how many parts run at once, each on its own node with about 2 GB of memory",
+    default=os.cpu_count(),
+    help="how many parts run at once, each on a node that needs a core and 2 GB",
 )
 parser.add_argument("--no-build", action="store_true", help="use the cached images")
 parser.add_argument("--build-only", action="store_true", help="only fill the cache")

@@ -44,6 +44,22 @@ def test_a_scale_up_whose_pods_cannot_start_can_be_undone(release):
         release.run(scale(7))
         release.kubectl("wait --for=create pod/pyconsul-server-6")
         release.run(scale(3))
+        release.kubectl("uncordon node-1")
+
+
+def test_no_server_is_removed_while_another_is_down(release):
+    with release.procedure("Try to scale down while a server is down"):
+        release.kubectl("cordon node-1")
+        release.kubectl("delete pod pyconsul-server-0")
+        assert "to be ready: pyconsul-server-0" in release.run(scale(2), fails=True)
+        release.kubectl("uncordon node-1")
+
+
+def test_the_previous_number_of_replicas_restores_a_lost_quorum(release):
+    with release.procedure("Remove a majority with kubectl, and undo it", outage_s=60):
+        release.kubectl("scale statefulset/pyconsul-server --replicas=1")
+        release.kubectl("wait --for=delete pod/pyconsul-server-{1,2}")
+        release.kubectl("scale statefulset/pyconsul-server --replicas=3")
 
 
 def lead(release, name):
