@@ -78,10 +78,6 @@ async def _run_once(login: Authenticator, runner: Runner) -> int:
     return 0 if runner.status.check()[0] == "passing" else 1
 
 
-def _is_denial(error: BaseException | None) -> bool:
-    return isinstance(error, ApiError) and error.status == 403
-
-
 class _Agent:
     def __init__(
         self,
@@ -167,7 +163,6 @@ class _Agent:
 
     async def _start(self) -> None:
         """Register the service, retrying until the cluster is available."""
-        had_leader = False
         while True:
             try:
                 await self._publish()
@@ -181,20 +176,10 @@ class _Agent:
                 self._starts.succeeded()
                 return
             except ClientError as error:
-                # A restarting server can deny valid tokens until it has a leader, so a
-                # denial is final only if the server had one before the attempt.
-                is_denied = _is_denial(error) or _is_denial(error.__cause__)
-                if not error.retryable and (had_leader or not is_denied):
+                if not error.retryable:
                     raise
-                had_leader = is_denied and await self._has_leader()
                 self._starts.failed(error)
             await asyncio.sleep(RETRY_S)
-
-    async def _has_leader(self) -> bool:
-        try:
-            return bool(await self._client.status.leader())
-        except ClientError as error:
-            return not error.retryable
 
     async def _publish(self) -> None:
         await self._login.ensure_token()

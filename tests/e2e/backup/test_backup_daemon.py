@@ -162,7 +162,7 @@ def test_missing_permissions_and_other_datacenters_are_reported(cli, daemon):
             agent.wait_for(checks, lambda got, text=text: text in json.dumps(got), 60)
 
 
-def test_a_denial_is_retried_while_the_server_has_no_leader(daemon):
+def test_the_daemon_waits_for_a_restarted_server_to_load_its_token(daemon):
     with run_cluster(3, token="root") as cluster:
         first, *others = cluster.servers
         token = documented_token(first)["SecretID"]
