@@ -33,7 +33,7 @@ def test_the_last_serving_host_waits_until_its_peer_is_resumed(tool):
     fleet.put("good 1")
     serve(fleet, 70)
     assert (runners(fleet, "good 1"), fleet.overview.trial) == ([drained], None)
-    assert fleet.overview.obstacle.startswith(f"{last.name} is the last serving host")
+    assert fleet.overview.obstacle.startswith(f"the last serving host, {last.name},")
     assert next_step(fleet.overview).action == "release"
     reads = fleet.api.service_reads
     serve(fleet, 60)

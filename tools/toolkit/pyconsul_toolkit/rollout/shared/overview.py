@@ -265,7 +265,7 @@ class Overview(Struct, frozen=True):
         if self.unavailable and self.phase == "complete":
             return "some hosts are unhealthy"
         if (held := self.last_serving) and self.trial is None:
-            return f"{held[0]} is the last serving host, and a peer is drained"
+            return f"the last serving host, {held[0]}, waits for a drained peer"
         if (trial := self.trial) is None:
             waiting = [host for host in self.hosts if host.next_sources]
             is_stuck = waiting and all(
