@@ -19,7 +19,7 @@ PAGES = sorted(
 NUMBER = rf"0\.[1-{__version__.split('.')[1]}]"
 # A number with a unit, and a number in a table of figures or in code, is no version.
 UNIT = r"(?:[µm]?s|seconds?|times|%|[KMG]i?B|cores?)(?!\w)"
-IN_PROSE = re.compile(rf"(?<=[A-Za-z,] ){NUMBER}(?!\.?\d| ?{UNIT})")
+IN_PROSE = re.compile(rf"(?<=[A-Za-z,] )(?<!default is ){NUMBER}(?!\.?\d| ?{UNIT})")
 NAMED = re.compile(rf"(?i)(?:pyconsul[-_ ]v?|version |release |\+py){NUMBER}(?!\d)")
 
 
