@@ -61,8 +61,8 @@ class StateRules:
         self.awareness = awareness
         self.meters = meters
         self._countdowns: dict[str, _Countdown] = {}
-        self.on_new_address: Callable[[Node, Alive, float], None] = lambda *_: None
-        """Called when a member's name and ID are announced at another address."""
+        self.on_new_address: Callable[[Node, Alive, float], None]
+        """Handles a member's name and ID at another address; the core sets it."""
         self.leaving = False
         """Whether this node is leaving, and so no longer refutes its reported death."""
 
