@@ -14,7 +14,7 @@ import time
 from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, BinaryIO, TypeVar
 
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .options import Options, resolve

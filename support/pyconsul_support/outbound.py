@@ -245,7 +245,7 @@ def http_client(
 
     import httpx
 
-    from .system.keepalive import enable_keepalive
+    from .keepalive import enable_keepalive
 
     options: dict[str, Any] = {"verify": tls or tls_context()}
     if limits is not None:

@@ -9,6 +9,7 @@ and ``Parser.frame`` say how to send an input to a running agent.
 from __future__ import annotations
 
 import base64
+import gzip
 import logging
 import re
 import zlib
@@ -186,10 +187,15 @@ def _serf(data: bytes) -> object:
 
 
 def _http_response(data: bytes) -> None:
-    parser = ResponseParser(max_body=MIB)
+    parser = ResponseParser(max_body=MIB, decompresses=True)
     parser.feed(data)
     if not parser.is_complete:
         parser.end(None)
+
+
+def _gzip_response(size: int) -> bytes:
+    head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n"
+    return head + gzip.compress(bytes(size), mtime=0)
 
 
 def _rpc_reply(data: bytes) -> object:
@@ -817,6 +823,14 @@ def _connection_parsers() -> dict[str, Parser]:
             ],
             largest=[lambda: b"HTTP/1.1 200 OK\r\n\r\n" + bytes(MIB)],
             beyond=[(lambda: b"HTTP/1.1 200 OK\r\n\r\n" + bytes(MIB + 1), "")],
+        ),
+        "gzip response": Parser(
+            modules="pyconsul_client/http/compression",
+            parse=_http_response,
+            errors=(ProtocolError, TransportError),
+            samples=[_gzip_response(10)],
+            largest=[lambda: _gzip_response(MIB)],
+            beyond=[(lambda: _gzip_response(32 * MIB), "larger than")],
         ),
         "check response": Parser(
             modules="checks/http_response",

@@ -88,7 +88,7 @@ INNER = {
         "formats": ".",
         "filter": "formats",
         "platform": ".",
-        "outbound": "platform",
+        "outbound": ". platform",
         "system": ". formats outbound platform",
         "http2": ".",
         "runtime": ". formats platform system",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 from .asyncio_connection import KeepAliveConnection, ResponseParser, Step
 from .responses import MAX_BODY

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import httptools
 
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import is_readable
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_support.timeouts import IdleTimeout
 
 from ..errors import (

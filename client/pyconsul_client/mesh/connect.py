@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 from ..errors import OptionsError, TransportError
 from .authorizer import IntentionAuthorizer

@@ -8,8 +8,8 @@ import struct
 
 from pyconsul.dns.codec import NOERROR, NXDOMAIN, QR, TC
 from pyconsul.lib.futures import fail, succeed
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.runtime.udp import UdpEndpoint
-from pyconsul_support.system.keepalive import enable_keepalive
 
 _HEADER_BYTES = 12
 

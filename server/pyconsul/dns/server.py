@@ -35,9 +35,9 @@ from pyconsul.dns.result import Resolved
 from pyconsul.dns.udp import ReplyAddress, client, exchange
 from pyconsul.types.errors import BadRequestError, TooManyRequestsError
 from pyconsul.types.messages import Caller
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
 from pyconsul_support.platform.sockets import bind_listener
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_support.system.listen import listen_arguments, peer_address
 
 log = logging.getLogger("pyconsul.dns")

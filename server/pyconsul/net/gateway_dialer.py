@@ -20,7 +20,7 @@ from pyconsul.mesh.server_names import ANY_SERVER, covers, server_name
 from pyconsul.net.tls import Alpn, certificate_names, source_address, tls_error
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 NO_GATEWAY = "Remote DC has no server currently reachable"
 ATTEMPT_S = 4.0

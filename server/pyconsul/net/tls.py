@@ -30,9 +30,9 @@ import msgspec
 from pyconsul.lib.tls_connection import start_tls
 from pyconsul_client.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_support.system.memory_certs import load_certificate
 
 TAG_TLS = 3

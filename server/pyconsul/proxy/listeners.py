@@ -22,7 +22,7 @@ from pyconsul_client.mesh.intentions import NotAServiceError, caller
 from pyconsul_client.mesh.peers import PeerTrust
 from pyconsul_client.mesh.upstream import Upstream, UpstreamAddress
 from pyconsul_support.formats.host_port import join_host_port
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 _log = logging.getLogger("proxy")
 BACKLOG = 1024

@@ -16,8 +16,8 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
 from http import HTTPStatus
 
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import start_unix_server
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_support.system.listen import listen_arguments
 
 from .addresses import split_address

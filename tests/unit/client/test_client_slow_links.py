@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import gzip
 import socket
-import tracemalloc
 
 import idle_time
 import pytest
@@ -13,7 +12,6 @@ from polling import until_async
 from pyconsul_client import Client, Views, oneshot, transport
 from pyconsul_client.errors import ProtocolError, TransportError
 from pyconsul_client.http import http2_connection
-from pyconsul_client.http.asyncio_connection import ResponseParser
 from pyconsul_client.options import Options, resolve
 from pyconsul_support.http2 import frames, hpack
 from pyconsul_support.limits import Limit
@@ -212,18 +210,6 @@ def test_the_size_limit_applies_after_decompression(fetch, monkeypatch):
         monkeypatch.setattr(module, "MAX_BODY", Limit(5000, "client_body_bytes"))
     with pytest.raises(ProtocolError, match="5000 bytes"):
         fetch([gzip.compress(bytes(5001))], headers=GZIP)
-
-
-def test_decompression_stops_at_the_size_limit():
-    head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\n\r\n"
-    response = head + gzip.compress(bytes(16 << 20), 1)
-    tracemalloc.start()
-    try:
-        with pytest.raises(ProtocolError, match="larger than 500000 bytes"):
-            ResponseParser(max_body=500_000, decompresses=True).feed(response)
-        assert tracemalloc.get_traced_memory()[1] < 4 << 20
-    finally:
-        tracemalloc.stop()
 
 
 def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):

@@ -18,7 +18,7 @@ from system_features import needs
 from pyconsul.lib.grpc import framed
 from pyconsul.net.rpc.streaming import grpc_server
 from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 
 class Greeter:

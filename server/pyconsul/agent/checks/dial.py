@@ -22,9 +22,9 @@ from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.options import read_ca_directory
 from pyconsul_support.errors import system_reason
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
-from pyconsul_support.system.keepalive import enable_keepalive
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 

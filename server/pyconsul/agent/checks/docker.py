@@ -27,6 +27,7 @@ from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
 from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import truncated_output
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import (
     DOCKER_HOST,
@@ -35,7 +36,6 @@ from pyconsul_support.platform.sockets import (
     NO_UNIX_SOCKETS,
     connect_named_pipe,
 )
-from pyconsul_support.system.keepalive import enable_keepalive
 
 DEFAULT_HOST = DOCKER_HOST
 RESPONSE_BYTES = 1 << 16

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from pyconsul.agent.metrics.registry import Interval, Labels
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.runtime import statsd
 from pyconsul_support.runtime.prometheus import number
-from pyconsul_support.system.keepalive import enable_keepalive
 
 BACKLOG_BYTES = 1 << 20
 """The maximum bytes buffered for statsite; new metrics are dropped above this size."""

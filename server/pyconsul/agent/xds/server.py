@@ -30,7 +30,7 @@ from pyconsul.mesh.envoy.inputs import InputKey, Settings
 from pyconsul.net.rpc.streaming.grpc_listener import GrpcListener
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.backend import Backend

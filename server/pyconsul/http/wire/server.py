@@ -20,7 +20,7 @@ from pyconsul.http.wire.context import ServerContext
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
-from pyconsul_support.system.keepalive import enable_keepalive
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.system.listen import listen_arguments
 
 

@@ -19,8 +19,8 @@ from pyconsul.lib.handshake_pool import offload
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_support.system.listen import peer_address
 
 log = logging.getLogger("agent")

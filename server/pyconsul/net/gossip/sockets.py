@@ -12,9 +12,9 @@ from pyconsul.gossip.messages import STREAMS_MAX, Address
 from pyconsul.net.gossip.addresses import join_host_port
 from pyconsul.types.errors import StartError
 from pyconsul_support.errors import system_reason
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import bind_listener
 from pyconsul_support.runtime.udp import UdpEndpoint
-from pyconsul_support.system.keepalive import enable_keepalive
 
 _RECEIVE_BUFFER = 2 << 20
 _RECEIVE_BUFFER_MIN = 64 << 10

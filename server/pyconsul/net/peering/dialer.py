@@ -27,9 +27,9 @@ from pyconsul_support.http2 import hpack
 from pyconsul_support.http2.core import Connection
 from pyconsul_support.http2.errors import RemoteProtocolError
 from pyconsul_support.http2.messages import Headers
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import limit_unacknowledged
-from pyconsul_support.system.keepalive import enable_keepalive
 
 CONNECT_TIMEOUT_S = 3.0
 _HANDSHAKE_TIMEOUT_S = 5.0

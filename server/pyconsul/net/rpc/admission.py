@@ -16,8 +16,8 @@ from typing import Any
 
 from pyconsul.lib.handshake_pool import Offload
 from pyconsul.lib.operations import Operation
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.keepalive import enable_keepalive
 
 _log = logging.getLogger(__name__)
 

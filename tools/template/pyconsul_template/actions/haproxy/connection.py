@@ -7,9 +7,9 @@ import contextlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import open_unix_connection
 from pyconsul_support.runtime.addresses import split_address
-from pyconsul_support.system.keepalive import enable_keepalive
 from pyconsul_template.actions.haproxy.errors import ReloadRequiredError
 from pyconsul_template.actions.haproxy.state import ServerState, parse_state
 from pyconsul_template.settings.addresses import is_loopback
