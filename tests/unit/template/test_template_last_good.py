@@ -90,6 +90,18 @@ async def test_a_transaction_stays_one_change_until_it_is_corrected(site, value,
 
 
 @scenario
+async def test_a_second_transaction_does_not_hide_a_part_of_the_first(site):
+    site.template(KEYS, **CHECK)
+    await site.start()
+    site.delay = lambda query: 0.3 if query.path.endswith("k") else 0.001
+    site.write({"k": "2", "m": "2"})
+    await site.after(0.0015)
+    site.write({"k": "3", "m": "3"})
+    await site.after(5)
+    assert site.seen == ["11", "33"]
+
+
+@scenario
 async def test_a_key_that_cannot_be_verified_is_reported_and_follows_later(site):
     site.template(KEYS + servers())
     await site.start()

@@ -43,6 +43,9 @@ class History:
         values = {key: self.value(*bad)}
         if key == "acl/rule":
             values["route"] = self.value(None)
+            for absent in sorted(values.keys() - self.site.keys.keys()):
+                # Deleting an absent key is no write, so it links nothing.
+                values[absent] = values[absent] or self.value()
             self.transactions.add((values["route"] or "0", values[key]))
         self.written |= values
         self.site.write(values)

@@ -31,6 +31,10 @@ Read = Callable[[Query], Awaitable[tuple[Any, int]]]
 """Returns a query's current data and index; raises ``ClientError``."""
 
 RETRY_S, RETRY_MAX_S = 0.02, 2.0
+STRICT_S = 2.0
+"""Seconds for which later writes also delay a release, because they can have replaced
+a part of the transaction. A key that changes constantly must not block the others.
+"""
 CONCURRENT_READS = 16
 DELETIONS_MAX = 16
 """Deleted keys of one prefix whose index is read. Most share one recursive delete."""
@@ -107,7 +111,7 @@ class KeyBarrier:
         await cancel(*(task for task, _ in self._tasks.values()))
 
     async def _release(self, datacenter: str) -> None:
-        delay_s = RETRY_S
+        delay_s, strict_until = RETRY_S, anyio.current_time() + STRICT_S
         while True:
             seen = {
                 entry: entry.view.data
@@ -116,7 +120,8 @@ class KeyBarrier:
             }
             try:
                 writes = await self._writes(seen) if len(self.released) > 1 else {}
-                if await self._is_whole(seen, writes):
+                is_strict = anyio.current_time() < strict_until
+                if await self._is_whole(seen, writes, is_strict=is_strict):
                     self.released |= {entry.query: data for entry, data in seen.items()}
                     self.writes = with_writes(self.writes, writes)
                     break
@@ -133,7 +138,9 @@ class KeyBarrier:
                 writes[entry.query] = await self._indexes(entry, old, data)
         return writes
 
-    async def _is_whole(self, seen: dict[Entry, Any], writes: Writes) -> bool:
+    async def _is_whole(
+        self, seen: dict[Entry, Any], writes: Writes, *, is_strict: bool
+    ) -> bool:
         """Return whether no result in ``seen`` lacks a part of the ``writes``."""
         newest = max((max(each, default=0) for each in writes.values()), default=0)
         async with asyncio.TaskGroup() as group:
@@ -142,7 +149,8 @@ class KeyBarrier:
                 for entry, data in seen.items()
                 if newest and newest not in writes.get(entry.query, ())
             ]
-        return all(task.result() > newest for task in tasks)
+        oldest = min((task.result() for task in tasks), default=math.inf)
+        return oldest == math.inf if is_strict else oldest > newest
 
     async def _first_unseen(self, entry: Entry, data: Any) -> float:
         """Return the index of the oldest write that ``data`` lacks."""
