@@ -9,6 +9,8 @@ import functools
 import math
 import signal
 
+from lossy_link import LINKS
+
 from operations import network, remote_rules, rules, users
 from operations.day import ALERT_FOR_S
 from operations.host import FRONT, PLANNED, REMOTE_DATACENTER, SERVERS, Host
@@ -571,11 +573,12 @@ def deploy_remotely(day):
 
 @action
 def cut_link(day, length, template):
-    """Lose the other datacenter. A long cut lasts until the replicator reports it."""
+    """Lose the other datacenter. In a long cut, the firewall forgets everything."""
     remote = day.remote
     with day.excuse("link", "alert cluster"):
         remote.is_cut = True
         remote.link.cut()
+        forgotten_at = day.now() + LINKS[day.set_up.link].idle_s + 1
         key = remote.edit()
         remote.api(f"kv/{WATCHED_KEY}", "PUT", day.version("watched"))
         if template == "restarts":
@@ -584,6 +587,7 @@ def cut_link(day, length, template):
         yield
         if length == "long":
             remote_rules.an_edit_arrives_or_is_reported(day, key)
+            day.sleep(forgotten_at - day.now())
             remote_rules.local_updates_continue(day)
         remote.link.repair()
         remote.is_cut = False
