@@ -51,7 +51,8 @@ def test_a_departed_member_is_accepted_immediately(seed, end, count, limit_s):
     sim.run(limit_s)
     assert is_accepted(sim, new)
     sim.run(10)
-    assert not sim.false_positives(since + 0.001)
+    # A leave message that is still spreading applies until the member refutes it.
+    assert not sim.false_positives(since + (limit_s if end == "leave" else 0.001))
 
 
 @pytest.mark.parametrize(("count", "replaced"), [(3, 1), (4, 3), (20, 3)])
