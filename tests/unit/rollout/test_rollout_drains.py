@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from rollouts.fleet import MAX_DELAY, Fleet, runners
+from rollouts.fleet import MAX_DELAY, SESSION_TTL, Fleet, runners
 from rollouts.tools import EnvconsulProcess, TemplateProcess
 from scale import scaled
 
@@ -78,6 +78,24 @@ def test_a_failing_canary_does_not_delay_the_other_hosts(tool):
     others = [host for host in fleet.hosts if host not in runners(fleet, "bad 1")]
     seconds, serving = move_database(fleet, hosts=others)
     assert (serving, seconds < 15) == (1, True)
+
+
+@both_tools
+def test_the_slot_of_a_dead_host_does_not_make_the_others_drain_together(tool):
+    fleet = serving_fleet(3, tool)
+    fleet.set_backends("b")
+
+    def outdated():
+        return [host for host in fleet.hosts if host.values["db/id"] == "a"]
+
+    assert fleet.run(30, lambda: len(outdated()) == 1 and outdated()[0].core.turn)
+    (dead,) = outdated()
+    dead.stop(is_graceful=False, back_in=1000)
+    fleet.run(SESSION_TTL)
+    assert fleet.shared.state.holders
+    others = [host for host in fleet.hosts if host is not dead]
+    seconds, serving = move_database(fleet, "c", others)
+    assert (serving, seconds < MAX_DELAY) == (1, True)
 
 
 @both_tools

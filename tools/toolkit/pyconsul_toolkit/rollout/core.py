@@ -506,7 +506,8 @@ class Host(Generic[T]):
             pacing.recount_at = math.inf
             return Watch() if self._is_involved else None
         is_due = pacing.recount_at <= now
-        if is_due and (has_others or view.overdue(now) - self._holding):
+        must_drain = self.own.refresh_by is not None and self.own.refresh_drains
+        if is_due and (has_others or must_drain or view.overdue(now) - self._holding):
             pacing.has_waited = True
             return Fetch(with_sessions=True)
         pacing.schedule_recount(now, 1 if view.predecessors else view.rivals)
