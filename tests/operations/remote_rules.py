@@ -3,8 +3,11 @@
 from operations import rules, users
 from operations.remote import KEYS
 
-COPY_S = {"regions": 15, "overseas": 60}
-"""The limit for an edit while the link and the servers work."""
+COPY_S = {"regions": 15, "overseas": 120}
+"""The limit for an edit while the link and the servers work.
+
+Overseas, an edit can wait for a reconciliation, which takes more than a minute.
+"""
 REPORT_S = 120
 """The limit to notice a lost link, plus the 30 s for which requests must then fail."""
 RECOVERY_S = 180

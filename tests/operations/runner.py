@@ -30,6 +30,7 @@ def work(day, steps, seconds):
         remote_rules.the_tree_is_copied(day)
     day.users = Users(day)
     day.users.start()
+    day.wait(lambda: all(day.users.tenures.values()), rules.DETECTION_S)
     judges = []
     for step in steps:
         if day.now() > seconds:

@@ -111,7 +111,7 @@ class Users:
         path = f"kv/{WATCHED_KEY}?dc={REMOTE_DATACENTER}"
         index = self._call("remote read", FRONT, path)[1]
         while index:
-            query = f"{path}&wait=2s&index={index}"
+            query = f"{path}&wait=1s&index={index}"
             index = self._call("remote blocking query", FRONT, query, waits=True)[1]
 
     def hold_lock(self, host):
