@@ -25,9 +25,9 @@ from .output import write_private
 from .sources import KeyValues, datacenter_of
 
 if TYPE_CHECKING:
-    from .sources import QueryResult, Source
-    from .state import Results
+    from .sources import QueryResult, Source, SourceQuery
 
+    Results = Mapping[SourceQuery, QueryResult]
     Variables = dict[bytes, bytes]
 
 MAX_CACHE = Limit(64 * 1024 * 1024, "envconsul_cache_bytes")
