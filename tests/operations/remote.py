@@ -10,8 +10,6 @@ from operations.host import REMOTE, REMOTE_DATACENTER, SHARED_KEY, Host
 
 KEYS = 20_000
 REPLICATOR_STATUS = "127.0.0.1:8801"
-SLOW_LINK = 'reconcile_interval = "10m"\nblock_query_wait = "10m"\n'
-"""With the defaults, the reconciliations of this tree saturate the overseas link."""
 WATCHED_KEY = "day/watched"
 
 
@@ -55,11 +53,7 @@ class Remote:
             self.api(f"kv/{key}", "PUT", 1)
         words = ["pyconsul-replicate", "-prefix=tenants@shops:backup/app"]
         words.append(f"-status-addr={REPLICATOR_STATUS}")
-        replicator = self.host.unit(
-            "replicator", [*words, "-config=c.hcl"], "replicator"
-        )
-        is_slow = day.set_up.link == "overseas"
-        (replicator.directory / "c.hcl").write_text(SLOW_LINK if is_slow else "")
+        replicator = self.host.unit("replicator", words, "replicator")
         replicator.start()
         words = ["pyconsul", "watch", flag, "-type=key", f"-key={WATCHED_KEY}"]
         self._watch = day.front.unit("watch", [*words, "cat > seen"], "user")

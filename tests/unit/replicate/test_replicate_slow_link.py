@@ -108,6 +108,22 @@ def test_an_edit_during_a_pass_counts_as_lag_until_it_is_copied(following, edit_
     jumping_time.run(work)
 
 
+@pytest.mark.parametrize(
+    ("delay_s", "is_default", "passes"), [(0.3, True, 9), (15, True, 2), (15, False, 5)]
+)
+def test_a_slow_read_extends_only_the_default_interval(
+    following, delay_s, is_default, passes
+):
+    async def work():
+        settings = {"has_default_intervals": is_default}
+        async with following(["app/a"], 1, **settings) as (source, _, job):
+            source.delay_s = delay_s
+            await asyncio.sleep(550)
+            assert job.counters.passes == passes
+
+    jumping_time.run(work)
+
+
 def test_a_silent_link_fails_the_health_check_until_it_returns(following):
     async def work():
         async with following(["app/a"], 1, reconcile_s=1e9) as (source, _, job):

@@ -367,6 +367,9 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
         addressed=addressed,
         reconcile_s=config.reconcile_interval or 1e9,
         block_s=max(1, int(config.block_query_wait)),
+        has_default_intervals=values.keys().isdisjoint(
+            ("reconcile_interval", "block_query_wait")
+        ),
         settle=(0.0, 0.0) if config.once else config.wait,
     )
     return config

@@ -77,6 +77,7 @@ class Job(BaseJob):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._configured = self.settings
         self.source_keys: dict[str, int] = {}
         """The replicated source keys, with their modify indexes."""
         self.index = 0
@@ -192,8 +193,10 @@ class Job(BaseJob):
 
         Returns ``False`` if destination keys changed concurrently.
         """
-        started_at = time.time()
+        clock = asyncio.get_running_loop().time
+        started_at, read_at = time.time(), clock()
         found = await self._compare()
+        self.settings = self._configured.for_read_time(clock() - read_at)
         source, planned, position = found.source, found.planned, found.position
         self.index = source.index
         self._filtered_out = set(planned.filtered_out)

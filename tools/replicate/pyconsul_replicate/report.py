@@ -18,6 +18,9 @@ OUTAGE_S = 30.0
 """Seconds for which a temporary failure, such as an election, is tolerated."""
 HEARTBEAT_S = 10.0
 """Seconds between heartbeats, and for which a response to one can take."""
+INTERVAL_PER_READ = 15
+INTERVAL_MAX_S = 600.0
+"""The longest wait of a blocking query that an agent allows by default."""
 TTL_DROPPED = "has a TTL, which is not copied: the copy never expires by itself"
 
 
@@ -129,8 +132,21 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the source uses a different agent than the destination."""
     reconcile_s: float = 60.0
     block_s: int = 300
+    has_default_intervals: bool = False
+    """Whether the user has set neither ``reconcile_s`` nor ``block_s``."""
     settle: tuple[float, float] = (0.0, 0.0)
     """The minimum quiet period and the maximum delay before changes are applied."""
+
+    def for_read_time(self, read_s: float) -> JobSettings:
+        """Return intervals that keep a link mostly idle if one read takes so long."""
+        if not self.has_default_intervals:
+            return self
+        least_s = min(read_s * INTERVAL_PER_READ, INTERVAL_MAX_S)
+        return msgspec.structs.replace(
+            self,
+            reconcile_s=max(self.reconcile_s, least_s),
+            block_s=max(self.block_s, int(least_s)),
+        )
 
 
 class Warner:

@@ -82,9 +82,9 @@ class Follower:
                     await self._apply()
 
     async def _apply(self) -> None:
-        settings = self._job.settings
         clock = asyncio.get_running_loop().time
-        again = clock() + settings.reconcile_s
+        block_s = self._job.settings.block_s
+        again = clock() + self._job.settings.reconcile_s
         while True:
             due = self._job.guard.next_due
             try:
@@ -95,20 +95,20 @@ class Follower:
             except TimeoutError:
                 await self._job.check_loop()
                 await self._full_pass()
-                again = clock() + settings.reconcile_s
+                again = clock() + self._job.settings.reconcile_s
                 continue
             updates += await self._job.debounce(self._updates)
             for item in updates:
                 if isinstance(item, ClientError):
                     # The failed query might have been unanswered since its start.
-                    silence_s = settings.block_s + RESPONSE_TIMEOUT_S
+                    silence_s = block_s + RESPONSE_TIMEOUT_S
                     self._job.watched_until = time.time() - silence_s
                     raise item
             if None in updates or not await self._apply_updates(
                 [item for item in updates if isinstance(item, _Update)]
             ):
                 await self._full_pass()
-                again = clock() + settings.reconcile_s
+                again = clock() + self._job.settings.reconcile_s
 
     async def _apply_updates(self, updates: list[_Update]) -> bool:
         """Replicate the changes that the blocking queries have reported.
