@@ -532,6 +532,7 @@ class HttpTransport:
         ``trims`` is the value that the counter ``self.trims`` had before the request
         was sent. It ensures that concurrent failures lower the limit only once.
         """
+        self._fastest_s, self._is_distant = 0.0, False  # Retries use the small pool.
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
         self.lower_lane_limit(trims)
