@@ -74,6 +74,13 @@ def test_tries_that_were_asked_for_come_before_the_cache(start: Start) -> None:
         assert tool.err.read_text().count("retry in") == 2
 
 
+def test_a_missing_token_is_not_a_lost_datacenter(agent: Any, start: Start) -> None:
+    put(agent, app__A="1", shared__B="2")
+    flags = ("-prefix=app", "-prefix=shared@dc1", "-cache=c", "-once", ENV)
+    for environment in ({}, {"CONSUL_HTTP_TOKEN": ""}, {"CONSUL_HTTP_TOKEN": ""}):
+        assert shown(start(*flags, **environment)).items() >= {("A", "1"), ("B", "2")}
+
+
 def test_a_sealed_cache(agent: Any, start: Start, tmp_path: Path) -> None:
     put(agent, app__A="hunter2")
     (tmp_path / "key").write_bytes(base64.b64encode(os.urandom(32)))

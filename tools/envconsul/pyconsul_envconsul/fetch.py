@@ -98,7 +98,9 @@ async def fetch_all(
     results: dict[SourceQuery, QueryResult] = {}
     lost: set[SourceQuery] = set()
     retries = config.consul.retry.retries(backoff)
-    questions = dict.fromkeys(source.query for source in config.sources)
+    # An outage of the agent shows sooner in a local read.
+    queries = (source.query for source in config.sources)
+    questions = dict.fromkeys(sorted(queries, key=datacenter_of))
     anonymous = 0
     while question := next((q for q in questions if q not in results), None):
         try:
@@ -131,6 +133,11 @@ async def fetch_all(
                 config.logger.warn(f"{text} (retry in {delay:.3g}s)")
                 waits()
             await io.sleep(retries.pause())
+    is_unconfirmed = lost and anonymous + len(lost) == len(questions)
+    if is_unconfirmed and config.needs_readable_source:
+        # A missing token must not replace cached variables with empty lists.
+        path = next(query for query in questions if query not in lost)[0]
+        raise ToolError(exits.FAILED, f"{path}: {explained(HiddenError(), path)}")
     return results
 
 

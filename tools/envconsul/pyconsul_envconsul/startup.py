@@ -88,7 +88,7 @@ class Startup:
             # With a fallback available, try only once; the views retry later.
             backoff = Backoff(0.0, 0.0, retries=0)
         fallbacks: Results = {} if cached is None else state.fallbacks()
-        state.unread = set(fallbacks)
+        state.unread = set()
         try:
             results = await fetch_all(
                 config,

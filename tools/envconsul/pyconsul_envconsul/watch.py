@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from pyconsul_client.advice import ANONYMOUS_DENIED, explained
 from pyconsul_client.client import Client
-from pyconsul_client.errors import HiddenError
+from pyconsul_client.errors import ApiError, HiddenError
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import KVPair
 from pyconsul_client.transport import HttpTransport
@@ -139,7 +139,8 @@ class Watch:
                 results[question] = result_of(view.query, view.data, view.index)
             elif question in state.unread and question in self._fallbacks:
                 results[question] = self._fallbacks[question]
-        if len(results) == len(views) and any(view.ready for view in views):
+        is_read = any(v.ready and v.omission != ANONYMOUS_DENIED for v in views)
+        if len(results) == len(views) and is_read:
             self._on_results(results)
 
     def _omitted(self, query: Query, kind: str) -> None:
@@ -149,6 +150,8 @@ class Watch:
         self._state.counts["errors"] += 1
         text = explained(error, query.path)
         self._config.logger.warn(f"{query.path}: {text} (retry in {delay:.3g}s)")
+        if not isinstance(error, ApiError):
+            return  # An unreachable agent says nothing about another datacenter.
         question, unread = self._queries[query], self._state.unread
         if self._views and not (self._views.get(query).ready or question in unread):
             unread.add(question)
