@@ -55,6 +55,20 @@ def test_no_server_is_removed_while_another_is_down(release):
         release.kubectl("uncordon node-1")
 
 
+def test_a_replaced_server_votes_before_another_is_removed(release):
+    with release.procedure("Scale down as soon as a replaced server counts", voters=2):
+        release.kubectl("cordon node-1")
+        release.kubectl("delete pod pyconsul-server-1")
+        peers = "pyconsul operator raft list-peers | grep -c :8300"
+        release.operate(f'until [ "$({peers})" = 2 ]; do sleep 2; done')
+        release.kubectl("uncordon node-1")
+        release.kubectl("wait --for=condition=Ready --timeout=2m pod/pyconsul-server-1")
+        assert "vote yet: pyconsul-server-1" in release.run(scale(2), fails=True)
+        release.run(f"until {scale(2)}; do sleep 1; done")
+    with release.procedure("Scale from 2 to 3"):
+        release.run(scale(3))
+
+
 def test_the_previous_number_of_replicas_restores_a_lost_quorum(release):
     with release.procedure("Remove a majority with kubectl, and undo it", outage_s=60):
         release.kubectl("scale statefulset/pyconsul-server --replicas=1")

@@ -11,6 +11,7 @@ The dict is the servers', with the new number of "voters" and the pod's "checksu
 {{- $wanted := .voters }}
 {{- if lt $wanted $current }}
   {{- $unready := list }}
+  {{- $readySince := list }}
   {{- $removed := 0 }}
   {{- $leaves := false }}
   {{- range $ordinal := until $current }}
@@ -20,6 +21,7 @@ The dict is the servers', with the new number of "voters" and the pod's "checksu
     {{- range dig "status" "conditions" list $pod }}
       {{- if and (eq .type "Ready") (eq .status "True") }}
         {{- $isReady = not $pod.metadata.deletionTimestamp }}
+        {{- $readySince = append $readySince (printf "%v %d" .lastTransitionTime $ordinal) }}
       {{- end }}
     {{- end }}
     {{- if lt $ordinal $wanted }}
@@ -55,6 +57,17 @@ The dict is the servers', with the new number of "voters" and the pod's "checksu
     {{- $isRolling := ne (dig "status" "currentRevision" "" $live) (dig "status" "updateRevision" "" $live) }}
     {{- if and (or $isChanged $isRolling) (eq $spare (len $unready)) }}
       {{- fail (printf "%s, because a remaining server would restart at the same time. First upgrade with server.replicas=%d, wait for `kubectl -n %s rollout status statefulset/%s`, and then change only server.replicas." $problem $current $namespace $name) }}
+    {{- end }}
+    {{- /* A ready server might not vote until its pod is available (minReadySeconds). */}}
+    {{- $available := dig "status" "availableReplicas" 0 $live | int }}
+    {{- range $rank, $entry := sortAlpha $readySince }}
+      {{- $ordinal := splitList " " $entry | last | int }}
+      {{- if and (ge $rank $available) (lt $ordinal $wanted) }}
+        {{- $unready = append $unready (printf "%s-%d" $name $ordinal) | uniq }}
+      {{- end }}
+    {{- end }}
+    {{- if lt $spare (len $unready) }}
+      {{- fail (printf "%s if these servers do not vote yet: %s. Try again in 15 seconds, once `pyconsul operator raft list-peers` shows them as voters." $problem (join ", " $unready)) }}
     {{- end }}
   {{- end }}
 {{- end }}
