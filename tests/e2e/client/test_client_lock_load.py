@@ -53,7 +53,7 @@ async def test_one_client_keeps_many_locks_and_serves_as_many_waiters(client):
         for number in range(COUNT):
             group.start_soon(wait, number)
         await until(lambda: len(kept) == COUNT)
-        with pytest.raises(LockLostError, match="released or acquired"):  # noqa: PT012
+        with pytest.raises(LockLostError, match="no longer holds"):  # noqa: PT012
             async with client.lock("deleted"):
                 await anyio.sleep(1)
                 await client.kv.delete("deleted")
