@@ -63,7 +63,7 @@ def test_a_replaced_server_votes_before_another_is_removed(release):
         release.operate(f'until [ "$({peers})" = 2 ]; do sleep 2; done')
         release.kubectl("uncordon node-1")
         release.kubectl("wait --for=condition=Ready --timeout=2m pod/pyconsul-server-1")
-        assert "vote yet: pyconsul-server-1" in release.run(scale(2), fails=True)
+        assert "server-1. Try again in" in release.run(scale(2), fails=True)
         release.run(f"until {scale(2)}; do sleep 1; done")
     with release.procedure("Scale from 2 to 3"):
         release.run(scale(3))
