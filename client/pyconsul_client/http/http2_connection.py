@@ -73,14 +73,21 @@ class _Request:
 class Http2Connection:
     """An HTTP/2 client connection. It starts connecting as soon as it is created."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: Connect, *, expects_http2: bool = False) -> None:
+        """With ``expects_http2``, requests do not wait for the server's preface.
+
+        That saves a round trip (RFC 9113, section 3.4).
+        """
+        self._expects_http2 = expects_http2
         self.settled = anyio.Event()
-        """An event that is set when the HTTP/2 handshake has succeeded or failed."""
+        """An event that is set when requests can be sent, or opening has failed."""
         self.connect_error: ClientError | None = None
         """The reason why no TCP or TLS connection could be opened."""
         self.is_http1_only = False
         """Whether the server has shown that it does not support HTTP/2."""
         self.is_closed = False
+        self.connect_s = math.inf
+        """The time that the TCP and TLS handshakes took."""
         self.round_trip_s = math.inf
         """The time that the exchange of prefaces took."""
         self.load = 0
@@ -101,6 +108,11 @@ class Http2Connection:
     def is_usable(self) -> bool:
         """Whether the connection accepts requests, now or after its handshake."""
         return not self.is_closed and self._core.can_open
+
+    @property
+    def is_established(self) -> bool:
+        """Whether the server has completed the handshake and accepted requests."""
+        return self.round_trip_s < math.inf
 
     @property
     def max_streams(self) -> int:
@@ -201,8 +213,9 @@ class Http2Connection:
         try:
             with self._scope:
                 stream = await self._connect(connect)
-                if stream is not None and await self._handshake(stream):
-                    self.settled.set()
+                if stream is not None and self._offers_http2(stream):
+                    if self._expects_http2:
+                        self.settled.set()
                     async with anyio.create_task_group() as group:
                         group.start_soon(self._read, stream)
                         group.start_soon(self._write, stream)
@@ -217,26 +230,29 @@ class Http2Connection:
                 self._finished.set()
 
     async def _connect(self, connect: Connect) -> ByteStream | None:
+        started_at = anyio.current_time()
         try:
             with anyio.fail_after(CONNECT_TIMEOUT):
-                return await connect()
+                stream = await connect()
+            self.connect_s = anyio.current_time() - started_at
+            return stream
         except ClientError as error:
             self.connect_error = error
         except OSError as error:
             self.connect_error = connect_error(error)
         return None
 
-    async def _handshake(self, stream: ByteStream) -> bool:
-        """Exchange the connection prefaces, and return whether that succeeded."""
+    def _offers_http2(self, stream: ByteStream) -> bool:
         from anyio.streams.tls import TLSAttribute
 
-        if stream.extra(TLSAttribute.alpn_protocol, "h2") != "h2":
-            self.is_http1_only = True
-            return False
+        self.is_http1_only = stream.extra(TLSAttribute.alpn_protocol, "h2") != "h2"
+        return not self.is_http1_only
+
+    async def _handshake(self, stream: ByteStream) -> bool:
+        """Read the server's preface, and return whether it accepts requests."""
         data, started_at = b"", anyio.current_time()
         try:
             with anyio.fail_after(REPLY_TIMEOUT_S):
-                await stream.send(self._core.data_to_send())
                 while not self._core.is_established:
                     data = await stream.receive()
                     self._core.feed(data)
@@ -247,10 +263,16 @@ class Http2Connection:
             return False
         except _STREAM_ERRORS:
             return False
-        self.round_trip_s = anyio.current_time() - started_at
-        return self._core.can_open
+        if self._core.can_open and self.max_streams > 0:
+            self.round_trip_s = anyio.current_time() - started_at
+        return self.is_established
 
     async def _read(self, stream: ByteStream) -> None:
+        if not await self._handshake(stream):
+            self._fail(UnansweredError, "the connection was closed")
+            return
+        self.settled.set()
+        self._has_output.set()
         try:
             while True:
                 self._core.feed(await stream.receive(_READ_BYTES))

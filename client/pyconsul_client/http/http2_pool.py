@@ -41,6 +41,8 @@ DISTANT_FETCHES_MAX = 512
 """Replaces ``FETCHES_MAX`` if responses take at least ``DISTANT_S``."""
 SPREAD_CONNECTIONS, SPREAD_STREAMS = 24, 12
 """A distant server gets up to this many connections, one per this many requests."""
+LATE_FACTOR = 1.3
+"""A connection is late if it needs this many times as long as the fastest to open."""
 STREAMS_MAX = 1000
 """The maximum concurrent requests per connection, even if the server allows more."""
 RETRY_S = 60.0
@@ -119,20 +121,25 @@ class Http2Pool:
         A request that loses its connection is repeated once. Raises ``TransportError``,
         and ``ConnectionRefusedByLimitError`` if the pool is full.
         """
-        can_retry = True
+        can_retry, ready = True, None
         while not self._is_http1():
-            connection = self._choose(is_blocking)
+            connection, ready = ready or self._choose(is_blocking), None
             connection.load += 1
             try:
                 if not connection.settled.is_set():
+                    if ready := await self._substitute(connection, is_blocking, within):
+                        continue
                     await self._wait_for(connection, within)
                 if connection.has_free_stream:
                     self._http1_until = -math.inf
                     return await connection.get(self._block(target), within)
             except UnansweredError:
-                if not can_retry:
+                if connection.connect_error is None and not connection.is_established:
+                    await self._fall_back(connection)
+                elif can_retry:
+                    can_retry = False
+                else:
                     raise
-                can_retry = False
             finally:
                 connection.load -= 1
         return None
@@ -162,7 +169,7 @@ class Http2Pool:
         room = self._room(is_blocking)
         # A pool without blocking queries has a limit of 0.
         limit = self._connection_limit() or SPREAD_CONNECTIONS
-        if DISTANT_S <= self._round_trip_s < math.inf:
+        if self._is_distant():
             self._connections.sort(key=lambda connection: connection.load)
             if self._count_usable() < min(limit, SPREAD_CONNECTIONS):
                 room = min(room, SPREAD_STREAMS)
@@ -178,20 +185,45 @@ class Http2Pool:
         # A program that uses only HTTP/1.1 starts faster without this module.
         from .http2_connection import Http2Connection
 
-        self._connections.append(Http2Connection(self._connect))
-        return self._connections[-1]
+        connection = Http2Connection(self._connect, expects_http2=self._is_connected())
+        self._connections.append(connection)
+        return connection
+
+    def _is_distant(self) -> bool:
+        return DISTANT_S <= self._round_trip_s < math.inf
+
+    def _is_connected(self) -> bool:
+        return any(each.is_established and each.is_usable for each in self._connections)
 
     def _count_usable(self) -> int:
         return sum(connection.is_usable for connection in self._connections)
 
-    async def _wait_for(self, connection: Http2Connection, within: float) -> None:
-        """Wait up to ``within`` seconds for a new connection's HTTP/2 handshake.
+    async def _substitute(
+        self, connection: Http2Connection, is_blocking: bool, within: float
+    ) -> Http2Connection | None:
+        """Return an open connection instead of a distant one whose handshake is late.
 
-        If the handshake succeeds, the pool adopts the server's limit of concurrent
-        streams. If the server supports only HTTP/1.1, the pool falls back to HTTP/1.1.
-        Any other handshake failure has an effect for ``RETRY_S`` seconds. During that
-        time, a pool with a working connection opens no more connections, and a pool
-        without one uses HTTP/1.1. Raises ``TransportError`` on timeout.
+        TCP needs about a second to repeat a lost packet of a handshake.
+        """
+        if not (self._is_distant() and self._is_connected()):
+            return None
+        fastest_s = min(each.connect_s for each in self._connections)
+        with anyio.move_on_after(min(within, fastest_s * LATE_FACTOR)):
+            await connection.settled.wait()
+            return None
+        room = self._room(is_blocking)
+        ready = (
+            each
+            for each in self._connections
+            if each.settled.is_set() and each.has_free_stream and each.load < room
+        )
+        return min(ready, key=lambda each: each.load, default=None)
+
+    async def _wait_for(self, connection: Http2Connection, within: float) -> None:
+        """Wait up to ``within`` seconds until a new connection accepts requests.
+
+        After a handshake, the pool adopts the server's limit of concurrent streams.
+        Raises ``TransportError`` on timeout.
         """
         with anyio.move_on_after(within):
             await connection.settled.wait()
@@ -200,17 +232,25 @@ class Http2Pool:
         if connection.connect_error is not None:
             # A shared exception would collect the tracebacks of all waiters.
             raise copy.copy(connection.connect_error)
-        if connection.is_usable and connection.max_streams > 0:
+        if not connection.is_usable:
+            await self._fall_back(connection)
+        elif connection.is_established:
             self._streams = min(connection.max_streams, STREAMS_MAX)
             self._round_trip_s = min(self._round_trip_s, connection.round_trip_s)
-            return
+
+    async def _fall_back(self, connection: Http2Connection) -> None:
+        """Handle a failed handshake.
+
+        If the server supports only HTTP/1.1, the pool falls back to HTTP/1.1. Any other
+        failure has an effect for ``RETRY_S`` seconds. During that time, a pool with a
+        working connection opens no more connections, and one without uses HTTP/1.1.
+        """
         await connection.aclose()
         retry_at = anyio.current_time() + RETRY_S
-        others = [candidate for candidate in self._connections if candidate.is_usable]
         if connection.is_http1_only:
             self._http1_until = math.inf
-        elif any(other.settled.is_set() for other in others):
-            self._accepted = (len(others), retry_at)
+        elif self._is_connected():
+            self._accepted = (self._count_usable(), retry_at)
         else:
             self._http1_until = retry_at
 

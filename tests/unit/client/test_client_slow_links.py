@@ -5,6 +5,7 @@ import contextlib
 import gzip
 import socket
 
+import anyio
 import idle_time
 import pytest
 from polling import until_async
@@ -210,6 +211,53 @@ def test_the_size_limit_applies_after_decompression(fetch, monkeypatch):
         monkeypatch.setattr(module, "MAX_BODY", Limit(5000, "client_body_bytes"))
     with pytest.raises(ProtocolError, match="5000 bytes"):
         fetch([gzip.compress(bytes(5001))], headers=GZIP)
+
+
+async def read_many(server):
+    """Send a request, and then enough at once to open more connections."""
+    async with server:
+        http = transport.HttpTransport(server.options)
+        async with contextlib.aclosing(http):
+            await http.fetch("/v1/x", 2)
+            reads = (http.fetch("/v1/x", 2) for _ in range(60))
+            assert [r.body for r in await asyncio.gather(*reads)] == [b"x"] * 60
+            assert http.http2.is_active
+            assert len(server.writers) > 2
+
+
+def delay_connections(monkeypatch, *seconds):
+    connect, delays = anyio.connect_tcp, iter(seconds)
+
+    async def connect_slowly(*args):
+        await asyncio.sleep(next(delays, 0))
+        return await connect(*args)
+
+    monkeypatch.setattr(anyio, "connect_tcp", connect_slowly)
+
+
+@pytest.mark.usefixtures("_remote")
+def test_a_late_handshake_does_not_delay_its_requests(monkeypatch):
+    delay_connections(monkeypatch, 0.08, 0.08, 9)
+    idle_time.run(read_many(SlowServer([b"x"], 0.08, http2=True)))
+
+
+@pytest.mark.usefixtures("_remote")
+@pytest.mark.parametrize("rejection", [b"", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
+def test_requests_before_the_preface_survive_a_rejection(rejection, monkeypatch):
+    delay_connections(monkeypatch, 0.08)
+    early = []
+
+    class Limited(SlowServer):
+        async def serve_http2(self, reader, writer):
+            if writer is self.writers[0]:
+                await super().serve_http2(reader, writer)
+            early.append(await reader.readuntil(b"/v1/x"))
+            writer.write(rejection)
+            writer.close()
+
+    server = Limited([b"x"], 0.08, http2=True)
+    idle_time.run(read_many(server))
+    assert len(early) == len(server.writers) - 1
 
 
 def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):
