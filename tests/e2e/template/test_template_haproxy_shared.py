@@ -363,8 +363,8 @@ def test_a_map_waits_for_a_backend_whose_reload_fails(site):
 
 @every_version
 def test_a_map_waits_for_a_backend_whose_check_fails(site):
-    def is_withheld(count=1):
-        site.tool.said("withholding those entries", count)
+    def is_withheld():
+        site.tool.said("withholding those entries")
         site.reload_by_hand()
         return site.served_by("shop.test") == {"127.0.0.1"}
 
@@ -379,8 +379,12 @@ def test_a_map_waits_for_a_backend_whose_check_fails(site):
             site.until("the data equals the files again", lambda: not site.health())
             count = site.tool.text().count("withholding those entries")
             site.register(3, "second", "shop.test")
-            assert is_withheld(count + 1)
+            site.tool.said("withholding those entries", count + 1)
+            # After a manual reload, a running tool would repeat the certificate's
+            # update, and a stop at that moment falls back to a reload.
             assert site.tool.end() == 0
+            site.reload_by_hand()
+            assert site.served_by("shop.test") == {"127.0.0.1"}
             site.restart()
             assert is_withheld()
             assert site.reloads() == 0
