@@ -534,6 +534,7 @@ class HttpTransport:
         """
         self._fastest_s, self._is_distant = 0.0, False  # Retries use the small pool.
         if sum(lane.is_open for lane in self._lanes) < 2:
+            self.http2.forget_server()  # The limit might also have rejected HTTP/2.
             return TransportError(str(error))
         self.lower_lane_limit(trims)
         return ConnectionRefusedByLimitError(str(error))

@@ -37,6 +37,8 @@ REPLY_TIMEOUT_S = 5.0
 """How long the server has to respond to the connection preface or to a PING."""
 IDLE_S = 90.0
 """How long a connection without requests stays open."""
+ADDITIONAL_IDLE_S = 1.0
+"""This is short, because all clients behind one address share the agent's limit."""
 _READ_BYTES = 1 << 18
 _STREAM_ERRORS = (
     OSError,
@@ -73,12 +75,13 @@ class _Request:
 class Http2Connection:
     """An HTTP/2 client connection. It starts connecting as soon as it is created."""
 
-    def __init__(self, connect: Connect, *, expects_http2: bool = False) -> None:
-        """With ``expects_http2``, requests do not wait for the server's preface.
+    def __init__(self, connect: Connect, *, is_additional: bool = False) -> None:
+        """``is_additional`` means that the server has accepted another connection.
 
-        That saves a round trip (RFC 9113, section 3.4).
+        Requests then do not wait for the server's preface (RFC 9113, section 3.4).
         """
-        self._expects_http2 = expects_http2
+        self._is_additional = is_additional
+        self._idle_s = ADDITIONAL_IDLE_S if is_additional else IDLE_S
         self.settled = anyio.Event()
         """An event that is set when requests can be sent, or opening has failed."""
         self.connect_error: ClientError | None = None
@@ -92,6 +95,8 @@ class Http2Connection:
         """The time that the exchange of prefaces took."""
         self.load = 0
         """The number of requests that the pool currently has on this connection."""
+        self.fetches = 0
+        """How many of those are not blocking queries."""
         self._core = core.Connection(self, is_client=True, max_header_bytes=MAX_HEAD)
         self._requests: dict[int, _Request] = {}
         self._has_output = anyio.Event()
@@ -131,17 +136,18 @@ class Http2Connection:
         particular ``UnansweredError`` if the request can be repeated on another
         connection.
         """
-        self._last_used = anyio.current_time()
-        request = _Request(self._last_used, within)
+        request = _Request(anyio.current_time(), within)
         stream_id = self._core.open_stream(block, is_last=True)
         self._requests[stream_id] = request
-        if (deadline := self._deadline(request)) < self._timer.deadline:
-            self._timer.deadline = deadline
+        self._wake_by(self._deadline(request))
         self._has_output.set()
         try:
             await request.done.wait()
         finally:
             self._cancel(stream_id)
+            if not self._requests:
+                self._last_used = anyio.current_time()
+                self._wake_by(self._last_used + self._idle_s)
         if request.error is not None:
             raise request.error
         if request.decoder is not None:
@@ -214,7 +220,7 @@ class Http2Connection:
             with self._scope:
                 stream = await self._connect(connect)
                 if stream is not None and self._offers_http2(stream):
-                    if self._expects_http2:
+                    if self._is_additional:
                         self.settled.set()
                     async with anyio.create_task_group() as group:
                         group.start_soon(self._read, stream)
@@ -234,7 +240,8 @@ class Http2Connection:
         try:
             with anyio.fail_after(CONNECT_TIMEOUT):
                 stream = await connect()
-            self.connect_s = anyio.current_time() - started_at
+            self._last_used = anyio.current_time()
+            self.connect_s = self._last_used - started_at
             return stream
         except ClientError as error:
             self.connect_error = error
@@ -306,13 +313,17 @@ class Http2Connection:
                     self._cancel(stream_id, TransportError(text))
                     self._check_liveness(now)
             deadlines = map(self._deadline, self._requests.values())
-            deadline = min(deadlines, default=self._last_used + IDLE_S)
+            deadline = min(deadlines, default=self._last_used + self._idle_s)
             deadline = min(deadline, self._ping_deadline)
             if deadline <= now:
                 self._fail(UnansweredError, "the server stopped responding")
             self._timer = anyio.CancelScope(deadline=deadline)
             with self._timer:
                 await anyio.sleep_forever()
+
+    def _wake_by(self, deadline: float) -> None:
+        if deadline < self._timer.deadline:
+            self._timer.deadline = deadline
 
     def _deadline(self, request: _Request) -> float:
         return expiry(request.within, request.sent_at, self._receiving_at)

@@ -8,8 +8,9 @@ server might then have been replaced, so the pool tries HTTP/2 again.
 Each connection reserves 32 streams for initial reads, so blocking queries cannot occupy
 every stream. A request whose connection closes is retried once.
 
-A distant server gets several connections. Each starts with a small congestion window,
-and a lost packet delays all of its streams by at least a round trip.
+Initial reads from a distant server use several connections. Each starts with a small
+congestion window, and a lost packet delays all of its streams by at least a round trip.
+Blocking queries fill the oldest connection, so that the others can close.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ DISTANT_S = 0.04
 DISTANT_FETCHES_MAX = 512
 """Replaces ``FETCHES_MAX`` if responses take at least ``DISTANT_S``."""
 SPREAD_CONNECTIONS, SPREAD_STREAMS = 24, 12
-"""A distant server gets up to this many connections, one per this many requests."""
+"""A distant server gets up to this many connections, one per this many fetches."""
 LATE_FACTOR = 1.3
 """A connection is late if it needs this many times as long as the fastest to open."""
 STREAMS_MAX = 1000
@@ -125,6 +126,7 @@ class Http2Pool:
         while not self._is_http1():
             connection, ready = ready or self._choose(is_blocking), None
             connection.load += 1
+            connection.fetches += not is_blocking
             try:
                 if not connection.settled.is_set():
                     if ready := await self._substitute(connection, is_blocking, within):
@@ -142,6 +144,7 @@ class Http2Pool:
                     raise
             finally:
                 connection.load -= 1
+                connection.fetches -= not is_blocking
         return None
 
     async def aclose(self) -> None:
@@ -169,11 +172,12 @@ class Http2Pool:
         room = self._room(is_blocking)
         # A pool without blocking queries has a limit of 0.
         limit = self._connection_limit() or SPREAD_CONNECTIONS
-        if self._is_distant():
-            self._connections.sort(key=lambda connection: connection.load)
-            if self._count_usable() < min(limit, SPREAD_CONNECTIONS):
-                room = min(room, SPREAD_STREAMS)
-        for connection in self._connections:
+        candidates = self._connections
+        if self._is_distant() and not is_blocking:
+            candidates = [each for each in candidates if each.fetches < SPREAD_STREAMS]
+            if self._count_usable() >= min(limit, SPREAD_CONNECTIONS):
+                candidates += sorted(self._connections, key=lambda each: each.fetches)
+        for connection in candidates:
             load = connection.load
             if load < room and load < connection.max_streams and connection.is_usable:
                 return connection
@@ -185,7 +189,7 @@ class Http2Pool:
         # A program that uses only HTTP/1.1 starts faster without this module.
         from .http2_connection import Http2Connection
 
-        connection = Http2Connection(self._connect, expects_http2=self._is_connected())
+        connection = Http2Connection(self._connect, is_additional=self._is_connected())
         self._connections.append(connection)
         return connection
 
@@ -217,7 +221,7 @@ class Http2Pool:
             for each in self._connections
             if each.settled.is_set() and each.has_free_stream and each.load < room
         )
-        return min(ready, key=lambda each: each.load, default=None)
+        return min(ready, key=lambda each: each.fetches, default=None)
 
     async def _wait_for(self, connection: Http2Connection, within: float) -> None:
         """Wait up to ``within`` seconds until a new connection accepts requests.

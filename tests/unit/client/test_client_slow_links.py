@@ -20,6 +20,10 @@ from pyconsul_support.outbound import http_client
 from pyconsul_support.timeouts import IdleTimeout
 
 GZIP = [(b"content-encoding", b"gzip")]
+LIMIT_RESPONSE = (
+    b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 31\r\n\r\n"
+    b"too many concurrent connections"
+)
 PROTOCOLS = ["asyncio", "anyio", "http2"]
 
 
@@ -29,7 +33,7 @@ class SlowServer:
     def __init__(self, pieces, pause_s=0.0, headers=(), http2=False):
         self.pieces, self.pause_s, self.headers = pieces, pause_s, list(headers)
         self.http2 = http2
-        self.requests, self.writers, self.tasks = [], [], []
+        self.requests, self.readers, self.writers, self.tasks = [], [], [], []
         self.running = self.peak = self.dropped_request = 0
 
     async def __aenter__(self):
@@ -47,6 +51,7 @@ class SlowServer:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
     def accept(self, reader, writer):
+        self.readers.append(reader)
         self.writers.append(writer)
         serve = self.serve_http2 if self.http2 else self.serve_http1
         self.tasks.append(asyncio.create_task(serve(reader, writer)))
@@ -242,7 +247,7 @@ def test_a_late_handshake_does_not_delay_its_requests(monkeypatch):
 
 
 @pytest.mark.usefixtures("_remote")
-@pytest.mark.parametrize("rejection", [b"", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
+@pytest.mark.parametrize("rejection", [b"", LIMIT_RESPONSE], ids=["eof", "429"])
 def test_requests_before_the_preface_survive_a_rejection(rejection, monkeypatch):
     delay_connections(monkeypatch, 0.08)
     early = []
@@ -258,6 +263,46 @@ def test_requests_before_the_preface_survive_a_rejection(rejection, monkeypatch)
     server = Limited([b"x"], 0.08, http2=True)
     idle_time.run(read_many(server))
     assert len(early) == len(server.writers) - 1
+
+
+@pytest.mark.usefixtures("_remote")
+def test_blocking_queries_keep_only_one_connection(monkeypatch):
+    monkeypatch.setattr(http2_connection, "ADDITIONAL_IDLE_S", 0.2)
+    delay_connections(monkeypatch, 0.08)
+
+    async def main():
+        async with SlowServer([b"x"], 0.08, http2=True) as server:
+            http = transport.HttpTransport(server.options)
+
+            async def watch():
+                await http.fetch("/v1/x", 2)
+                for _ in range(6):
+                    await http.http2.get("/v1/x?index=1", 2)
+
+            async with contextlib.aclosing(http):
+                await http.fetch("/v1/x", 2)
+                await asyncio.gather(*(watch() for _ in range(60)))
+                assert [r.at_eof() for r in server.readers] == [False] + [True] * 4
+
+    idle_time.run(main())
+
+
+def test_http2_is_used_once_the_agent_has_a_free_connection():
+    class Full(SlowServer):
+        async def serve_http2(self, reader, writer):
+            if len(self.writers) > 2:
+                await super().serve_http2(reader, writer)
+            writer.write(LIMIT_RESPONSE)
+
+    async def main():
+        async with Full([b"x"], http2=True) as server:
+            http = transport.HttpTransport(server.options)
+            async with contextlib.aclosing(http):
+                with pytest.raises(TransportError, match="too many concurrent"):
+                    await http.fetch("/v1/x", 2)
+                assert (await http.fetch("/v1/x", 2)).body == b"x"
+
+    idle_time.run(main())
 
 
 def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):
