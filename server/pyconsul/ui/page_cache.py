@@ -162,6 +162,8 @@ class CachedPage(CacheEntry):
         """The most recently rendered content."""
         self._is_fresh = False
         """Whether the data that the page read is known to be unchanged."""
+        self._has_changed = False
+        """Whether that data is known to have changed, perhaps between two polls."""
         self._strict = False
         self._rendered_at = 0.0
         self._idle_since = 0.0
@@ -204,7 +206,7 @@ class CachedPage(CacheEntry):
         future: Future[PageContent | None] = self._loop.create_future()
         self._waiters.add(future)
         timer = self._loop.call_later(LONG_POLL_S, succeed, future, None)
-        if not self._is_fresh and not self._calls:
+        if self._has_changed or not (self._is_fresh or self._calls):
             self._on_change()
         self._schedule(REFRESH_S)
         try:
@@ -226,7 +228,7 @@ class CachedPage(CacheEntry):
 
     def _on_change(self) -> None:
         """Mark the page as stale, and schedule a render if a browser is waiting."""
-        self._is_fresh = False
+        self._is_fresh, self._has_changed = False, True
         if self._waiters:
             self._schedule(
                 self._rendered_at + MIN_RENDER_INTERVAL_S - self._loop.time()
@@ -325,7 +327,7 @@ class CachedPage(CacheEntry):
             self._on_change()
 
     def _unwatch(self) -> None:
-        self._is_fresh = False
+        self._is_fresh = self._has_changed = False
         self._version.release()
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
