@@ -39,4 +39,4 @@ def test_a_change_between_two_polls_is_not_lost():
         assert (await asyncio.wait_for(page.next(), 1)).index == "second"
         page.fire()
 
-    jumping_time.run(main())
+    jumping_time.run(main)
