@@ -43,6 +43,7 @@ from .trust import (
     OWN_TOKEN,
     is_empty,
     is_never_empty,
+    own_token,
     probe_passes,
     probes_for,
     shows_token,
@@ -289,7 +290,7 @@ class ViewCore:
             probe = self._probes.pop()
             self._readable[probe] = (
                 shows_token(status, body)
-                if probe == OWN_TOKEN
+                if probe[0] == OWN_TOKEN
                 else probe_passes(
                     status, headers, body, has_token=not self.is_anonymous
                 )
@@ -302,7 +303,8 @@ class ViewCore:
         if omission(headers, body, has_token=has_token, is_key=is_key) != ANONYMOUS:
             self.has_default_token = None
         elif self.has_default_token is None or self.is_denied or not self.is_settled:
-            self.has_default_token = self._can_read([OWN_TOKEN])
+            probe = own_token((query.path, query.params))
+            self.has_default_token = self._can_read([probe])
             if self._probes:
                 return self._discard(self._mode)
         has_token = has_token or bool(self.has_default_token)

@@ -39,8 +39,7 @@ _OF_ONE_SERVICE = (
     "/v1/catalog/connect/",
 )
 _SCOPE = ("dc", "ns", "partition")
-OWN_TOKEN: Request = ("/v1/acl/token/self", ())
-"""Without a token, this read shows whether the agent has a default token."""
+OWN_TOKEN = "/v1/acl/token/self"
 _ANONYMOUS_ID = b"00000000-0000-0000-0000-000000000002"
 
 
@@ -86,8 +85,16 @@ def is_never_empty(request: Request) -> bool:
     return path in (_NODES, _SERVICES) and dict(params).keys() <= {"dc", "near"}
 
 
+def own_token(request: Request) -> Request:
+    """Return the read that shows whether a default token applies to ``request``.
+
+    A local token is anonymous in other datacenters.
+    """
+    return OWN_TOKEN, tuple(pair for pair in request[1] if pair[0] == "dc")
+
+
 def shows_token(status: int, body: bytes) -> bool:
-    """Return whether a reply to ``OWN_TOKEN`` shows that requests are not anonymous."""
+    """Return whether a reply to ``own_token`` shows that requests are not anonymous."""
     return status == 200 and _ANONYMOUS_ID not in body
 
 

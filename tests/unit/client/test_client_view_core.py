@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyconsul_client.http.responses import Freshness
+from pyconsul_client.http.responses import Freshness, Response
 from pyconsul_client.queries import Kind, Queries, Query
 from pyconsul_client.view import Mode, Rules, Verdict, ViewCore
 
@@ -225,3 +225,12 @@ def test_queries_are_equal_when_they_ask_the_same():
     assert service.target() == (
         "/v1/health/service/web?dc=dc1&tag=a&tag=b&near=_agent&passing=1"
     )
+
+
+def test_the_default_token_is_checked_in_the_datacenter_of_the_query():
+    view = core()
+    query = Query("/v1/health/service/web", (("dc", "far"), ("passing", "1")))
+    headers = {"x-consul-index": "1", "x-consul-default-acl-policy": "deny"}
+    view.ask(0.0)
+    view.received(query, Response(200, headers, b"[]"), has_token=False)
+    assert view.ask(0.1).probe == Query("/v1/acl/token/self", (("dc", "far"),))

@@ -18,8 +18,8 @@ from pyconsul_client.advice import (
     omission,
 )
 from pyconsul_client.blocking.trust import (
-    OWN_TOKEN,
     first_probes,
+    own_token,
     probe_passes,
     probes_for,
     shows_token,
@@ -183,7 +183,7 @@ async def fetch_one(
     kind = omission(headers, body, has_token=has_token, is_key=is_single)
     rows = _rows(status, body, is_key=is_key)
     if kind == ANONYMOUS:
-        status, _, token = await io.get(target(OWN_TOKEN, stale=True))
+        status, _, token = await io.get(target(own_token(question), stale=True))
         kind = "" if shows_token(status, token) else kind
     if not is_key:
         return rows, kind

@@ -175,7 +175,7 @@ class Store:
             path, response.headers, response.body, has_token=agent.has_token
         )
         if trust is Trust.PARTIAL and response.status == 404:
-            reply = await agent.request("GET", Query(*OWN_TOKEN).target())
+            reply = await agent.request("GET", OWN_TOKEN)
             if shows_token(reply.status, reply.body):
                 return listing(response)
         if trust is Trust.UNKNOWN:

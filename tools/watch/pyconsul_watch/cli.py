@@ -24,8 +24,8 @@ from pyconsul_client.advice import (
     read_permission,
 )
 from pyconsul_client.blocking.trust import (
-    OWN_TOKEN,
     first_probes,
+    own_token,
     probe_passes,
     shows_token,
 )
@@ -309,7 +309,7 @@ def _get(
     is_key = is_single_key(*read)
     kind = omission(headers, body, has_token=bool(options.token), is_key=is_key)
     if kind == ANONYMOUS:
-        code, _, token = _send(options, OWN_TOKEN)
+        code, _, token = _send(options, own_token(read))
         kind = "" if shows_token(code, token) else kind
     if kind and status in (200, 404):
         hint(f"{path}: {describe_omission(kind, path)}")
