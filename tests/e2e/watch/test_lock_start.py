@@ -191,3 +191,18 @@ def test_a_stop_reaches_other_process_groups(agent, lock, tmp_path, launcher, ca
     if cause == "SIGHUP":
         assert ending(process)[0] == -signal.SIGHUP
         assert_free(agent)
+
+
+@pytest.mark.skipif(not shutil.which("setsid"), reason="needs setsid")
+@pytest.mark.parametrize(
+    ("trap", "expected"),
+    [("sleep 0.5; echo trap >>log; kill $!; wait", "trap step"), ("exit", "step")],
+)
+def test_a_trap_gets_the_time_to_stop_its_job(lock, tmp_path, trap, expected):
+    step = f"exec 2>&-; trap 'echo step >>log; exit' TERM; {LOOP}"
+    (tmp_path / "step").write_text(step)
+    process = lock("job", f"trap '{trap}' TERM; setsid sh step & wait")
+    assert process.stdout.readline()
+    process.terminate()
+    ending(process)
+    assert (tmp_path / "log").read_text().split() == expected.split()

@@ -179,8 +179,8 @@ class ChildProcess:
         ):
             to_all = self._target == "group"
             self._group.note_signalled(number, to_all=to_all)
-            # A shell forwards no signal. Other programs get the time to do so.
-            steps = self._group.detached_steps() if to_all else ()
+            # Programs and traps that can forward the signal get the time to do so.
+            steps = self._group.detached_steps(number) if to_all else ()
             # A stopped process must be continued to handle the signal.
             for each in (number, signals.SIGCONT):
                 self._send(each, to_all=to_all)

@@ -65,9 +65,13 @@ class ProcessGroup:
         self._groups.add(self._pid)
         self.members()
 
-    def detached_steps(self) -> list[Member]:
-        """Return the commands that a shell in the group runs in another group."""
-        shells = {m.pid for m in set(self.members()) - self._detached if m.is_shell}
+    def detached_steps(self, number: int) -> list[Member]:
+        """Return the commands in other groups whose shell forwards them no signal."""
+        shells = {
+            each.pid
+            for each in set(self.members()) - self._detached
+            if each.is_shell and not scripts.might_forward(each, number)
+        }
         return [each for each in self._detached if each.parent_pid in shells]
 
     def members(self) -> list[Member]:

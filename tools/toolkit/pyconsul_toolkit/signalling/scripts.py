@@ -63,6 +63,13 @@ def might_stop_jobs(shell: Member, children: list[Member], number: int) -> bool:
     return "trap" in text and (_names(text, number) or _starts_jobs(text))
 
 
+def might_forward(shell: Member, number: int) -> bool:
+    """Return whether a script catches a signal, and might have jobs to send it to."""
+    if not _catches(shell, number):
+        return False
+    return (text := _text(shell)) is None or _starts_jobs(text)
+
+
 def foreground(shell: Member, children: list[Member]) -> Member | None:
     """Return the command that delays a script's traps, unless it might be a job."""
     if not children:
