@@ -30,6 +30,8 @@ READ_TIMEOUT = 11 * 60.0
 """Read timeout in seconds; it covers the longest blocking query and its jitter."""
 IDLE_S = 2.0
 """Seconds for which a connection is reused. A proxy might close an older one."""
+_LIVE_STREAMS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
+"""These do not ask for gzip, because Consul then labels plain text as compressed."""
 _REDIRECTS = frozenset((301, 302, 307, 308))
 
 
@@ -290,7 +292,7 @@ def _exchange(
     if pool is None:
         lines.append("Connection: close")
     decompresses = "accept-encoding" not in map(str.lower, headers)
-    if decompresses and not options.is_local:
+    if decompresses and not (options.is_local or target.startswith(_LIVE_STREAMS)):
         lines.append("Accept-Encoding: gzip")
     start, file = (body, None) if isinstance(body, bytes) else (b"", body)
     if body or method in ("PUT", "POST"):
@@ -328,8 +330,9 @@ def _exchange(
         return status, response_headers, chunks
     except OSError as error:
         sock.close()
-        if reused and method == "GET" and not isinstance(error, TimeoutError):
-            # The agent has just closed the connection. A write might have been applied.
+        can_repeat = not file and _is_idempotent(method, target)
+        if reused and can_repeat and not isinstance(error, TimeoutError):
+            # The agent or a reloading proxy has just closed the connection.
             return _exchange(method, target, body, headers, options, timeout, pool)
         raise TransportError(f"{label}: {reason_of(error)}") from error
     except BaseException:
@@ -350,6 +353,14 @@ def _display_target(target: str) -> str:
         if word and word != "raw"
     )
     return f"{path}?{'&'.join(words)}" if words else path
+
+
+def _is_idempotent(method: str, target: str) -> bool:
+    """Return whether a request is a read, or an unconditional write of one key."""
+    path, _, query = target.partition("?")
+    names = {pair.partition("=")[0] for pair in query.split("&")}
+    is_set = method == "PUT" and path.startswith("/v1/kv/")
+    return method == "GET" or (is_set and names <= {"", "dc", "ns", "flags", "ttl"})
 
 
 def _connect(options: Options, label: str, timeout: float) -> socket.socket:

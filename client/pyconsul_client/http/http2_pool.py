@@ -131,7 +131,10 @@ class Http2Pool:
                 if not connection.settled.is_set():
                     if ready := await self._substitute(connection, is_blocking, within):
                         continue
+                    was_distant = self._is_distant()
                     await self._wait_for(connection, within)
+                    if self._is_distant() and not was_distant:
+                        continue  # The requests can now be spread.
                 if connection.has_free_stream:
                     self._http1_until = -math.inf
                     return await connection.get(self._block(target), within)
@@ -194,7 +197,7 @@ class Http2Pool:
         return connection
 
     def _is_distant(self) -> bool:
-        return DISTANT_S <= self._round_trip_s < math.inf
+        return DISTANT_S <= self._round_trip_s < math.inf and self._is_connected()
 
     def _is_connected(self) -> bool:
         return any(each.is_established and each.is_usable for each in self._connections)
@@ -209,7 +212,7 @@ class Http2Pool:
 
         TCP needs about a second to repeat a lost packet of a handshake.
         """
-        if not (self._is_distant() and self._is_connected()):
+        if not self._is_distant():
             return None
         fastest_s = min(each.connect_s for each in self._connections)
         with anyio.move_on_after(min(within, fastest_s * LATE_FACTOR)):

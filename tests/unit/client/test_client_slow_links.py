@@ -109,7 +109,7 @@ def fetch(protocol, monkeypatch):
         async with SlowServer(pieces, http2=protocol == "http2", **more) as server:
             server.options.keepalive = keepalive
             if protocol == "oneshot":
-                body = await send(server, "GET")
+                body = await send(server, "GET", target=target)
             else:
                 http = transport.HttpTransport(server.options, http2=server.http2)
                 async with contextlib.aclosing(http):
@@ -120,9 +120,9 @@ def fetch(protocol, monkeypatch):
     return lambda *args, **more: idle_time.run(main(*args, **more))
 
 
-async def send(server, method, pool=None):
+async def send(server, method, pool=None, target="/v1/x"):
     arguments = {"options": server.options, "pool": pool}
-    return (await asyncio.to_thread(oneshot.request, method, "/v1/x", **arguments))[2]
+    return (await asyncio.to_thread(oneshot.request, method, target, **arguments))[2]
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -266,9 +266,10 @@ def test_requests_before_the_preface_survive_a_rejection(rejection, monkeypatch)
 
 
 @pytest.mark.usefixtures("_remote")
-def test_blocking_queries_keep_only_one_connection(monkeypatch):
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_blocking_queries_keep_only_one_connection(monkeypatch, reconnects):
     monkeypatch.setattr(http2_connection, "ADDITIONAL_IDLE_S", 0.2)
-    delay_connections(monkeypatch, 0.08)
+    delay_connections(monkeypatch, 0.08, 0.08)
 
     async def main():
         async with SlowServer([b"x"], 0.08, http2=True) as server:
@@ -281,6 +282,9 @@ def test_blocking_queries_keep_only_one_connection(monkeypatch):
 
             async with contextlib.aclosing(http):
                 await http.fetch("/v1/x", 2)
+                if reconnects:
+                    await http.http2.aclose()
+                    server.readers.clear()
                 await asyncio.gather(*(watch() for _ in range(60)))
                 assert [r.at_eof() for r in server.readers] == [False] + [True] * 4
 
@@ -305,7 +309,13 @@ def test_http2_is_used_once_the_agent_has_a_free_connection():
     idle_time.run(main())
 
 
-def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):
+@pytest.mark.usefixtures("_remote")
+@pytest.mark.parametrize("protocol", ["oneshot"])
+def test_a_live_stream_does_not_ask_for_gzip(fetch):
+    assert b"gzip" not in fetch([b"x"], target="/v1/agent/monitor?logjson")[1]
+
+
+def test_a_pool_reuses_its_connection_and_repeats_idempotent_requests(monkeypatch):
     monkeypatch.setattr(oneshot, "IDLE_S", 600)
 
     async def main():
@@ -320,9 +330,13 @@ def test_a_pool_reuses_its_connection_and_repeats_only_reads(monkeypatch):
             server.dropped_request = 5
             assert await send(server, "GET", pool) == b"x"
             server.dropped_request = 7
-            with pytest.raises(TransportError, match=r": EOF$"):
-                await send(server, "PUT", pool)
-            assert len(server.requests) == 7
+            assert await send(server, "PUT", pool, "/v1/kv/a?flags=1") == b"x"
+            for target in "/v1/x", "/v1/kv/a?flags=1&cas=0":
+                await send(server, "GET", pool)
+                server.dropped_request = len(server.requests) + 1
+                with pytest.raises(TransportError, match=r": EOF$"):
+                    await send(server, "PUT", pool, target)
+                assert len(server.requests) == server.dropped_request
 
     asyncio.run(main())
 
