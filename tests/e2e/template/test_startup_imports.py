@@ -96,6 +96,18 @@ def test_a_command_imports_no_optional_feature(agent, command, libraries, unused
 
 
 @pytest.mark.open_agent
+def test_many_lookups_use_the_event_loop_before_the_deadline(agent, tmp_path):
+    text = "".join(f'{{{{ keyOrDefault "none/{n}" "1" }}}}' for n in range(101))
+    (tmp_path / "in.ctmpl").write_text(text)
+    flags = "-once", f"-template={tmp_path / 'in.ctmpl'}:{tmp_path / 'out'}"
+    modules = modules_of(
+        agent, "pyconsul_template.cli", "main", *flags, first=PATIENT_TEMPLATE
+    )
+    assert (tmp_path / "out").read_text() == "1" * 101
+    assert "asyncio" in modules
+
+
+@pytest.mark.open_agent
 def test_envconsul_once_imports_no_event_loop(agent):
     flags = "-once", "-prefix=app", "-dry"
     modules = modules_of(agent, "pyconsul_envconsul.cli", "main", *flags)

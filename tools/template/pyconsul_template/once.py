@@ -49,6 +49,8 @@ log = logging.getLogger("pyconsul_template")
 
 DEADLINE_S = 0.25
 """Seconds from the first request until the event loop takes over."""
+LOOKUPS_MAX = 100
+"""The event loop reads more lookups than this sooner, because it sends them at once."""
 
 
 class Handover:
@@ -128,7 +130,7 @@ class _Results:
     def fetch(self) -> None:
         """Read the queries that have no result yet."""
         pending, self._pending = self._pending, []
-        if not all(is_consul(query) for query, _ in pending):
+        if len(pending) > LOOKUPS_MAX or not all(is_consul(q) for q, _ in pending):
             raise NeedsLoop
         self._deadline = self._deadline or time.monotonic() + DEADLINE_S
         for query, result in pending:
