@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import idle_time
+import jumping_time
 import msgspec
 import pytest
 from agent_fakes import CONFIG, Catalog, agent_of
@@ -545,7 +545,7 @@ def test_only_a_server_reports_a_stalled_check_and_avoids_stale_reads(is_server)
         assert reports[-1] is True
         task.cancel()
 
-    idle_time.run(run())
+    jumping_time.run(run)
 
 
 def test_an_agent_that_has_left_registers_nothing() -> None:
