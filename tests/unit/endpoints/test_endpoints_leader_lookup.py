@@ -4,9 +4,13 @@ import asyncio
 
 import jumping_time
 import pytest
+from acl_clusters import ROOT, founded
+from endpoints_fakes import run
 
+from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
 from pyconsul.endpoints.acl.leader_lookup import LeaderTokenLookup
 from pyconsul.endpoints.acl.resolver import TokenResolver
+from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
 from pyconsul.state.store import StateStore
 from pyconsul.types.acl import ACLToken, TokenResponse
 from pyconsul.types.errors import AclNotFoundError, NoLeaderError
@@ -45,3 +49,20 @@ def test_the_error_for_a_token_that_is_not_stored(leader, has_caught_up, error):
 
     with pytest.raises(error):
         jumping_time.run(main)
+
+
+@pytest.mark.parametrize(
+    ("has_caught_up", "error"), [(False, NoLeaderError), (True, AclNotFoundError)]
+)
+def test_the_error_in_a_secondary_that_has_other_tokens(has_caught_up, error):
+    async def main():
+        server = (await founded()).server
+        own = TokenResolver(server.state, "dc2", default_allow=False)
+        settings = AclCacheSettings(default_allow=False)
+        remote = CachingAclResolver(server, "dc2", settings, "dc1")
+        both = SecondaryAclResolver(server.state, own, remote, lambda: has_caught_up)
+        assert both.prepare(ROOT) is both.prepare("") is None
+        with pytest.raises(error):
+            both.prepare("secret") or both.resolve("secret")
+
+    run(main)

@@ -77,6 +77,8 @@ class SecondaryAclResolver:
         Returns ``None`` if the token is cached, or resolves locally without delay.
         """
         if token in self.local_tokens or _resolves_locally(self._state, token):
+            if token and not (self._has_caught_up() or self._local.has(token)):
+                raise NoLeaderError  # The token can be newer than the snapshot.
             return self._local.prepare_rules(token)
         if self._has_caught_up():
             return self._primary.prepare(token)
