@@ -48,6 +48,7 @@ RELOADABLE = frozenset(
 RELOADABLE_LIMITS = frozenset(
     {
         "http_max_conns_per_client",
+        "is_rpc_client_timeout_set",
         "rpc_client_timeout",
         "rpc_max_burst",
         "rpc_max_conns_per_client",

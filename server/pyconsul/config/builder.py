@@ -289,6 +289,7 @@ class _Builder:
 
     def _sections(self) -> dict[str, Any]:
         limits = self._section(Limits, "limits")
+        limits["is_rpc_client_timeout_set"] = "rpc_client_timeout" in limits
         requests = self._raw.get("limits", {}).get("request_limits", {})
         limits |= {f"request_limits_{key}": value for key, value in requests.items()}
         return {

@@ -48,6 +48,7 @@ class Limits:
     https_handshake_timeout: int = 5 * SECOND
     rpc_handshake_timeout: int = 5 * SECOND
     rpc_client_timeout: int = 60 * SECOND
+    is_rpc_client_timeout_set: bool = False
     rpc_max_conns_per_client: int = 100
     rpc_rate: float = -1.0
     rpc_max_burst: int = 1000

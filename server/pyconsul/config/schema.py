@@ -813,7 +813,7 @@ SCHEMA = obj(
         ),
         rpc_client_timeout=DURATION(
             "How long to wait for a server's response to an RPC. The default restarts "
-            "while a response is arriving, and any other value is a total."
+            "while a response is arriving, and a configured value is a total."
         ),
         rpc_max_burst=I("Burst size, in requests, for `rpc_rate`."),
         rpc_max_conns_per_client=I(

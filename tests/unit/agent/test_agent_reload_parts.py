@@ -12,6 +12,7 @@ import pytest
 from agent_fakes import NoCaller
 
 from pyconsul.agent.api.debug_config import debug_config
+from pyconsul.agent.cluster.client import rpc_timeouts
 from pyconsul.agent.cluster.pools import Pools, retry_delay_s
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.listener_options import (
@@ -33,6 +34,7 @@ from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.serf.member import Member
 from pyconsul.types.errors import NotFoundError, StartError
 from pyconsul_support.system.interfaces import interfaces
+from pyconsul_support.timeouts import expiry
 
 HOST = HostFacts("box", lambda: ["10.0.0.7"])
 
@@ -45,6 +47,16 @@ def test_tls_of_all_listeners_is_taken() -> None:
     fresh = config('ca_file = "x" tls { internal_rpc { verify_outgoing = true } }')
     assert needs_restart(config(), fresh) == []
     assert with_reloadable_settings(config(), fresh).raw["tls"] == fresh.raw["tls"]
+
+
+@pytest.mark.parametrize("seconds", [60, 90])
+def test_a_configured_rpc_timeout_is_a_total(seconds) -> None:
+    unset, given = config(), config(f'limits {{ rpc_client_timeout = "{seconds}s" }}')
+    for old, fresh, expected in (unset, given, seconds), (given, unset, 110):
+        assert needs_restart(old, fresh) == []
+        for each in fresh, with_reloadable_settings(old, fresh):
+            timeout = rpc_timeouts(each).reply_s
+            assert expiry(timeout, sent_at=0, received_at=50) == expected
 
 
 def test_domains_are_compared_in_small_letters() -> None:

@@ -43,7 +43,7 @@ def rpc_timeouts(config: AgentConfig) -> RpcTimeouts:
         config.default_query_time / SECOND,
         config.max_query_time / SECOND,
         # A configured limit is a total, whereas the default lets a reply finish.
-        RPC_TIMEOUT_S if reply_s == RPC_TIMEOUT_S else reply_s,
+        reply_s if config.limits.is_rpc_client_timeout_set else RPC_TIMEOUT_S,
     )
 
 
