@@ -8,8 +8,8 @@ from __future__ import annotations
 import socket
 
 KEEPALIVE_S = 15
-"""Seconds of silence before each probe. This and ``_PROBES`` are Go's defaults."""
-_PROBES = 9
+"""Seconds of silence before each probe. This and ``PROBES`` are Go's defaults."""
+PROBES = 9
 _SECONDS_MAX = 32767  # Linux rejects more.
 # macOS has its own name for the idle time.
 _IDLE = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
@@ -24,7 +24,7 @@ def enable_keepalive(sock: socket.socket | None, seconds: float | None = None) -
     if sock is None or seconds < 0:
         return
     interval = max(1, round(min(seconds, _SECONDS_MAX)))
-    options = (_IDLE, interval), ("TCP_KEEPINTVL", interval), ("TCP_KEEPCNT", _PROBES)
+    options = (_IDLE, interval), ("TCP_KEEPINTVL", interval), ("TCP_KEEPCNT", PROBES)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options:

@@ -388,16 +388,26 @@ def aws_session() -> Any:
 
     botocore accepts only a file, so it keeps its own CAs on a host that has none.
     """
-    session: Any = importlib.import_module("botocore.session").Session()
+    from .keepalive import KEEPALIVE_S, PROBES
+
+    # botocore does not expose its sockets, so it must enable the keepalives itself.
+    defaults: dict[str, object] = {
+        "tcp_keepalive": True,
+        "tcp_keepalive_idle": KEEPALIVE_S,
+        "tcp_keepalive_interval": KEEPALIVE_S,
+        "tcp_keepalive_count": PROBES,
+    }
     path = _aws_ca_file()
     if path and not os.environ.get("REQUESTS_CA_BUNDLE"):
-        providers: Any = importlib.import_module("botocore.configprovider")
-        store = session.get_component("config_store")
-        chain = [
-            store.get_config_provider("ca_bundle"),
-            providers.ConstantProvider(path),
-        ]
-        store.set_config_provider("ca_bundle", providers.ChainProvider(chain))
+        defaults["ca_bundle"] = path
+    session: Any = importlib.import_module("botocore.session").Session()
+    providers: Any = importlib.import_module("botocore.configprovider")
+    store = session.get_component("config_store")
+    for name, value in defaults.items():
+        # Older versions lack the keepalive settings.
+        if configured := store.get_config_provider(name):
+            chain = [configured, providers.ConstantProvider(value)]
+            store.set_config_provider(name, providers.ChainProvider(chain))
     return session
 
 

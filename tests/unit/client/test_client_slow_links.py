@@ -16,7 +16,7 @@ from pyconsul_client.http import http2_connection
 from pyconsul_client.options import Options, resolve
 from pyconsul_support.http2 import frames, hpack
 from pyconsul_support.limits import Limit
-from pyconsul_support.outbound import http_client
+from pyconsul_support.outbound import aws_client, aws_session, http_client
 from pyconsul_support.timeouts import IdleTimeout
 
 GZIP = [(b"content-encoding", b"gzip")]
@@ -208,6 +208,33 @@ def test_connections_to_vault_and_webhooks_have_keepalives(intervals):
 
     asyncio.run(main())
     assert intervals == [7]
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [("", [15]), ("tcp_keepalive_interval = 7", [7]), ("tcp_keepalive = false", [])],
+)
+def test_connections_to_aws_have_keepalives_unless_the_profile_differs(
+    intervals, monkeypatch, tmp_path, setting, expected
+):
+    boto3 = pytest.importorskip("boto3")
+    options = pytest.importorskip("botocore.config").Config.OPTION_DEFAULTS
+    if "tcp_keepalive_interval" not in options:
+        expected = []  # The request must still work with the lowest supported version.
+    (tmp_path / "config").write_text(f"[default]\n{setting}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    session = boto3.Session(
+        "id", "secret", region_name="eu-west-1", botocore_session=aws_session()
+    )
+
+    async def main():
+        async with SlowServer([b"<a><GetCallerIdentityResult/></a>"]) as server:
+            client = aws_client(session, "sts", server.options.url)
+            with contextlib.closing(client):
+                await asyncio.to_thread(client.get_caller_identity)
+
+    asyncio.run(main())
+    assert intervals == expected
 
 
 @pytest.mark.parametrize("protocol", ["http2", "oneshot"])
