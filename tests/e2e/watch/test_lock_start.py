@@ -206,3 +206,17 @@ def test_a_trap_gets_the_time_to_stop_its_job(lock, tmp_path, trap, expected):
     process.terminate()
     ending(process)
     assert (tmp_path / "log").read_text().split() == expected.split()
+
+
+@pytest.mark.skipif(not shutil.which("setsid"), reason="needs setsid")
+@pytest.mark.parametrize(
+    ("target", "remedy"),
+    [("group", "let it forward the signal"), ("child", "set -signal-target=group")],
+)
+def test_a_slow_stop_does_not_suggest_the_current_setting(lock, target, remedy):
+    launcher = "setsid" if target == "group" else ""
+    script = f"trap : TERM; {launcher} sh -c '{LOOP}' & wait; wait"
+    process = lock(f"-signal-target={target}", "job", script)
+    assert process.stdout.readline()
+    process.terminate()
+    assert f"to avoid this delay, {remedy}" in ending(process)[1]

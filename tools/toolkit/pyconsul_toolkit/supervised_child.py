@@ -89,6 +89,11 @@ class ChildProcess:
         self.on_late_signal: Callable[[], None] = lambda: None
         """Called when a process gets its stop signal only at the kill timeout."""
 
+    @property
+    def signals_group(self) -> bool:
+        """Whether signals go to the child's whole process group."""
+        return self._target == "group"
+
     @classmethod
     def spawn(
         cls,

@@ -213,7 +213,7 @@ class Supervisor:
 
     def _adopt(self, process: ChildProcess) -> None:
         self._process, self._pacing = process, ReloadPacing(self._loop.time())
-        process.on_late_signal = self._report_late_signal
+        process.on_late_signal = lambda: self._report_late_signal(process)
         self._waiter = self._loop.create_task(self._wait(process))
         self.on_running(True)
 
@@ -269,17 +269,22 @@ class Supervisor:
         """Help a forwarded SIGTERM past a trap, because no SIGKILL follows it."""
         await asyncio.sleep(self.core.rules.kill_timeout)
         if process.stop_foreground():
-            self._report_late_signal()
+            self._report_late_signal(process)
+        elif process.signals_group:
+            self.on_slow_stop("the child has not stopped yet")
         else:
             self.on_slow_stop(
                 "the child has not stopped yet; if its start script traps the signal "
                 f"without forwarding it, set {self.group_setting}"
             )
 
-    def _report_late_signal(self) -> None:
+    def _report_late_signal(self, process: ChildProcess) -> None:
+        remedy = f"set {self.group_setting}"
+        if process.signals_group:
+            remedy = "let it forward the signal to those in other process groups"
         self.on_slow_stop(
             "the child has not stopped within its kill timeout, so its subprocesses "
-            f"now get the stop signal; to avoid this delay, set {self.group_setting}"
+            f"now get the stop signal; to avoid this delay, {remedy}"
         )
 
     def _begin(
