@@ -19,6 +19,8 @@ REPEAT_AFTER_S: Final = 60.0
 
 Without this interval, a client that retries in a loop would flood the log.
 """
+_END_CHARS: Final = 8192
+"""A log entry keeps at most this many characters of each end of a long message."""
 _logged_at = BoundedDict[int, float]()
 """The time at which each denial was last logged, by the hash of the denial."""
 
@@ -28,7 +30,10 @@ def explain_hint(permission: object) -> str:
 
     The hint has the CLI command that explains why the permission was denied.
     """
-    command = f"pyconsul acl explain {shlex.quote(str(permission))}"
+    text = str(permission)
+    if len(text) > 2 * _END_CHARS:  # Quoting takes 10 ms for each megabyte.
+        text = f"{text[:_END_CHARS]}...{text[-_END_CHARS:]}"
+    command = f"pyconsul acl explain {shlex.quote(text)}"
     return f"for details, run with the same token: {command}"
 
 

@@ -98,6 +98,9 @@ def test_the_log_names_the_right_that_is_missing(
             f"{head}b{why}pyconsul acl explain key:write:b",
             f"{head}a/b c{why}pyconsul acl explain 'key:write:a/b c'",
         ]
+        with pytest.raises(PermissionDeniedError):
+            await put(cluster, "b" * 100_000, mine.secret_id, "set")
+        assert caplog.messages[2].endswith(f" key:write:{'b' * 8182}...{'b' * 8192}")
 
     run(main)
 
