@@ -83,6 +83,10 @@ def shop() -> Generator[Api]:
         # The leader commits coordinates in batches, and a restart loses the next one.
         leader.wait_for("/v1/coordinate/nodes", _has_all_nodes, REPLICATION_S)
         add_history(cluster)
+        # Servers that restart together might rejoin only each other at first.
+        join = f"/v1/agent/join/127.0.0.1:{london.ports['serf_wan']}?wan=1"
+        for server in cluster.servers:
+            server.request("PUT", join)
         edit_keys(api, pipeline)
         add_peer(stack, leader)
         halt_rollout(stack, leader, pipeline)
