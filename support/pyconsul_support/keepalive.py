@@ -16,9 +16,12 @@ _IDLE = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
 
 
 def enable_keepalive(sock: socket.socket | None, seconds: float | None = None) -> None:
-    """Enable keepalives on a TCP connection, or on all that a listener will accept.
+    """Enable keepalives on a TCP connection.
 
     As in Go, 0 ``seconds`` select the default, and a negative number sends no probes.
+
+    Never pass a listener. Up to macOS 13, the kernel closes it when the idle time has
+    passed, and later versions do not copy that time to the accepted sockets.
     """
     seconds = seconds or KEEPALIVE_S
     if sock is None or seconds < 0:

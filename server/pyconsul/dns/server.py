@@ -219,8 +219,6 @@ class DnsServer:
         except BaseException:
             udp.close()
             raise
-        for sock in self._tcp.sockets:
-            enable_keepalive(sock)
         self._socket = udp
         self._receive, self._send_back = exchange(udp, host)
         asyncio.get_running_loop().add_reader(udp.fileno(), self._read_burst)
@@ -361,6 +359,7 @@ class DnsServer:
         if TCP_CONNECTIONS_MAX.is_full(self.tcp_connections):
             writer.close()
             return
+        enable_keepalive(writer.get_extra_info("socket"))
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)

@@ -67,7 +67,6 @@ class Port:
         self.place = join_host_port(host, port)
         self._sock = socket.create_server((host, port), family=family, backlog=BACKLOG)
         self._sock.setblocking(False)
-        enable_keepalive(self._sock)
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._is_open = True
@@ -104,6 +103,7 @@ class Port:
                 return
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            enable_keepalive(sock)
             self._tasks.start(self._begin(sock))
 
     async def _begin(self, sock: socket.socket) -> None:

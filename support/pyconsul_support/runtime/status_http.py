@@ -16,7 +16,6 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
 from http import HTTPStatus
 
-from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import start_unix_server
 from pyconsul_support.system.listen import listen_arguments
 
@@ -96,8 +95,6 @@ async def serving(
         else:
             where = listen_arguments(host, port)
             server = await asyncio.start_server(serve, **where, limit=HEAD_BYTES_MAX)
-            for sock in server.sockets:
-                enable_keepalive(sock)
             port = int(server.sockets[0].getsockname()[1])
     except (OSError, ValueError) as error:
         reason = (getattr(error, "strerror", None) or str(error)).lower()

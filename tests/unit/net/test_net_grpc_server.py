@@ -138,15 +138,16 @@ def test_the_connection_of_a_vanished_client_is_closed(
     async def connect(listener):
         closed = asyncio.Event()
         client = socket.create_connection(listener.getsockname())
+        accepted, _ = listener.accept()
+        enable_keepalive(accepted, 1)
         transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: GrpcConnection(on_close=closed.set), listener.accept()[0]
+            lambda: GrpcConnection(on_close=closed.set), accepted
         )
         await asyncio.to_thread(client.recv, 1024)
         return client, transport, closed
 
     async def main():
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            enable_keepalive(listener, 1)
             idle, idle_transport, idle_closed = await connect(listener)
             gone, transport, closed = await connect(listener)
         with idle, gone:

@@ -30,7 +30,6 @@ from pyconsul.mesh.envoy.inputs import InputKey, Settings
 from pyconsul.net.rpc.streaming.grpc_listener import GrpcListener
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
-from pyconsul_support.keepalive import enable_keepalive
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.backend import Backend
@@ -154,7 +153,6 @@ class XdsServer:
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         sock = socket.create_server((host, port), family=family, backlog=_BACKLOG)
-        enable_keepalive(sock)
         sock.setblocking(False)
         serve = partial(self._adopt, tls_mode)
         if peers is not None:

@@ -26,6 +26,7 @@ from pyconsul.http.wire.request_log import log_cache_hit
 from pyconsul.http.wire.slow_clients import SlowClient, WriteBacklog
 from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.types.messages import Caller
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.listen import peer_address
 
@@ -123,6 +124,7 @@ class ServerContext:
                 CLIENT_CONNECTIONS.reached()
                 return None
             self._clients[remote] = count + 1
+            enable_keepalive(transport.get_extra_info("socket"))
         self._connections[connection] = remote
         return remote, b"" if self.audit is None else self.audit.peer(transport)
 

@@ -20,7 +20,6 @@ from pyconsul.http.wire.context import ServerContext
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
-from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.system.listen import listen_arguments
 
 
@@ -81,8 +80,6 @@ class HttpServer(ServerContext):
             lambda: Connection(self), **listen_arguments(host, port), backlog=1024
         )
         self._servers.append(server)
-        for sock in server.sockets:
-            enable_keepalive(sock)
         address = server.sockets[0].getsockname()
         return str(address[0]), int(address[1])
 

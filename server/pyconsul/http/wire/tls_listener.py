@@ -19,7 +19,6 @@ from pyconsul.lib.handshake_pool import offload
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
-from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
 from pyconsul_support.system.listen import peer_address
 
@@ -61,7 +60,6 @@ class TlsListener:
             dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
         )
         self._socket.setblocking(False)
-        enable_keepalive(self._socket)
         self.address = self._socket.getsockname()[:2]
         self._handshakes: Counter[str] = Counter()
         self._tasks = {asyncio.get_running_loop().create_task(self._accept())}

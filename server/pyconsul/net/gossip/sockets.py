@@ -77,7 +77,14 @@ class SocketTransport:
         """Start receiving packets and accepting streams on the bound sockets."""
         udp, tcp = self._sockets
         self._udp = await PacketProtocol(receive).open(sock=udp)
-        self._server = await asyncio.start_server(serve, sock=tcp)
+
+        async def accept(
+            reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        ) -> None:
+            enable_keepalive(writer.get_extra_info("socket"))
+            await serve(reader, writer)
+
+        self._server = await asyncio.start_server(accept, sock=tcp)
 
     def send(self, data: bytes, address: Address, node: str) -> None:
         """Send a datagram."""
@@ -131,7 +138,6 @@ def bind_pair(host: str, port: int, pool: str) -> tuple[socket.socket, socket.so
         udp = socket.socket(family, socket.SOCK_DGRAM)
         try:
             bind_listener(tcp, (host, port))
-            enable_keepalive(tcp)
             tcp.listen(STREAMS_MAX)
             protocol = "UDP"
             _enlarge(udp)

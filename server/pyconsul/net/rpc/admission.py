@@ -65,7 +65,6 @@ class Listener:
             backlog=_BACKLOG,
             dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
         )
-        enable_keepalive(self._socket)
         self._socket.setblocking(False)
         self.address: tuple[str, int] = self._socket.getsockname()[:2]
         self._accepts = Operation(
@@ -113,6 +112,7 @@ class Listener:
         try:
             # asyncio sets this only on sockets that were created with IPPROTO_TCP.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            enable_keepalive(accepted)
             await self._loop.connect_accepted_socket(self._make, accepted)
         except OSError:
             accepted.close()  # The peer has reset it, or this listener was closed.

@@ -10,6 +10,7 @@ from threading import Lock
 
 from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks
+from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
 from pyconsul_support.platform.host import open_files_limit
 from pyconsul_support.system.listen import peer_address
@@ -96,6 +97,7 @@ class GrpcListener:
                 with contextlib.suppress(OSError):
                     sock.setblocking(False)
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                enable_keepalive(sock)
                 serve(sock)
             await asyncio.sleep(0)
 
