@@ -15,34 +15,34 @@ ROOT = Path(__file__).parents[2]
 
 # Rooms of one floor do not know each other either.
 FLOORS = {
-    "types": 0,
-    "lib": 0.5,  # raises the errors of types
-    "entry_kinds": 0.7,
-    "filter": 1,
-    "acl": 1,
-    "config": 1,
-    "mesh": 1,
-    "raft": 1,
-    "gossip": 1,
-    "yamux": 1,
-    "serf": 1.5,  # on top of gossip
-    "peering": 1.5,  # reads certificates with mesh
-    "state": 2,
-    "calls": 2,
-    "advice": 2.5,
-    "doctor": 2.5,
-    "timeline": 2.5,
-    "endpoints": 3,
-    "net": 4,
-    "http": 4,
-    "dns": 4,
-    "ui": 4.5,  # on top of http
-    "agent": 5,
-    "proxy": 5.5,  # logs as the agent does
-    "backup": 5.5,
-    "external": 5.5,
-    "cli": 6,
-    "testing": 6,
+    "types": 1,
+    "lib": 2,  # raises the errors of types
+    "entry_kinds": 3,
+    "filter": 4,
+    "acl": 4,
+    "config": 4,
+    "mesh": 4,
+    "raft": 4,
+    "gossip": 4,
+    "yamux": 4,
+    "serf": 5,  # on top of gossip
+    "peering": 5,  # reads certificates with mesh
+    "state": 6,
+    "calls": 6,
+    "advice": 7,
+    "doctor": 7,
+    "timeline": 7,
+    "endpoints": 8,
+    "net": 9,
+    "http": 9,
+    "dns": 9,
+    "ui": 10,  # on top of http
+    "agent": 11,
+    "proxy": 12,  # logs as the agent does
+    "backup": 12,
+    "external": 12,
+    "cli": 13,
+    "testing": 13,
 }
 IMPURE = {"asyncio", "anyio", "socket", "ssl", "time", "logging"}
 SHARED = {"pyconsul_support", "pyconsul_client", "pyconsul_toolkit"}
