@@ -1,7 +1,9 @@
-"""Reverts that need several transactions, and reverts of keys with a TTL."""
+"""Reverts of many keys, of keys with a TTL, and of keys that the hosts cannot read."""
 
 from __future__ import annotations
 
+import base64
+import json
 import os
 
 import pytest
@@ -10,6 +12,7 @@ from rollouts.commands import run_pyconsul
 from rollouts.hosts import PREFIX, app, records, rollout, until_statuses
 from running_agent import RunningAgent, free_port
 
+from pyconsul.ui.urls import segment
 from pyconsul_client.errors import TransportError
 from pyconsul_replicate.sync.rollouts import IncompleteRevertError
 
@@ -28,12 +31,12 @@ class Scene:
         assert done.returncode == status, done
         return done.stdout + done.stderr
 
-    def start(self):
+    def start(self, token=ROOT):
         port = free_port()
         block = rollout(port, "a")
         flag = write(self.folder, prefix={"path": "app"}, wait="1ms", rollout=block)
         http = self.agent.ports["http"]
-        self.tool = Tool(self.folder, http, flag, *app(port), CONSUL_HTTP_TOKEN=ROOT)
+        self.tool = Tool(self.folder, http, flag, *app(port), CONSUL_HTTP_TOKEN=token)
         until_statuses(self.agent, "current")
 
     def sync(self, **files):
@@ -47,6 +50,7 @@ class Scene:
     def token(self, *rules):
         """Return the flag for a token with these ``(prefix, policy)`` rules."""
         text = "".join(f'key_prefix "{p}" {{ policy = "{how}" }}\n' for p, how in rules)
+        text += 'session_prefix "" { policy = "write" }'
         body = {"Name": os.urandom(4).hex(), "Rules": text}
         policies = [{"ID": self.agent.put("/v1/acl/policy", body)["ID"]}]
         return (
@@ -143,6 +147,47 @@ def test_a_revert_restores_ttls_after_renewals(scene):
     assert "RENEWED" not in scene.run(f"rollout revert {PREFIX}")
     assert scene.keys == released
     scene.run(f"rollout wait {PREFIX}")
+
+
+@pytest.mark.parametrize("how", ["new", "renewed"])
+def test_a_revert_leaves_keys_that_acls_hide_from_the_hosts(scene, how):
+    put = scene.agent.put
+    scene.run("kv history -enable app/")
+    put("/v1/kv/app/MODE", b"one")
+    if how == "renewed":  # With a TTL, the released keys are found by their index.
+        put("/v1/kv/app/billing/database?ttl=1h", b"old")
+    own = scene.token(("app/MODE", "write"), ("rollouts/", "write"))
+    scene.start(own.removeprefix("-token="))
+    put("/v1/kv/app/billing/database", b"new")
+    put("/v1/kv/app/MODE", b"crash")
+    until_statuses(scene.agent, "failed")
+    failed, problem = scene.keys, "no host has reported reading"
+
+    text = scene.run(f"rollout revert {PREFIX}", 1)
+    assert "app/billing/database" in text.partition(problem)[2]
+    page = scene.agent.get(f"/ui/dc1/rollouts/{segment(PREFIX)}?do=revert")
+    assert (problem in page, 'value="revert"' in page) == (True, False)
+    assert (scene.keys, scene.is_paused) == (failed, False)
+
+    scene.run(f"rollout revert {own} {PREFIX}")
+    assert scene.keys == failed | {"app/MODE": ("b25l", 0, None)}
+
+
+def test_a_record_that_only_names_other_keys_cannot_delete_them(scene):
+    agent, path = scene.agent, f"/v1/kv/{PREFIX}/.ledger"
+    scene.run("kv history -enable billing/")
+    agent.put("/v1/kv/app/MODE", b"one")
+    scene.start()
+    index = agent.get(path)[0]["ModifyIndex"]
+    agent.put("/v1/kv/billing/database", b"db1")
+    ledger = json.loads(base64.b64decode(agent.get(path)[0]["Value"]))
+    ledger["Released"]["prefix:billing/"] = [["absent", index]]
+    agent.put(path, ledger)
+    session = agent.put("/v1/session/create", {})["ID"]
+    record = {"Host": "b", "NextSources": {"prefix:billing/": ["wrong", index + 1]}}
+    agent.put(f"/v1/kv/{PREFIX}/{session}?acquire={session}", record)
+    assert '"billing/database"' in scene.run(f"rollout revert {PREFIX}", 1)
+    assert agent.get("/v1/kv/billing/database?raw") == "db1"
 
 
 def test_a_write_without_a_response_does_not_count_as_rejected():

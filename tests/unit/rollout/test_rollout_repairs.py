@@ -180,6 +180,15 @@ def test_the_fix_of_a_broken_release_passes_by_itself():
     assert reaches_all(fleet, "fix")
 
 
+def test_a_revert_deletes_a_new_key_that_the_hosts_reported_before_a_later_write():
+    fleet = Fleet(2, CANARY, has_history=True)
+    fleet.put("bad 1", "app/NEW")
+    assert fleet.run(60, lambda: fleet.overview.halt)
+    fleet.put("unread", lag=60)
+    revert(fleet)
+    assert {key: p.text for key, p in fleet.keys.items()} == {"app/MODE": "good 0"}
+
+
 def test_hosts_that_stay_unhealthy_prove_nothing_until_one_recovers():
     fleet = Fleet(4, CANARY)
     for host in fleet.hosts:

@@ -226,7 +226,7 @@ class Overview(Struct, frozen=True):
         """A sentence that names the unavailable hosts, or ``""``."""
         names = self.unavailable
         count = f"{len(names)} of {self.total} hosts {'are' if names[1:] else 'is'}"
-        return f"{count} unhealthy or cannot start: {_listed(names)}." * bool(names)
+        return f"{count} unhealthy or cannot start: {name_list(names)}." * bool(names)
 
     @property
     def blocked_starts(self) -> list[str]:
@@ -239,7 +239,7 @@ class Overview(Struct, frozen=True):
         names = sorted({host.host for host in self.hosts if host.is_older})
         return (
             "Hosts with an older release of the tool can run a change before it is "
-            f"proven: {_listed(names)}."
+            f"proven: {name_list(names)}."
         ) * bool(names)
 
     @property
@@ -308,6 +308,14 @@ class Overview(Struct, frozen=True):
         for host in self.hosts:
             names.update(ledger.unreleased(host.next_sources))
         return {name: ledger.newest(name) for name in sorted(names)}
+
+    def reported(self, source: str) -> set[Mark]:
+        """Return the released, tried and newest states that hosts have read."""
+        ledger = self.shared.ledger
+        sets = [each.changed for each in (ledger.trial, *ledger.failures) if each]
+        sets += [host.sources | host.next_sources for host in self.hosts]
+        found = {marks[source] for marks in sets if source in marks}
+        return found.union(ledger.released.get(source, ()))
 
     @property
     def before_release(self) -> dict[str, Mark | None]:
@@ -496,7 +504,9 @@ def may_be_halted(shared: Shared) -> bool:
     return bool(shared.state.halt or shared.ledger.failures)
 
 
-def _listed(names: list[str]) -> str:
+def name_list(unsorted: Iterable[str]) -> str:
+    """Return the first few names, and the number of the others."""
+    names = sorted(unsorted)
     more = f" and {len(names) - _NAMES_SHOWN} more" if names[_NAMES_SHOWN:] else ""
     return ", ".join(names[:_NAMES_SHOWN]) + more
 

@@ -2,6 +2,10 @@
 
 The earlier keys come from KV history or from another record. They are used only if
 the ledger has their stamp or index, so a revert never writes an unreleased version.
+
+Hosts write the records, and their token can have fewer permissions than the operator's.
+The name of a source therefore proves nothing. A key is changed only if it is part of a
+real state of the source, for which the records have the right stamp.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from pyconsul_client.records import KVPair
 from pyconsul_support.formats.durations import parse_seconds
 
 from .keys import Backend, earlier_keys
-from .overview import Overview
+from .overview import Overview, name_list
 from .stamps import KeySource, Mark, key_source, stamp_of_pairs
 
 Recorded = Callable[[KeySource, list[KVPair]], Iterable[list[KVPair]]]
@@ -102,8 +106,15 @@ async def plan_revert(
         current = source.without_records((await keys.current(source)).value, prefix)
         released = await _find(keys, prefix, source, marks, current, recorded)
         wanted[source] = released
-        for restore in differences(source, current, released):
-            restores[restore.datacenter, restore.key] = restore
+        writes = {each.key: each for each in differences(source, current, released)}
+        if unread := await _unread(
+            keys, overview, source, {*writes}, current, released
+        ):
+            raise RevertError(
+                f"no host has reported reading {name_list(unread)}; use a token that "
+                "reads the same keys as the hosts' token"
+            )
+        restores |= {(source.datacenter, key): each for key, each in writes.items()}
     for restore in restores.values():
         if restore.current and restore.current.session:
             raise RevertError(f'the key "{restore.key}" is locked by a session')
@@ -150,6 +161,28 @@ async def _find(
         f"{places if recorded else 'KV history does not have'} the released keys of "
         f'"{source.path}"'
     )
+
+
+async def _unread(
+    keys: Backend,
+    overview: Overview,
+    source: KeySource,
+    names: set[str],
+    current: list[KVPair],
+    released: list[KVPair],
+) -> set[str]:
+    """Return those of ``names`` that are in no state which the hosts have reported."""
+    marks = overview.reported(source.name)
+    stamps = {mark.stamp for mark in marks}
+    if stamp_of_pairs(current) in stamps:
+        return set()  # The hosts see the same keys as the operator.
+    indexes, state = sorted({mark.index for mark in marks}), released
+    while True:
+        if state is not None and stamp_of_pairs(state) in stamps:
+            names = names - {pair.key for pair in state}
+        if not (names and indexes):
+            return names
+        state = await earlier_keys(keys, overview.prefix, source, indexes.pop())
 
 
 def _has_renewals(kept: list[KVPair], current: list[KVPair]) -> bool:
