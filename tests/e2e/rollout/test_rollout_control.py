@@ -21,6 +21,8 @@ from rollouts.hosts import (
 from running_agent import RunningAgent, free_port
 from template_process import until
 
+from pyconsul_client.records import SEMAPHORE_FLAGS
+
 WAIT = f"-wait-rollout={PREFIX}"
 
 
@@ -245,6 +247,16 @@ def test_a_halt_reaches_the_monitors(tmp_path, agent, start, pyconsul):
             assert doctor()["Status"] == "ok"
         finally:
             sender.terminate()
+
+
+def test_sessions_with_invalid_prefixes_do_not_break_the_list(agent, pyconsul):
+    agent.put(f"/v1/kv/{PREFIX}/.lock?flags={SEMAPHORE_FLAGS}", {"Limit": 1})
+    for name in (PREFIX, ".pyconsul", "a\nb", "", "a//b", "../x", "é" * 2000):
+        agent.put("/v1/session/create", {"Name": f"rollout {name}"})
+    listed = json.loads(pyconsul("rollout status -format=json"))
+    assert [each["Prefix"] for each in listed] == [PREFIX]
+    checks = json.loads(agent.run("doctor", "-format=json").stdout)["Checks"]
+    assert [PREFIX in f["Message"] for f in checks["rollouts"]["Findings"]] == [True]
 
 
 def test_the_status_lists_each_host_once_and_warns_about_older_ones(

@@ -205,10 +205,14 @@ def _list(client: AgentClient, *, as_json: bool) -> int:
         keys = msgspec.json.decode(listing.body, type=list[str])
     overviews: list[Overview] = []
     for prefix in prefixes_of((str(session.get("Name")) for session in sessions), keys):
-        with suppress(LockConflictError):  # Another program uses the same names.
-            overviews.append(
-                Overview.of(prefix, _pairs(client, f"{prefix}/", {"recurse": ""}))
-            )
+        try:
+            pairs = _pairs(client, f"{prefix}/", {"recurse": ""})
+            overviews.append(Overview.of(prefix, pairs))
+        except LockConflictError:
+            continue  # Another program uses the same names.
+        except CommandError as error:
+            if not error.lacks_permission:  # See acl.enable_key_list_policy.
+                raise
     overviews = [overview for overview in overviews if overview.exists]
     if as_json:
         return print_json([_as_json(overview) for overview in overviews])

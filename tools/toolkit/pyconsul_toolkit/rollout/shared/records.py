@@ -247,4 +247,12 @@ def prefixes_of(session_names: Iterable[str], keys: Iterable[str] = ()) -> list[
     stored = {
         key.removesuffix(LEDGER_SUFFIX) for key in keys if key.endswith(LEDGER_SUFFIX)
     }
-    return sorted(stored | {name.removeprefix(SESSION_NAME) for name in names})
+    named = {name.removeprefix(SESSION_NAME) for name in names}
+    return sorted(filter(_is_readable, stored | named))
+
+
+def _is_readable(prefix: str) -> bool:
+    """Return whether the KV API accepts a prefix. Anyone can name a session."""
+    parts = prefix.split("/")
+    is_clean = parts[0] != ".pyconsul" and {"", ".", ".."}.isdisjoint(parts)
+    return is_clean and prefix.isprintable()
