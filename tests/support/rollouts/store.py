@@ -43,6 +43,8 @@ class Api:
         self.index = 1
         """The index of the last change to the rollout's shared keys."""
         self.hides_nodes = False
+        self.dead_nodes = ()
+        """The nodes that have failed while they were in maintenance mode."""
         self.service_reads = 0
         self._instances, self._service_index = [], 1
         self._ids = itertools.count()
@@ -104,6 +106,11 @@ class Api:
                 "Checks": [{"Status": "critical"}] * (not is_up) + [drain] * is_drained,
             }
             for name, is_up, is_drained in self._instances
+        ]
+        death = {"CheckID": "serfHealth", "Status": "critical", "ModifyIndex": 7}
+        entries += [
+            {"Node": {"Node": name}, "Service": {"ID": "web"}, "Checks": [drain, death]}
+            for name in self.dead_nodes
         ]
         return _response(entries, index)
 

@@ -86,6 +86,20 @@ def test_the_hold_outlasts_a_reboot_of_the_peer_but_not_its_removal():
     assert fleet.run(REBOOT_S, lambda: runners(fleet, "good 1") == [last])
 
 
+def test_a_dead_peer_in_maintenance_is_named_and_holds_only_as_long_as_a_reboot():
+    fleet = Fleet(1, RULES, tools=[EnvconsulProcess], registers=True, drain_s=2)
+    fleet.run(10)
+    fleet.api.dead_nodes = ("Web-2",)
+    fleet.put("good 1")
+    serve(fleet, 30)
+    assert fleet.overview.stage.endswith("a drained peer (drained: Web-2/web).")
+    assert "Web-2/web" in fleet.overview.listed[0].detail
+    assert not fleet.run(REBOOT_S - 40, lambda: runners(fleet, "good 1"))
+    assert fleet.run(80, lambda: fleet.all_run("good 1") and fleet.is_complete)
+    fleet.put("good 2")
+    assert fleet.run(30, lambda: fleet.all_run("good 2"))
+
+
 @pytest.mark.parametrize("is_held", [False, True])
 def test_a_rotated_secret_is_not_held_back(is_held):
     fleet, _, last = drained_fleet(secrets=[VERSIONED])

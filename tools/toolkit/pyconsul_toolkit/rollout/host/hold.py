@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 VALID_S = 1.0
 """How long a count of the peers allows a claim."""
+
+
+class Count(NamedTuple):
+    """The other serving instances, and the names of some drained ones."""
+
+    peers: float = math.inf
+    """It is infinite unless a peer is drained."""
+    drained: tuple[str, ...] = ()
 
 
 class Hold:
@@ -18,8 +27,7 @@ class Hold:
     def __init__(self) -> None:
         self.is_enabled = False
         """Whether the tool registers an instance."""
-        self.peers = math.inf
-        """How many other instances serve, or infinity unless a peer is drained."""
+        self.peers, self.drained = Count()
         self._valid_until = -math.inf
         self._is_awaited = False
         self.requests = 0
@@ -29,9 +37,10 @@ class Hold:
         """Return whether ``counted`` is needed while ``busy`` hosts hold a slot."""
         return self._is_awaited or self.peers <= busy
 
-    def counted(self, now: float, peers: float) -> None:
+    def counted(self, now: float, count: Count) -> None:
         """Report the number of serving peers."""
-        self.peers, self._valid_until, self._is_awaited = peers, now + VALID_S, False
+        self.peers, self.drained = count
+        self._valid_until, self._is_awaited = now + VALID_S, False
 
     def await_count(self, now: float) -> bool:
         """Ask for a count unless the last one is recent; return whether to wait."""
@@ -41,4 +50,4 @@ class Hold:
 
     def reset(self) -> None:
         """Forget the count, because the host has no change that could be held."""
-        self.counted(-math.inf, math.inf)
+        self.counted(-math.inf, Count())

@@ -243,9 +243,9 @@ class Overview(Struct, frozen=True):
         ) * bool(names)
 
     @property
-    def last_serving(self) -> list[str]:
-        """The hosts that hold a change back, because only they serve."""
-        return sorted({host.host for host in self.hosts if host.is_last_serving})
+    def last_serving(self) -> HostRecord | None:
+        """A host that holds a change back, because only it serves."""
+        return next((host for host in self.hosts if host.is_last_serving), None)
 
     @property
     def obstacle(self) -> str:
@@ -265,7 +265,8 @@ class Overview(Struct, frozen=True):
         if self.unavailable and self.phase == "complete":
             return "some hosts are unhealthy"
         if (held := self.last_serving) and self.trial is None:
-            return f"the last serving host, {held[0]}, waits for a drained peer"
+            waits = f"waits for a drained peer{held.peers}"
+            return f"the last serving host, {held.host}, {waits}"
         if (trial := self.trial) is None:
             waiting = [host for host in self.hosts if host.next_sources]
             is_stuck = waiting and all(
@@ -291,7 +292,7 @@ class Overview(Struct, frozen=True):
         """A sentence about the trial or the obstacle, or ``""``."""
         if (trial := self.trial) is None:
             obstacle = "" if self.word == "paused" else self.obstacle
-            return obstacle and f"{obstacle.capitalize()}."
+            return f"{obstacle[0].upper()}{obstacle[1:]}." if obstacle else ""
         step = f", in step {trial.step + 1} of {trial.steps}" * (trial.steps > 1)
         count = len(trial.members)
         obstacle = self.obstacle and f"; {self.obstacle}"

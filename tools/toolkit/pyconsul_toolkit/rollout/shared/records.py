@@ -167,6 +167,8 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
     is_last_serving: bool = False
     """Whether the host waits for a drained peer. Older releases would reject a record
     with another ``waits_for``."""
+    drained_peers: tuple[str, ...] = ()
+    """Some of the instances for which the last serving host waits."""
 
     @property
     def running_version(self) -> int | None:
@@ -199,10 +201,16 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
         return {"held": "waiting", "canary": "applying"}.get(self.status, self.status)
 
     @property
+    def peers(self) -> str:
+        """The names of the drained peers in parentheses, or ``""``."""
+        names = ", ".join(self.drained_peers)
+        return f" (drained: {names})" if names else ""
+
+    @property
     def waiting(self) -> str:
         """A phrase such as ``waits for a slot``, or ``""``."""
         if self.is_last_serving:
-            return "waits for a drained peer, as the last serving host"
+            return f"waits for a drained peer, as the last serving host{self.peers}"
         verb = "waits to start, for" if self.is_starting else "waits for"
         return f"{verb} {_REASONS[self.waits_for]}" if self.waits_for else ""
 
