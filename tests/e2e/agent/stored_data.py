@@ -16,7 +16,8 @@ adds blocked deletes, a pending command, the event of a failed watch handler, an
 rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
 pending command in the state directory. Format 8 has the same content, and the space
 that a server reserves for elections. Format 9 adds overrides, and format 10 has the
-same content. Writing the archive requires ``vault``.
+same content. Format 11 adds a template's last good inputs. Writing the archive requires
+``vault``.
 """
 
 from __future__ import annotations
@@ -454,6 +455,39 @@ def overridden(agent: RunningAgent) -> dict[str, object]:
     }
 
 
+@contextlib.contextmanager
+def holding_template(agent: RunningAgent, folder: Path) -> Iterator[Process]:
+    """Run a template with ``keep_last_good`` in the directory ``held``."""
+    program = str(Path(sys.executable).with_name("pyconsul-template"))
+    env = {
+        "CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}",
+        "STATE_DIRECTORY": str(folder / "held/state"),
+    }
+    process = Process(folder / "held", (program, "-config=held.json"), env)
+    try:
+        yield process
+    finally:
+        process.end(signal.SIGINT)
+        process.log.unlink()
+
+
+def fill_format_11(agent: RunningAgent, folder: Path) -> None:
+    """Leave a template that holds the last good value of ``held/limit``."""
+    template = {
+        "contents": '{{ key "held/limit" | parseInt }} {{ key "held/name" }}',
+        "destination": "out",
+        "keep_last_good": True,
+    }
+    (folder / "held/state").mkdir(parents=True)
+    (folder / "held/held.json").write_text(json.dumps({"template": template}))
+    agent.put("/v1/kv/held/limit", b"10")
+    agent.put("/v1/kv/held/name", b"one")
+    with holding_template(agent, folder) as process:
+        process.wrote("out", "10 one")
+        agent.put("/v1/kv/held/limit", b"ten")
+        process.said("keeping the last good value")
+
+
 def asked(agent: RunningAgent) -> dict[str, object]:
     """Return what the server says of what it keeps."""
     return {path: agent.get(path) for path in ASKED}
@@ -476,6 +510,7 @@ def main(out: str) -> None:
             fill_format_5(agent, folder)
             fill_format_6(agent, folder)
             expected |= fill_format_9(agent, folder)
+            fill_format_11(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.
             agent.start()
             time.sleep(3)

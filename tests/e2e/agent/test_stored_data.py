@@ -19,6 +19,7 @@ from stored_data import (
     PENDING_COMMAND,
     ROLLOUT_HOSTS,
     UNCACHED_HOST,
+    holding_template,
     overridden,
     replication_source,
     rollout_host,
@@ -41,7 +42,7 @@ OWN = ("ModifyIndex", "TaggedAddresses", "ServicePort", "Meta", "ServiceMeta")
 EMPTY_SINCE_1_20 = ("Peer", "PeerName", "SamenessGroup", "ServiceLocality", "Targets")
 # Written after the snapshot was saved.
 LATER = ("shop/", "service/consul-replicate/", "past/", "filler", "app/temporary")
-LATER += ("ship/", "rollouts/", "stock/")
+LATER += ("ship/", "rollouts/", "stock/", "held/")
 
 
 @pytest.fixture(
@@ -257,6 +258,18 @@ def test_overrides_still_apply(stored, agents):
     tool(server, stored, "pyconsul override delete shop-live")
     tool(server, stored, "pyconsul snapshot restore format-9.snap")
     assert overridden(server) == wanted
+
+
+@pytest.mark.parametrize("stored", ARCHIVES[10:], indirect=True, ids=lambda p: p.name)
+def test_a_template_still_holds_its_last_good_value(stored, agents):
+    server = start_server(stored, agents)
+    # The file's name depends on the agent's address and the destination.
+    [saved] = (stored / "held/state").rglob("*.json")
+    name = f"http://127.0.0.1:{server.ports['http']}\0{stored}/held/out"
+    saved.rename(saved.with_stem(sha256(name.encode()).hexdigest()[:32]))
+    server.put("/v1/kv/held/name", b"two")
+    with holding_template(server, stored) as process:
+        process.wrote("out", "10 two")
 
 
 @since_format_3
