@@ -16,7 +16,8 @@ PAGES = sorted(
     }
     - HISTORY
 )
-NUMBER = rf"0\.[1-{__version__.split('.')[1]}]"
+MINORS = "|".join(map(str, range(int(__version__.split(".")[1]), 0, -1)))
+NUMBER = rf"0\.(?:{MINORS})"
 # A number with a unit, and a number in a table of figures or in code, is no version.
 UNIT = r"(?:[µm]?s|seconds?|times|%|[KMG]i?B|cores?)(?!\w)"
 IN_PROSE = re.compile(rf"(?<=[A-Za-z,] )(?<!default is ){NUMBER}(?!\.?\d| ?{UNIT})")
@@ -45,6 +46,7 @@ def test_a_page_names_no_version_of_pyconsul(page):
         ("Reports of 0.2 lack self-tests.", True),
         ("### Roll back to 0.4", True),
         ("A 0.4 leader pauses.", True),
+        ("Servers of 0.10 have it.", True),
         ("```\ntar -xJf pyconsul-0.5.0-linux-amd64.tar.xz\n```", True),
         ("`Consul v1.22.0+py0.5.0`", True),
         ("It starts in about 0.3 s, and stops after 0.2 seconds.", False),
