@@ -17,6 +17,7 @@ from system_features import needs
 
 from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.server import Server
+from pyconsul.net.rpc import client_caller
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.forwarder import LeaderForwarder
 from pyconsul.net.rpc.pool import RpcPool
@@ -141,7 +142,9 @@ class Cluster:
         self.index = 10
         self.members = [Member(self) for _ in range(3)]
         self.pool = RpcPool()
-        self.client = ClientCaller(self.pool, random=Random(1))
+        self.client = ClientCaller(
+            self.pool, random=Random(1), has_received=self.pool.has_received
+        )
 
     def commit(self, command: bytes) -> object:
         self.index += 1
@@ -356,3 +359,27 @@ async def test_a_failed_write_does_not_reach_a_failed_server_later(cluster) -> N
             pytest.raises(ConnectionResetError),
         ):
             received.read()
+
+
+@on_cluster
+async def test_a_ping_that_times_out_behind_other_calls_keeps_the_server(cluster):
+    leader, *others = cluster.members
+    for at in range(len(others)):
+        cluster.client.remove_server(f"s{at + 1}")
+    serve = leader.server.call
+    leader.server.call = lambda method, args: (
+        Future() if method == "Status.Ping" else serve(method, args)
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(client_caller, "PING_TIMEOUT_S", 0.2)
+        rebalance = asyncio.create_task(cluster.client.rebalance())
+        while not rebalance.done():
+            await cluster.ask("KVS.Get", KeyRequest(key="k"))
+            await asyncio.sleep(0.02)
+        assert cluster.client.servers.first == leader.address
+
+        # The ping reuses an idle stream, so this server sends nothing at all.
+        await cluster.ask("KVS.Get", KeyRequest(key="k"))
+        await asyncio.sleep(0.02)
+        await cluster.client.rebalance()
+        assert not cluster.client.servers.first

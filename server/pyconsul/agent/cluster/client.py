@@ -88,6 +88,7 @@ class ClientDelegate:
             nodes=pools.alive,
             times=rpc_timeouts(config),
             datacenter=config.datacenter,
+            has_received=self.rpc_pool.has_received,
         )
         own.on_change.append(self.caller.retry_servers)
         self.snapshots = ClientSnapshots(

@@ -61,7 +61,8 @@ class ClientCaller:
     ``reads`` lists the RPC methods that are safe to retry. ``rate`` is the limit in
     calls per second (``limits.rpc_rate``), or ``inf`` for no limit. ``burst`` is
     ``limits.rpc_max_burst``. ``nodes`` returns the size of the gossip pool, which
-    determines the rebalancing interval.
+    determines the rebalancing interval. ``has_received`` is the pool's method of that
+    name.
     """
 
     def __init__(
@@ -75,9 +76,11 @@ class ClientCaller:
         nodes: Callable[[], int] = lambda: 1,
         times: RpcTimeouts | None = None,
         datacenter: str = "",
+        has_received: Callable[[str, float], bool] = lambda address, since: False,
     ) -> None:
         random = random or Random()
         self._pool = pool
+        self._has_received = has_received
         self._hold_s = hold_s
         self.times = times or RpcTimeouts()
         """The timeouts for RPC responses."""
@@ -257,13 +260,17 @@ class ClientCaller:
             self._arm()
 
     async def _ping(self, address: str) -> bool:
+        clock = asyncio.get_running_loop().time
+        sent_at = clock()
         try:
             await self._pool.call(
                 address, PING_METHOD, EmptyRequest(), timeout_s=PING_TIMEOUT_S
             )
         except ConsulError as error:
             log.debug("router: ping failed: server=%s: %s", address, error)
-            return False
+            # The ping can time out behind this agent's own calls to a live server.
+            has_timed_out = clock() - sent_at >= PING_TIMEOUT_S
+            return has_timed_out and self._has_received(address, sent_at)
         return True
 
     # -- the ``Target`` of forwarded calls

@@ -297,6 +297,11 @@ class RpcPool:
         ping = self.call(address, "Status.Ping", EmptyRequest(), timeout_s=STALLED_S)
         ping.add_done_callback(judge)
 
+    def has_received(self, address: str, since: float) -> bool:
+        """Return whether a server's connection has carried data both ways ``since``."""
+        link = self._by_address.get(address)
+        return bool(link and link.has_received(since) and not link.is_backing_off())
+
     def forget(self, link: _ClientLink) -> None:
         """Stop assigning new calls to the connection ``link``."""
         if self._by_address.get(link.address) is link:
@@ -521,6 +526,10 @@ class _ClientLink(YamuxLink):
     def is_silent_since(self, at: float) -> bool:
         """Return whether nothing has arrived on a connection that existed ``at``."""
         return max(self._dialed_at, self.session.last_received_at) < at
+
+    def has_received(self, since: float) -> bool:
+        """Return whether the server has sent anything after the time ``since``."""
+        return self.session.last_received_at > max(self._dialed_at, since)
 
     def retire_stalled(self) -> None:
         """Fail the calls that can be retried, and accept no new ones."""
