@@ -10,6 +10,7 @@ import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
 from pyconsul_support.keepalive import enable_keepalive
+from pyconsul_support.platform.sockets import round_trip_s
 
 from .asyncio_connection import KeepAliveConnection, ResponseParser, Step
 from .responses import MAX_BODY
@@ -100,9 +101,9 @@ def stream_connector(
         if options.socket_path:
             return await anyio.connect_unix(options.socket_path)
         stream = await connect_tcp()
-        enable_keepalive(
-            stream.extra(SocketAttribute.raw_socket, None), options.keepalive
-        )
+        sock = stream.extra(SocketAttribute.raw_socket, None)
+        enable_keepalive(sock, options.keepalive)
+        options.round_trip_s = round_trip_s(sock)
         return stream
 
     async def connect_tcp() -> ByteStream:
