@@ -7,7 +7,6 @@ handler. ``HttpApp.render`` serializes the headers and body.
 
 from __future__ import annotations
 
-import gzip
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -21,7 +20,7 @@ from pyconsul.acl.permissions import (
 from pyconsul.acl.resolver import AllowAllResolver, Resolver
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.http.admission import UNCHECKED_BODY_BYTES, UNCHECKED_OBJECTS, admit_body
-from pyconsul.http.compression import GZIP_MIN, accepts_gzip
+from pyconsul.http.compression import GZIP_MIN, accepts_gzip, gzip_chunks
 from pyconsul.http.cross_origin import is_cross_origin_write, is_dns_rebinding
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
@@ -358,7 +357,7 @@ class HttpApp:
         lines = self._v1_headers if v1 else self._other_headers
         packed = response.gzipped
         if not packed and len(body) >= GZIP_MIN and v1 and accepts_gzip(request):
-            body = gzip.compress(body, 1, mtime=0)
+            body = b"".join(gzip_chunks([body]))
             packed = True
         if packed:
             lines += GZIP_LINE

@@ -13,6 +13,7 @@ import pytest
 from http_connections import Client, Room, run, until
 from http_fakes import make_face, opened
 
+from pyconsul.http import compression
 from pyconsul.http.bodies import json_stream
 from pyconsul.http.bodies.encoding import encode, indented
 from pyconsul.http.bodies.json_stream import JsonStream
@@ -99,6 +100,21 @@ def test_pieces_make_the_same_json(
         assert long.stream is not None
         assert long.gzipped == packed
         assert (gzip.decompress(body) if packed else body) == expected
+
+
+@pytest.mark.parametrize("single_body_max", [1, json_stream.MAX_SINGLE_BODY])
+def test_many_watchers_share_one_compression(monkeypatch, single_body_max):
+    monkeypatch.setattr(json_stream, "MAX_SINGLE_BODY", single_body_max)
+    compression._cache.clear()
+    sizes, deflate = [], compression._deflate
+    monkeypatch.setattr(
+        compression, "_deflate", lambda data: sizes.append(len(data)) or deflate(data)
+    )
+    expected = b"[" + numbers(range(60_000)) + b"]"
+    for _ in range(5):  # Each has its own reply, as with different tokens.
+        _, body = ask(JsonStream(range(60_000), numbers), "GET /v1/kv/?recurse", True)
+        assert gzip.decompress(body) == expected
+    assert len(expected) <= sum(sizes) < 1.1 * len(expected)
 
 
 def test_a_document_is_indented_alike_wherever_it_is_cut() -> None:

@@ -10,13 +10,12 @@ share chunks.
 from __future__ import annotations
 
 import asyncio
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul.http.bodies.encoding import encode, indented, wants_pretty
-from pyconsul.http.compression import GZIP_MIN, accepts_gzip
+from pyconsul.http.compression import GZIP_MIN, accepts_gzip, gzip_chunks
 from pyconsul.http.routing import JSON, HandlerResult, Request, Response, StreamSink
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.futures import then_shielded
@@ -139,11 +138,8 @@ class JsonStream(Generic[T]):
         if pretty:
             body = indented(body) + b"\n"
         if packed and len(body) >= GZIP_MIN:
-            pieces = (
-                body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)
-            )
             parts = []
-            for part in _gzip_chunks(pieces):
+            for part in gzip_chunks([body]):
                 parts.append(part)
                 yield
             body = b"".join(parts)
@@ -160,7 +156,7 @@ class JsonStream(Generic[T]):
         if pretty:
             pieces = _indented(pieces)
         if packed:
-            pieces = _gzip_chunks(pieces)
+            pieces = gzip_chunks(pieces)
         while piece := await await_sliced(_next(pieces)):
             sink.write(piece)
             await sink.drain()
@@ -279,14 +275,6 @@ def _open_brackets(text: bytes) -> bytes:
     while (fewer := brackets.replace(b"{}", b"").replace(b"[]", b"")) != brackets:
         brackets = fewer
     return brackets
-
-
-def _gzip_chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Compress chunks into a gzip stream."""
-    packer = zlib.compressobj(1, wbits=31)
-    for piece in pieces:
-        yield packer.compress(piece)
-    yield packer.flush()
 
 
 def _next(pieces: Iterator[bytes]) -> SlicedWork[bytes]:
