@@ -769,7 +769,10 @@ SCHEMA = obj(
     gossip_lan=_gossip("3", "200ms", "1s", "500ms", "4", "4"),
     gossip_wan=_gossip("4", "500ms", "5s", "3s", "6", "4"),
     http_config=obj(
-        block_endpoints=LS("URL path prefixes to block with HTTP 403."),
+        block_endpoints=LS(
+            "URL path prefixes to block with HTTP 403. The web UI also denies the "
+            "pages and forms that need these endpoints."
+        ),
         allow_write_http_from=LS(
             "Networks (CIDR) from which write requests are allowed. Writes from "
             "other addresses get HTTP 403."

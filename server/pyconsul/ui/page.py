@@ -23,6 +23,7 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
 from pyconsul.types.records import CLOCK_TOLERANCE
 from pyconsul.types.timeline.records import Timeline
+from pyconsul.ui.blocked_endpoints import check_endpoint
 from pyconsul.ui.diagnoses import TokenDiagnosis
 from pyconsul.ui.forms import Form
 from pyconsul.ui.urls import escape_path, relative_root, segment
@@ -216,11 +217,19 @@ class PageRequest:
     async def read_log(self) -> list[LogEntry]:
         """Return the agent's latest log entries, as ``agent/monitor`` would allow."""
         assert self.app is not None
+        self.need_endpoint("agent/monitor")
         resolver, node = self.app.resolver, self.options.node_name
         await token_cells(resolver, self.token)
         if not resolver.resolve(self.token).agent_read(node):
             raise DeniedError(f'agent "{node}" {{ policy = "read" }}')
         return self.app.recent_log()
+
+    def need_endpoint(self, path: str) -> None:
+        """Raise ``BlockedError`` if the agent blocks this path below ``/v1/``.
+
+        Every call is checked anyway. Use this for data that no call's endpoint covers.
+        """
+        check_endpoint(self.options.block_endpoints, path)
 
     def need(self, found: object, rule: str) -> None:
         """Raise ``DeniedError`` if ACLs are enabled and the query result ``found`` is

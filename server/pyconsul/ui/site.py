@@ -23,6 +23,7 @@ from pyconsul.types.errors import (
     PermissionDeniedError,
 )
 from pyconsul.ui import consul_urls
+from pyconsul.ui.blocked_endpoints import BlockedError, RestrictedCaller
 from pyconsul.ui.cookies import FORM, THEME, TOKEN, cookie, cookies, set_cookie
 from pyconsul.ui.diagnoses import Diagnoses
 from pyconsul.ui.forms import TOKEN_FIELD, read_form
@@ -138,7 +139,7 @@ class Site:
         )
         assert isinstance(request.app, HttpApp)
         visit = PageRequest(
-            request.app.caller,
+            RestrictedCaller(request.app.caller, options.block_endpoints),
             options,
             path,
             options.datacenter if is_common else datacenter,
@@ -206,6 +207,8 @@ async def _error_page(
         "next": visit.path,
         "is_form": is_form,
     }
+    if isinstance(error, BlockedError):
+        return TemplateResponse("blocked.html", lambda: context, 403)
     if isinstance(error, DeniedError):
         context["rule"] = error.rule
     if isinstance(error, PermissionDeniedError) or status_of(error) == 403:

@@ -20,6 +20,7 @@ from pyconsul.types.kv.history import (
     Point,
     RollbackResult,
 )
+from pyconsul.ui.blocked_endpoints import BlockedError
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.authors import token_descriptions
 from pyconsul.ui.kv.edits import rule
@@ -214,13 +215,15 @@ async def roll_back(
                 rule=rule(name),
             )
         except ConsulError as error:
-            is_rejected = isinstance(error, BadRequestError | DeniedError)
+            is_rejected = isinstance(
+                error, BadRequestError | DeniedError | BlockedError
+            )
             if written or deleted or not is_rejected:
                 message = (
                     f"Some keys may have changed; roll back again to finish: {error}"
                 )
                 raise ConsulError(message) from None
-            if isinstance(error, DeniedError):
+            if not isinstance(error, BadRequestError):
                 raise
             return await preview(visit, name, is_prefix, f"{error}.")
         written, deleted = written + result.written, deleted + result.deleted

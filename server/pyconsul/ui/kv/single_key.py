@@ -11,6 +11,7 @@ from typing import Any
 from pyconsul.types.durations import format_duration, parse_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.records import DirEntry
+from pyconsul.ui.blocked_endpoints import BlockedError
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
 from pyconsul.ui.kv.reads import get, holders, in_thread, key_ages, layout_context
@@ -210,7 +211,11 @@ async def _failed(visit: PageRequest, draft: Draft, error: ConsulError) -> Outco
     visit.strict = False
     if isinstance(error, DeniedError):
         return await _form(visit, draft, problem="denied", rule=error.rule, status=403)
-    return await _form(visit, draft, problem=f"{error}.", status=500)
+    return await _form(visit, draft, problem=f"{error}.", status=_status(error))
+
+
+def _status(error: ConsulError) -> int:
+    return 403 if isinstance(error, BlockedError) else 500
 
 
 async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
@@ -314,7 +319,7 @@ async def create(visit: PageRequest, folder: str, form: Form) -> Outcome:
         problem = f"Your token cannot write this key. It needs {rule(key)}."
         return await _new(visit, folder, key, text, problem, 403, ttl)
     except ConsulError as error:
-        return await _new(visit, folder, key, text, f"{error}.", 500, ttl)
+        return await _new(visit, folder, key, text, f"{error}.", _status(error), ttl)
     if key.endswith("/") and not value:
         return Redirect(visit.link("kv", rest=key, done=done))
     return Redirect(visit.link("kv", rest=f"{key}/edit", done=done))

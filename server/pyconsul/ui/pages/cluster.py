@@ -17,6 +17,7 @@ from pyconsul.types.operator import (
     autopilot_state,
     zone_failure_tolerance,
 )
+from pyconsul.ui.blocked_endpoints import BlockedError
 from pyconsul.ui.editors.common import attempt
 from pyconsul.ui.forms import Form
 from pyconsul.ui.models import charts
@@ -67,7 +68,7 @@ async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
     charted, chart_problem = await charts.read_charts(visit, period)
     log = None
     if visit.datacenter == visit.options.datacenter:
-        with suppress(DeniedError):
+        with suppress(DeniedError, BlockedError):
             log = (await visit.read_log())[: -_LOG_ENTRIES - 1 : -1]
 
     def make() -> Mapping[str, Any]:

@@ -110,6 +110,7 @@ def _failing_row(service: Service, known: CheckAges) -> Mapping[str, Any]:
 async def one_service(visit: PageRequest) -> Outcome:
     """Show a service's instances, failing checks, topology and intentions."""
     name = visit.names[0]
+    visit.need_endpoint(f"health/service/{name}")
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     known = await ages(visit)
     no_coordinates: Sequence[Coordinate] = ()
