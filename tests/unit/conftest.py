@@ -18,6 +18,7 @@ BUDGET_CLOCKS = (
     "pyconsul.lib.request_queue.perf_counter",
     "pyconsul.ui.kv.folders.thread_time",
     "pyconsul.ui.kv.history.thread_time",
+    "pyconsul.ui.refresh_budget.process_time",
 )
 
 

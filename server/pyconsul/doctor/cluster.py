@@ -30,7 +30,7 @@ The status is 0 if the request failed, and the body then has the reason.
 """
 _SYNC_S = 0.5
 """Seconds that an agent gets to sync a registration before the catalog is reread."""
-_NODES = "internal/ui/nodes"
+CATALOG = "internal/ui/nodes"
 _MEMBERS = "agent/members?segment=_all"
 _SESSIONS = "session/list"
 _FILTERED = "x-consul-results-filtered-by-acls"
@@ -303,7 +303,7 @@ class Cluster:
         # Read the catalog first. Otherwise, an entry that is registered between the
         # two requests would appear to be unknown to its agent.
         if self.leader:
-            self._get(_NODES)
+            self._get(CATALOG)
         path = "operator/diagnostics"
         if self._get(path)[0] == 404:
             raise UnavailableError("this agent's version does not provide diagnostics")
@@ -318,7 +318,7 @@ class Cluster:
         """The nodes in the catalog, with their services and checks."""
         self._require_leader()
         needs = "node:read and service:read"
-        nodes: list[Node] = self._read(_NODES, list[Node], needs)
+        nodes: list[Node] = self._read(CATALOG, list[Node], needs)
         if not nodes:
             raise UnavailableError(f"the token needs {needs}")
         return nodes
@@ -328,13 +328,13 @@ class Cluster:
         """The nodes in the catalog, read again after the agents' reports."""
         _ = self.nodes, self.reports
         time.sleep(_SYNC_S)
-        del self._responses[_NODES]
-        return self._read(_NODES, list[Node], "node:read and service:read")
+        del self._responses[CATALOG]
+        return self._read(CATALOG, list[Node], "node:read and service:read")
 
     @property
     def hides_entries(self) -> bool:
         """Whether ACLs hid any catalog nodes, services or checks from the token."""
-        return _FILTERED in self._get(_NODES)[1]
+        return _FILTERED in self._get(CATALOG)[1]
 
     @cached_property
     def tokens(self) -> list[Token]:

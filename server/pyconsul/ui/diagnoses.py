@@ -1,8 +1,9 @@
 """The results of ``pyconsul doctor``'s checks for the overview page, by ACL token.
 
 The checks read the agent's HTTP API in process with the reader's token, so the page
-shows exactly what the command would print for that token. A request never waits for
-a run, and causes at most one run per token every ``REFRESH_S``.
+shows what the command would print for that token. A request never waits for
+a run, and causes at most one run per token every ``REFRESH_S``. Runs count in the
+pages' refresh budget, and omit the checks that would need a large download.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import math
 import threading
 import time
 from asyncio import AbstractEventLoop, Task
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 
@@ -22,12 +23,13 @@ from pyconsul.acl.rules import Level
 from pyconsul.calls.cache import Cache, CacheEntry, Signal
 from pyconsul.calls.token_cell import token_cells
 from pyconsul.doctor.checks import run_checks
-from pyconsul.doctor.cluster import TIMEOUT_S, Cluster, Response
+from pyconsul.doctor.cluster import CATALOG, TIMEOUT_S, Cluster, Response
 from pyconsul.doctor.findings import Finding, Thresholds
 from pyconsul.http import routing
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.types.errors import PermissionDeniedError
+from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul_support.limits import Limit
 from pyconsul_toolkit.rollout.shared.records import USUAL_PREFIX
 
@@ -53,6 +55,7 @@ Each token has its own result, whose findings hold names of any length.
 """
 FINDINGS_KEPT = 20
 """The number of findings that are kept of each check."""
+_USE_COMMAND = b"; run 'pyconsul doctor'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +95,8 @@ class TokenDiagnosis(CacheEntry):
 class Diagnoses:
     """Runs the checks in the background, for one token at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, budget: RefreshBudget) -> None:
+        self._budget = budget
         self._cache = Cache[TokenDiagnosis](
             max_bytes=RESULT_BYTES, max_entries=TOKENS_MAX
         )
@@ -115,9 +119,9 @@ class Diagnoses:
             entry = TokenDiagnosis(token)
             self._cache.add(entry, cells)
         age_s = time.monotonic() - entry.finished_at
-        if age_s > MAX_AGE_S:
-            entry.latest = None
-        if age_s >= REFRESH_S and entry.task is None:
+        if age_s >= REFRESH_S and entry.task is None and not self._budget.wait_s(token):
+            if age_s > MAX_AGE_S:
+                entry.latest = None
             entry.task = asyncio.create_task(self._refresh(app, token, entry))
         return entry
 
@@ -125,8 +129,11 @@ class Diagnoses:
         await asyncio.sleep(_DELAY_S)
         await self._turn.acquire()
         loop = asyncio.get_running_loop()
+        running = ExitStack()
+        running.enter_context(self._budget.rendering(token))
 
         def finish(diagnosis: Diagnosis) -> None:
+            running.close()
             loop.call_later(PAUSE_S, self._turn.release)
             entry.latest, entry.finished_at = diagnosis, time.monotonic()
             entry.task = None
@@ -172,6 +179,8 @@ def _trimmed(findings: list[Finding]) -> list[Finding]:
 
 def _get(loop: AbstractEventLoop, app: HttpApp, token: str, path: str) -> Response:
     """Pass a request from the checks' thread to the event loop, and wait for it."""
+    if path == f"/v1/{CATALOG}" and not app.options.server:
+        return 0, {}, b"this page downloads no catalog on a client agent" + _USE_COMMAND
     done = concurrent.futures.Future[routing.Response]()
 
     def settle(result: asyncio.Future[routing.Response]) -> None:
@@ -195,4 +204,6 @@ def _get(loop: AbstractEventLoop, app: HttpApp, token: str, path: str) -> Respon
         response = done.result(TIMEOUT_S)
     except (RuntimeError, TimeoutError, concurrent.futures.CancelledError):
         return 0, {}, b"the agent did not respond"
+    if response.stream is not None:
+        return 0, {}, b"the list is too large for this page" + _USE_COMMAND
     return response.status, routing.parse_headers(response.headers), response.body

@@ -2,7 +2,8 @@
 
 The cache watches the data from which each page was rendered. A browser gets live
 updates by long-polling its page. If the data changes during a long poll, the page is
-rendered again, subject to a rate limit, and the poll returns if the HTML has changed.
+rendered again, once the refresh budget allows it, and the poll returns if the HTML has
+changed.
 
 A page is removed from the cache when the ACL token that requested it changes or
 expires.
@@ -25,6 +26,7 @@ from pyconsul.lib.futures import succeed
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import Caller, Reply
 from pyconsul.ui.page import Download, PageRequest, Redirect
+from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul.ui.rendering import Rendered
 from pyconsul_support.bounded import estimate_bytes
 from pyconsul_support.limits import Limit
@@ -86,14 +88,16 @@ class PageCache(Cache["CachedPage"]):
     A page's key consists of all parts of the request that affect its content.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budget: RefreshBudget) -> None:
         super().__init__(max_bytes=PAGE_CACHE_BYTES)
+        self._budget = budget
 
     async def show(self, key: Hashable, source: PageSource) -> PageContent:
         """Return the current content of a page, rendering it if necessary."""
         page = self._unexpired(key) or await self._add(key, source)
         if page is None:
-            return (await source.render(False, None))[1]
+            with self._budget.rendering(key):
+                return (await source.render(False, None))[1]
         return await page.current()
 
     async def wait(
@@ -107,7 +111,7 @@ class PageCache(Cache["CachedPage"]):
         ``None`` on timeout.
         """
         page = self._unexpired(key)
-        made = (page and page.content) or await self.show(key, source)
+        made = (page and page.content) or await self._refresh(key, source)
         if not isinstance(made, Rendered) or made.index != index:
             return made
         page = self.entries.get(key)
@@ -116,6 +120,10 @@ class PageCache(Cache["CachedPage"]):
             return None
         changed = await page.next()
         return changed if page.cache is not None else await self.show(key, source)
+
+    async def _refresh(self, key: Hashable, source: PageSource) -> PageContent:
+        await self._budget.wait(key)
+        return await self.show(key, source)
 
     def _unexpired(self, key: Hashable) -> CachedPage | None:
         page = self.entries.get(key)
@@ -136,7 +144,7 @@ class PageCache(Cache["CachedPage"]):
         except PermissionDeniedError:
             return None
         if key not in self.entries and not MAX_CACHED_PAGES.is_full(len(self)):
-            self.add(CachedPage(key, source), cells)
+            self.add(CachedPage(key, source, self._budget), cells)
         return self.entries.get(key)
 
     def invalidate(self) -> None:
@@ -153,8 +161,11 @@ class CachedPage(CacheEntry):
     cache.
     """
 
-    def __init__(self, key: Hashable, source: PageSource) -> None:
+    def __init__(
+        self, key: Hashable, source: PageSource, budget: RefreshBudget
+    ) -> None:
         super().__init__(key, _size_bytes(key, None))
+        self._budget = budget
         self._caller = source.caller
         self._make = source.render
         self._loop = asyncio.get_running_loop()
@@ -245,7 +256,14 @@ class CachedPage(CacheEntry):
                 return
             self._render_timer.cancel()
         self._due = due  # uvloop's timer handles do not always expose their due time
-        self._render_timer = self._loop.call_at(due, self._start)
+        self._render_timer = self._loop.call_at(due, self._refresh)
+
+    def _refresh(self) -> None:
+        self._render_timer = None
+        if seconds := self._budget.wait_s(self.key):
+            self._schedule(seconds)
+        else:
+            self._start()
 
     def _start(self) -> None:
         if self._render_timer is not None:
@@ -263,7 +281,8 @@ class CachedPage(CacheEntry):
         if self.cache is not None:
             version = self._version = Version(on_fire=self._on_change)
         try:
-            visit, made = await self._make(strict, version)
+            with self._budget.rendering(self.key):
+                visit, made = await self._make(strict, version)
         except Exception as error:
             self._task = None
             for future in (*self._requests, *self._waiters):
@@ -319,6 +338,8 @@ class CachedPage(CacheEntry):
             call = self._loop.create_task(watch.query())
             self._calls.append(call)
             call.add_done_callback(self._on_query_done)
+        if self._calls:
+            self._budget.double(self.key)  # They download the same data again.
 
     def _on_query_done(self, call: Future[Reply]) -> None:
         if not call.cancelled() and call in self._calls:

@@ -20,7 +20,7 @@ from jinja2 import Environment, FunctionLoader, StrictUndefined
 
 from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
-from pyconsul.ui.filters import FILTERS, ZONE
+from pyconsul.ui.filters import FILTERS, ZONE, clock
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.switcher import switch_url
 from pyconsul.ui.urls import segment, unescape_segment
@@ -33,6 +33,8 @@ event loop for the GIL.
 CSRF_PLACEHOLDER = token_hex(16)
 """Placeholder in cached pages that is replaced by each user's CSRF token."""
 _INDEX_MARK = token_hex(16)
+_TIME_MARK = token_hex(16)
+"""Stands in for the time of the render, which must not change the page's hash."""
 _CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
     ".mjs": "text/javascript; charset=utf-8",
@@ -160,6 +162,7 @@ class Library:
             "live": page is not None and page.live and shown.status == 200,
             "form_token": CSRF_PLACEHOLDER,
             "index": _INDEX_MARK,
+            "built_at": _TIME_MARK,
             "now": visit.now_ns() / 1e9,
             "time_zone": ZONE,
             "agent_now": time(),
@@ -170,6 +173,7 @@ class Library:
         body = _BLANKS.sub(_keep_text, text).encode("utf-8", "replace")
         index = blake2b(body, digest_size=9).hexdigest()
         body = body.replace(_INDEX_MARK.encode(), index.encode())
+        body = body.replace(_TIME_MARK.encode(), clock(time()).encode())
         has_form = CSRF_PLACEHOLDER.encode() in body
         packed = b"" if has_form else gzip.compress(body, 5, mtime=0)
         return Rendered(shown.status, index, body, packed, has_form)

@@ -38,6 +38,7 @@ from pyconsul.ui.page import (
 )
 from pyconsul.ui.page_cache import PageCache, PageContent, PageSource
 from pyconsul.ui.pages.log_in import sso_methods
+from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul.ui.rendering import CSRF_PLACEHOLDER, THREAD, Library
 from pyconsul.ui.switcher import datacenters
 from pyconsul.ui.urls import SSO_CALLBACK
@@ -60,8 +61,9 @@ class Site:
 
     def __init__(self) -> None:
         self._library = Library()
-        self.pages = PageCache()
-        self._diagnoses = Diagnoses()
+        budget = RefreshBudget()
+        self.pages = PageCache(budget)
+        self._diagnoses = Diagnoses(budget)
 
     def answer(self, request: Request) -> Coroutine[Any, Any, Response]:
         """Serve a page or static file, or handle a form submission."""

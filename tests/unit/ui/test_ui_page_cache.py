@@ -1,13 +1,19 @@
 """The cache of UI pages on an agent that reads from a server."""
 
 import asyncio
+from collections import Counter
 from types import SimpleNamespace
 
 import jumping_time
+import pytest
 
+from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.types.messages import DCSpecificRequest, Reply
+from pyconsul.ui import page_cache, refresh_budget
 from pyconsul.ui.page_cache import CachedPage, PageCache, PageSource
+from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul.ui.rendering import Rendered
+from pyconsul_support.limits import Limit
 
 
 class Server:
@@ -29,8 +35,9 @@ class Server:
 def test_a_change_between_two_polls_is_not_lost():
     async def main():
         server = Server()
-        page = CachedPage("key", PageSource(server, None, "", server.render))
-        PageCache().add(page, ())
+        budget = RefreshBudget()
+        page = CachedPage("key", PageSource(server, None, "", server.render), budget)
+        PageCache(budget).add(page, ())
         assert (await page.next()).index == "first"
         await asyncio.sleep(0.1)
         server.text = "second"
@@ -40,3 +47,39 @@ def test_a_change_between_two_polls_is_not_lost():
         page.fire()
 
     jumping_time.run(main)
+
+
+@pytest.mark.parametrize("cached", [500, 0])
+@pytest.mark.parametrize(
+    "costs_s", [[1.3], [0.01] * 60, [1.3, 1.3, 0.3, 0.002]], ids=len
+)
+def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
+    cpu, renders, seconds = [0.0], Counter(), 900
+    monkeypatch.setattr(refresh_budget, "process_time", lambda: cpu[0])
+    monkeypatch.setattr(page_cache, "MAX_CACHED_PAGES", Limit(cached, "test_views"))
+
+    async def browse(cache, name, cost_s):
+        async def render(*_):
+            await asyncio.sleep(0.01)  # The renders of different pages overlap.
+            cpu[0] += cost_s
+            renders[name] += 1
+            visit = SimpleNamespace(replies=[], max_age_s=0.1)
+            return visit, Rendered(200, str(renders[name]), b"", b"", False)
+
+        source = PageSource(None, AllowAllResolver(), "", render)
+        index = (await cache.show(name, source)).index
+        while True:
+            if shown := await cache.wait(name, source, index):
+                index = shown.index
+
+    async def main():
+        cache = PageCache(RefreshBudget())
+        tabs = asyncio.gather(*(browse(cache, *page) for page in enumerate(costs_s)))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(tabs, seconds)
+
+    jumping_time.run(main)
+    assert 0.05 * seconds < cpu[0] < 0.1 * seconds
+    assert min(renders.values()) > 10
+    if min(costs_s) < 0.01:
+        assert max(renders.values()) > seconds
