@@ -60,9 +60,9 @@ class Pools:
             for pool in pools:
                 (pool.warning if "warning" in own else pool.passing).add(host)
 
-    def passing(self) -> set[str]:
+    def passing(self, tag: str = "") -> set[str]:
         """Return the serving hosts that have no warning."""
-        return self._pool("").passing
+        return self._pool(tag).passing
 
     def serving(self, tag: str = "") -> set[str]:
         """Return the hosts that get the traffic."""

@@ -91,7 +91,8 @@ class Host:
     """An agent and its instance of ``web``, which the command restarts."""
 
     def __init__(self, world, name):
-        self.world, self.name = world, name
+        self.world, self.name, self.id = world, name, ""
+        self.is_gone = False
         self.agent = RemoteExec(name, self, str)
         self.paused_until = 0
         self.code, self.seconds = 0, 1
@@ -135,9 +136,25 @@ class Host:
         self._register(service=service, check=check)
 
     def leave(self):
+        self._stop()
+        self.deregister()
+
+    def shut_down(self):
+        """Stop the service, and then the agent."""
+        self.set_status("critical")
+        self.set_status = lambda _: None
+        later(8, self.leave)
+
+    def lose_power(self, detection_s=10):
+        self._stop()
+        check = HealthCheck(node=self.name, check_id="serfHealth", status="critical")
+        later(detection_s, lambda: Host._register(self, check=check))
+
+    def _stop(self):
+        self.is_gone = True
         self.set_status = self.receive = lambda _: None
         self._register = lambda **_: None
-        self.deregister()
+        self.call = lambda *_: asyncio.Future()
 
     def set_node_check(self, name, status):
         self._register(check=HealthCheck(node=self.name, check_id=name, status=status))
@@ -148,7 +165,8 @@ class Host:
         self._apply(commands.encode_deregister(request))
 
     def _register(self, **parts):
-        request = RegisterRequest(node=self.name, address="127.0.0.1", **parts)
+        node = {"node": self.name, "id": self.id, "address": "127.0.0.1"}
+        request = RegisterRequest(**node, **parts)
         self._apply(commands.encode_register(request))
 
     def _apply(self, command):

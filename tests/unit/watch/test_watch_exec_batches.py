@@ -73,7 +73,7 @@ def test_the_guarantees_hold_in_generated_histories(scene, seed):
                 host = world.hosts[name]
                 if not host.starts:
                     unused.add(name)
-                elif host.code or not (host.has_passed_for(10) or is_needed(host)):
+                elif (host.code or not host.has_passed_for(10)) and not is_needed(host):
                     harm.append(f"{name} was resumed too early")
 
         def on_start(host):
@@ -229,18 +229,18 @@ def test_a_node_that_might_have_changed_stays_drained(scene, fault, tolerated, s
 @pytest.mark.parametrize("status", ["critical", "passing"])
 def test_the_old_result_of_a_paused_agent_does_not_count(scene, seconds, status):
     async def main():
-        world = await scene.world(2)
+        world = await scene.world(3)
         host = world.hosts["h0"]
         # The agent is paused just after the command, and later runs its check again.
         host.checks = [(0.5 + seconds + 2, status)]
         world.on_start = lambda one: one is host and later(1.5, host.pause, seconds)
         is_ok = status == "passing" and seconds < 30
-        assert (await scene.call(**ROLLING))[1] == [
+        assert (await scene.call(node="h[01]", **ROLLING))[1] == [
             "ok" if is_ok else "unhealthy",
             "ok",
         ]
         assert world.drained() == (set() if is_ok else {"h0"})
-        assert (starts(world), world.read("session/list")) == ([1, 1], [])
+        assert (starts(world), world.read("session/list")) == ([1, 1, 0], [])
         reason = scene.report["Nodes"][0]["Reason"]
         assert (reason == "its agent does not respond") == (seconds > 30)
 
@@ -275,24 +275,21 @@ def test_draining_the_last_instance_warns(scene, is_dry_run, batch, tags, status
     run(main)
 
 
-def test_the_resume_command_lifts_the_drains_of_all_runs(scene):
+def test_repeated_failures_leave_one_rule_that_the_resume_command_lifts(scene):
     async def main():
-        world = await scene.world(2)
+        world = await scene.world(3)
         await world.client.override.set("repair", node="h0", drain=True)
         for host in world.hosts.values():
             host.code = 1
         for _ in range(3):
-            await scene.call(**ROLLING)
+            await scene.call(node="h[01]", **ROLLING)
         world.delays = lambda host: []
-        assert await scene.call(**ROLLING) == (2, ["silent"] * 2)
+        assert await scene.call(node="h[01]", **ROLLING) == (2, ["silent"] * 2)
         assert "agent might be down or paused" in scene.errors
         for node in scene.report["Nodes"]:
             assert f"To resume it: {node['Resume']}\n" in scene.errors
-            commands = node["Resume"].split(" && ")
-            assert len(commands) == 3
-            for command in commands:
-                name = command.removeprefix("pyconsul override delete ")
-                await world.client.override.delete(name)
+            name = node["Resume"].removeprefix("pyconsul override delete ")
+            await world.client.override.delete(name)
         assert [rule["Name"] for rule in world.read("overrides")] == ["repair"]
 
     run(main)

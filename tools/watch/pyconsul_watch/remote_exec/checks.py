@@ -34,10 +34,14 @@ class Check(HealthCheck, frozen=True, kw_only=True):
         return bool(rules) and all(rule.startswith(RULE_PREFIX) for rule in rules)
 
     @property
+    def is_dead_agent(self) -> bool:
+        """Whether gossip has declared the node's agent failed."""
+        return self.check_id == "serfHealth" and self.status != "passing"
+
+    @property
     def outlasts_run(self) -> bool:
         """Whether the check keeps its node out of service after any command."""
-        is_dead = self.check_id == "serfHealth" and self.status != "passing"
-        return is_dead or (self.is_maintenance and not self.is_exec_drain)
+        return self.is_dead_agent or (self.is_maintenance and not self.is_exec_drain)
 
     @property
     def is_stopping(self) -> bool:

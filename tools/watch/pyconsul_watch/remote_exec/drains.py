@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Iterable
 from functools import partial
 
 from pyconsul_client.client import Client
@@ -13,7 +14,7 @@ from pyconsul_client.serving import lacks_overrides
 
 from .guard import outage
 from .job import with_leader, with_reconnect
-from .report import NodeResult
+from .report import NodeResult, State
 
 
 class Drains:
@@ -64,15 +65,25 @@ class Drains:
 
     async def resume(self, result: NodeResult) -> None:
         """If this run has drained a node, lift that drain and those of earlier runs."""
-        delete = self._client.override.delete
         async with self._resuming:
-            if not result.override:
-                return
-            while result.earlier_overrides:
-                await with_reconnect(partial(delete, result.earlier_overrides[-1]))
+            if result.override:
+                await self._lift(result)
+
+    async def release_departed(self, results: Iterable[NodeResult]) -> None:
+        """Lift all drains of departed nodes, which a new host would inherit."""
+        # A replaced host is no longer among the results.
+        for result in [*self._drained, *results]:
+            if result.excuse is State.DEPARTED:
+                async with self._resuming:
+                    await self._lift(result)
+
+    async def drop_superseded(self) -> None:
+        """Leave only this run's rule on each node that stays drained."""
+        for result in self._drained:
+            while result.override and result.earlier_overrides:
+                name = result.earlier_overrides[-1]
+                await with_leader(partial(self._client.override.delete, name))
                 result.earlier_overrides.pop()
-            await with_reconnect(partial(delete, result.override))
-            result.override = ""
 
     async def undo_unused(self) -> None:
         """Lift this run's drains of the nodes that have not started the command."""
@@ -82,6 +93,15 @@ class Drains:
                     partial(self._client.override.delete, result.override)
                 )
                 result.override = ""
+
+    async def _lift(self, result: NodeResult) -> None:
+        delete = self._client.override.delete
+        for name in filter(None, [*result.earlier_overrides, result.override]):
+            await with_reconnect(partial(delete, name))
+            result.earlier_overrides = [
+                other for other in result.earlier_overrides if other != name
+            ]
+        result.override = ""
 
     def _name(self, node: str) -> str:
         return rule_name("exec", node, self._run_id)

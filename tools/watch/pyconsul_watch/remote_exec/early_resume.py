@@ -1,4 +1,4 @@
-"""Ends a batch's drains before ``-healthy-for`` if they would prolong an outage."""
+"""Ends the drain of a passing node after its command, if nothing else serves."""
 
 from __future__ import annotations
 
@@ -10,41 +10,67 @@ from pyconsul_client.errors import ClientError
 
 from .drains import Drains
 from .guard import Guard
-from .health import HealthWait
-from .report import NodeResult, Report
+from .report import NodeResult, Report, State
 from .selection import Selection
+from .survey import Survey
 
 OUTAGE_POLL_S = 1.0
-"""Seconds between reads of the whole service while a drained node's checks pass."""
+"""Seconds between reads of the whole service while a node is drained after its command.
+"""
 
 
-async def resume_during_outage(
-    batch: list[NodeResult],
-    health: HealthWait,
-    selection: Selection,
-    drains: Drains,
-    report: Report,
-) -> None:
-    """Resume the passing nodes of a batch whenever no other instance passes."""
-    # A node with an earlier warning or in maintenance mode would still not pass.
-    batch = [
-        one
-        for one in batch
-        if not (one.baseline.warnings or one.baseline.is_in_maintenance)
-    ]
-    nodes = {one.node for one in batch}
-    while drained := [one for one in batch if one.override]:
-        await asyncio.sleep(OUTAGE_POLL_S)
-        if not any(health.is_passing(one.node) for one in drained):
-            continue
-        with suppress(ClientError):  # The health wait reports a lasting error.
-            found = await selection.survey(Read(consistent=True))
-            if Guard(found.value).pools.passing() - nodes:
-                continue
-            for one in drained:
-                if health.is_passing(one.node):
-                    await drains.resume(one)
-                    report.note(
-                        f"==> {one.node}: resumed early, because no other "
-                        "instance passes"
-                    )
+class EarlyResume:
+    """Keeps the drains of a run from prolonging an outage."""
+
+    def __init__(self, selection: Selection, drains: Drains, report: Report) -> None:
+        self._selection = selection
+        self._drains = drains
+        self._report = report
+        self._resumed: set[str] = set()
+
+    async def run(self) -> None:
+        """Check the service until the task is cancelled."""
+        while True:
+            await asyncio.sleep(OUTAGE_POLL_S)
+            with suppress(ClientError):  # The run's own reads report a lasting error.
+                await self.check()
+
+    async def check(self) -> None:
+        """Resume the nodes that the service needs; raises ClientError."""
+        ended = [one for one in self._report.results.values() if one.code is not None]
+        if not any(one.override for one in ended):
+            return
+        succeeded = [one for one in ended if not one.code]
+        survey = (await self._selection.survey(Read(consistent=True))).value
+        # A node whose command failed is the last resort.
+        needed = self._needed(succeeded, survey) or self._needed(
+            [one for one in ended if one.code], survey
+        )
+        for one in needed:
+            self._resumed.add(one.node)
+            await self._drains.resume(one)
+            self._report.note(
+                f"==> {one.node}: resumed early, because no other instance passes"
+            )
+
+    def _needed(self, group: list[NodeResult], survey: Survey) -> list[NodeResult]:
+        passing = {
+            one.node: one
+            for one in group
+            if one.override
+            and not one.baseline.is_in_maintenance
+            and not self._selection.problem(one, survey)
+        }
+        if not passing:
+            return []
+        # The first node to be resumed must not carry the traffic of the whole batch.
+        unproven = self._resumed & {n.node for n in group if n.state is not State.OK}
+        pools, needed = Guard(survey).pools, set[str]()
+        for instance in survey.instances:
+            if one := passing.get(instance.node):
+                # A node with an earlier warning cannot improve on another warning.
+                hosts = pools.serving if one.baseline.warnings else pools.passing
+                tags = instance.tags & (survey.added_tags | {""})
+                if any(hosts(tag) <= unproven for tag in tags):
+                    needed.add(one.node)
+        return [passing[node] for node in sorted(needed)]

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum, auto
 
+from .departures import Departures
 from .guard import Guard
 from .plan import Plan
+from .presence import Presence
 from .report import NodeResult, Report, State
 from .selection import Selection
 from .survey import Survey
@@ -26,7 +28,10 @@ class _Rank(IntEnum):
 class NodeQueue:
     """Keeps the report's results in line with the selection."""
 
-    def __init__(self, plan: Plan, selection: Selection, report: Report) -> None:
+    def __init__(
+        self, plan: Plan, selection: Selection, report: Report, departures: Departures
+    ) -> None:
+        self._departures = departures
         self._plan = plan
         self._selection = selection
         self._report = report
@@ -35,6 +40,7 @@ class NodeQueue:
         """The nodes that were selected at the start."""
         self._admitted: set[str] = set()
         """The nodes that get the command if they are in the cluster."""
+        self._additions = 0
 
     def begin(self, own_node: str) -> None:
         """Queue the selected nodes. ``own_node`` has the agent that the run calls."""
@@ -48,24 +54,24 @@ class NodeQueue:
     def batch_size(self) -> int:
         """The size of a batch. A percentage shrinks with the fleet, but never grows."""
         results = self._report.results.values()
-        present = sum(one.state is not State.LEFT for one in results)
-        return self._plan.batch_size(min(present, len(self._listed)))
+        live = sum(one.presence is Presence.PRESENT for one in results)
+        # The dead nodes need no batch of their own if all nodes run at once.
+        count = len(results) if self._plan.batch == "100%" else live
+        return self._plan.batch_size(min(count, len(self._listed)))
 
     def update(self, survey: Survey) -> None:
-        """Add the nodes that have registered, and mark those that have left."""
-        selection, report = self._selection, self._report
+        """Add the nodes that have registered, and mark those that have departed."""
+        selection, departures = self._selection, self._departures
         for node in sorted(selection.targets):
-            result = report.results.get(node) or self._add(node)
-            if result.might_have_run:
-                continue
-            rules = selection.earlier_drains.get(node, ())
-            result.earlier_overrides = [one for one in rules if one != result.override]
-            if node in survey.left and result.state is not State.LEFT:
-                result.state = State.LEFT
-                report.note(f"==> {node}: left the cluster")
-            elif node not in survey.left and result.state is State.LEFT:
-                result.state = State.SKIPPED
-                report.note(f"==> {node}: returned to the cluster")
+            result = self._report.results.get(node) or self._add(node)
+            if departures.is_replaced(result, survey):
+                departures.retire(result)
+                result = self._add(node)
+            if not result.might_have_run:
+                rules = selection.earlier_drains.get(node, ())
+                result.earlier_overrides = [r for r in rules if r != result.override]
+                result.node_id = survey.node_id(node)
+            departures.record(result, survey)
 
     def waiting(self, survey: Survey) -> list[str]:
         """Return the nodes that are still to get the command, in their order."""
@@ -75,7 +81,7 @@ class NodeQueue:
             # The command can stop the agent that the run calls.
             return node == self._own_node, self._rank(node, survey, serving), node
 
-        nodes = (n for n in self._admitted if results[n].state is State.SKIPPED)
+        nodes = (n for n in self._admitted if results[n].outcome is State.SKIPPED)
         return sorted(nodes, key=order)
 
     def number(self, nodes: Sequence[str], first: int) -> None:
@@ -87,10 +93,12 @@ class NodeQueue:
     def _add(self, node: str) -> NodeResult:
         result = self._report.results[node] = NodeResult(node, 0)
         # An autoscaler that replaces every drained host would keep the run going.
-        if len(self._admitted) < 2 * len(self._listed):
+        if self._additions < len(self._listed):
+            self._additions += 1
             self._admitted.add(node)
             self._report.note(f"==> {node}: registered during the run")
         else:
+            self._admitted.discard(node)
             result.reason = "too many nodes registered during the run; repeat it"
         return result
 

@@ -53,12 +53,10 @@ def review_match(plan: Plan, targets: Iterable[Target], report: Report) -> None:
 
 
 async def review_batches(
-    plan: Plan, nodes: list[str], guard: Guard, report: Report
+    plan: Plan, nodes: list[str], size: int, guard: Guard, report: Report
 ) -> None:
     """Number the batches, and reject a run that cannot finish without an outage."""
-    for number, batch in enumerate(
-        guard.forecast(nodes, plan.batch_size(len(nodes))), 1
-    ):
+    for number, batch in enumerate(guard.forecast(nodes, size), 1):
         for node in batch:
             report.results[node].batch = number
         if not plan.is_dry_run:

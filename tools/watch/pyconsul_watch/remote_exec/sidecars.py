@@ -64,8 +64,9 @@ class SidecarRecords:
                 await with_reconnect(put)
 
     async def clear(self) -> None:
-        """Delete the records of the nodes that have passed or were never changed."""
+        """Delete the records of the nodes that passed, departed or did not change."""
         for one in self._report.results.values():
             is_unchanged = not one.might_have_run and one.node not in self._earlier
-            if one.node in self._written and (one.state is State.OK or is_unchanged):
+            is_over = one.outcome in (State.OK, State.DEPARTED) or is_unchanged
+            if one.node in self._written and is_over:
                 await with_leader(partial(self._kv.delete, self._prefix + one.node))

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from .checks import MISSING, Baseline, Check, problem_of
+from .presence import Presence
 
 
 @dataclass
@@ -18,6 +19,8 @@ class Target:
     """The checks of each sidecar of those instances."""
     destination: str = ""
     """The service behind the instances, if they are sidecars themselves."""
+    node_id: str = ""
+    """The node's ID, which is known only with ``-service-name``."""
 
     def passing_sidecars(self, baseline: Baseline) -> int:
         """Count the sidecars that pass, apart from the node's earlier maintenance."""
@@ -55,8 +58,18 @@ class Survey:
     """The tags that a selected instance has had during the run."""
     added_tags: frozenset[str] = frozenset()
     """The tags that overrides add."""
-    left: set[str] = field(default_factory=set[str])
-    """The selected nodes that have left the cluster. A crashed agent has not left."""
+    departed: dict[str, Presence] = field(default_factory=dict[str, Presence])
+    """The selected nodes that have left the cluster or failed."""
+    gone: set[str] = field(default_factory=set[str])
+    """Those that have left and, with ``-skip-departed``, those that have failed."""
+
+    def presence(self, node: str) -> Presence:
+        """Return whether a selected node is in the cluster."""
+        return self.departed.get(node, Presence.PRESENT)
+
+    def node_id(self, node: str) -> str:
+        """Return a node's ID, or ``""`` if that is unknown."""
+        return self.targets[node].node_id if node in self.targets else ""
 
     def checks(self, node: str) -> list[Check]:
         """Return the checks that count for a node."""
