@@ -220,3 +220,14 @@ def test_a_slow_stop_does_not_suggest_the_current_setting(lock, target, remedy):
     assert process.stdout.readline()
     process.terminate()
     assert f"to avoid this delay, {remedy}" in ending(process)[1]
+
+
+def test_a_long_wait_for_the_lock_is_reported(agent, lock):
+    holder = lock("job", "echo held; exec sleep 60")
+    holder.stdout.readline()
+    code = "from pyconsul_watch import lock_run; lock_run.QUIET_WAIT_S = 0.1"
+    assert ending(lock("-skip-if-held", "-try=2s", "job", "true", code=code)) == (0, "")
+    waiter = lock("job", "true", code=code)
+    assert waiter.stdout.readline().startswith("Waiting for the lock at job: ")
+    holder.terminate()
+    assert ending(waiter) == (0, "")

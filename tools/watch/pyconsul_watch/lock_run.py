@@ -25,7 +25,7 @@ from pyconsul_toolkit.supervisor import Supervisor
 from pyconsul_toolkit.supervisor_rules import ChildRules
 
 from .lock_start import GRACE_S, STOP_SIGNALS, TTL_S, Start, spawn
-from .messages import fail, fail_with_advice
+from .messages import fail, fail_with_advice, print_stderr
 from .remote_exec.hangup import surviving_hangup
 
 if TYPE_CHECKING:
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from .lock import Settings
 
 CHILD_FAILED = 2
+QUIET_WAIT_S = 10.0
+"""Seconds after which the command says that it is waiting for the lock."""
 
 
 async def run(settings: Settings, start: Start | None = None) -> int:
@@ -132,7 +134,8 @@ class LockHolder:
         acquired = False
         try:
             with self._acquiring:
-                acquired = await self._lock.acquire(self._settings.timeout)
+                async with background(self._report_wait()):
+                    acquired = await self._lock.acquire(self._settings.timeout)
         except ClientError as error:
             stage = "" if self._lock.session else "failed to create session: "
             await self._close()
@@ -153,6 +156,13 @@ class LockHolder:
             status = fail("Shutdown triggered or timeout during lock acquisition")
             return fail(f"Lock acquisition failed: {cause}") if cause else status
         return None
+
+    async def _report_wait(self) -> None:
+        # With -skip-if-held, a holder is expected, and cron would mail the message.
+        if not self._settings.skips:
+            await asyncio.sleep(QUIET_WAIT_S)
+            why = self._lock.cause or "it is held, or its lock-delay has not ended"
+            print_stderr(f"Waiting for the lock at {self._settings.prefix}: {why}")
 
     async def _hold(self) -> int:
         outcome = Outcome(None)
