@@ -114,6 +114,10 @@ def test_a_token_needs_write_access_for_the_old_and_the_new_rule(cluster):
     ):
         with pytest.raises(ApiError, match="Permission denied"):
             write(token, name, **selectors)
+    with pytest.raises(ApiError, match="share one set of names"):
+        write(db, "w", Service="db")
+    with pytest.raises(ApiError, match=r"'service:write'\)$"):
+        write(web, "w", Service="db")
     for token, names in (web, ["w"]), (node, ["n"]), (db, []):
         rules = agent.request("GET", "/v1/overrides", token=token)
         assert [rule["Name"] for rule in rules] == names
@@ -378,3 +382,43 @@ def test_a_peer_sees_the_drain_of_an_external_node(agents):
     peered_agents.wait_for_import(west, "east", "maintenance")
     assert east.request("DELETE", "/v1/override/out")[0] == 200
     peered_agents.wait_for_import(west, "east", "passing")
+
+
+@pytest.fixture
+def register_shop(cluster):
+    """Register instances of ``shop``, whose IDs also name their tags and checks."""
+    agent, node = cluster.clients[0], {"Node": "odd", "Address": "127.0.0.1"}
+
+    def register_instance(name, status):
+        service = {"Service": "shop", "ID": name, "Tags": [name]}
+        check = {"CheckID": name, "Name": "up", "ServiceID": name, "Status": status}
+        body = node | {"Service": service, "Check": check}
+        agent.request("PUT", "/v1/catalog/register", body)
+
+    yield register_instance
+    agent.request("PUT", "/v1/catalog/deregister", {"Node": "odd"})
+
+
+@pytest.mark.parametrize("status", ["critical", "warning"])
+def test_no_outage_rejects_a_switch_to_a_colour_that_does_not_pass(
+    cluster, register_shop, status
+):
+    agent = cluster.clients[0]
+    register_shop("blue", status)
+    register_shop("green", "passing")
+    line = "override set -no-outage -service=shop -tag={} -add-tag=live shop-live"
+    assert cli(agent, line.format("green"))[0] == 0
+    for selector in "blue", "blue -dry-run", "typo":
+        code, output = cli(agent, line.format(selector))
+        assert (code, "Nothing was changed" in output) == (2, True)
+    assert agent.request("GET", "/v1/override/shop-live")["Tag"] == "green"
+
+
+def test_errors_escape_newlines_from_registrations(cluster, register_shop):
+    register_shop("a\nb", "critical")
+    for line in (
+        "maint -enable -node=odd -service=typo",
+        "wait -node=odd -drainable -timeout=3s",
+    ):
+        code, output = cli(cluster.clients[0], line)
+        assert (code, output.count("\n"), r"a\nb" in output) == (1, 1, True)

@@ -21,7 +21,7 @@ from pyconsul.cli.override_calls import (
 from pyconsul.cli.target_agent import CONFIG_DIR, TargetAgent
 from pyconsul_client.commandline import BOOL, NODE, SERVICE, Flag, Flags
 from pyconsul_client.override_names import draining_rules, maint_rule_name
-from pyconsul_support.system.terminal import hint
+from pyconsul_support.system.terminal import hint, printable
 
 _NODE = "_node_maintenance"
 _SERVICE = "_service_maintenance:"
@@ -69,7 +69,11 @@ def _maint(flags: Flags) -> int:
         reject_empty(flags, "node", "service")
         client = agent.client(_SERVICE_TOKENS if service else _NODE_TOKENS)
         action = _drain if enable else _resume if disable else _show_node
-        return action(client, flags)
+        try:
+            return action(client, flags)
+        except CommandError as error:
+            # The message can quote names from registrations.
+            raise CommandError(printable(error.message), error.advice) from None
     if not enable and not disable:
         return _show(agent, flags)
     query = {"enable": "true" if enable else "false"} | query_of(flags, "reason")
@@ -85,7 +89,7 @@ def _maint(flags: Flags) -> int:
     if disable:
         rules = _agents_drains(agent, service)
         if (problem := _still_drained(rules, service)) and not ends_own:
-            raise CommandError(problem)
+            raise CommandError(printable(problem))
         if problem:  # A script that undoes its own -enable must not fail.
             note(f"Warning: {problem}")
     _report("enabled" if enable else "disabled", service)

@@ -13,12 +13,14 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json, table
 from pyconsul.cli.override_calls import call, note, note_warnings, reject_empty
 from pyconsul.doctor.findings import duration
-from pyconsul.types.overrides.texts import actions, selection
+from pyconsul.types.overrides.texts import actions, outages, selection
 from pyconsul_client.commandline import BOOL, NODE, SERVICE, UINT, Flag, Flags
 from pyconsul_client.records import InstanceChange, Override, OverrideResult
 from pyconsul_support.system.terminal import hint
 
 _DRY_RUN = Flag("dry-run", "Print what would change, and write nothing.", BOOL)
+_NO_NAME = "Missing the NAME of the rule"
+_OUTAGE = 2
 
 
 @command(
@@ -35,6 +37,12 @@ _DRY_RUN = Flag("dry-run", "Print what would change, and write nothing.", BOOL)
     Flag("remove-tag", "Remove this tag.", multiple=True),
     Flag("weight", "Set the weight, from 1 to 65535.", UINT),
     Flag("reason", "Reason for the rule, shown to operators."),
+    Flag(
+        "no-outage",
+        "Change nothing and exit with status 2 if the rule would leave a service or "
+        "tag without a passing instance.",
+        BOOL,
+    ),
     _DRY_RUN,
     server=True,
     listing=True,
@@ -59,7 +67,19 @@ def _set(flags: Flags) -> int:
         "Weight": flags.number("weight"),
         "Reason": flags.text("reason"),
     }
+    if flags.switch("no-outage") and (problems := _outages(flags, rule)):
+        for text in problems:
+            note(f"With this rule: {text}")
+        note("Nothing was changed. To accept the outage, omit -no-outage.")
+        return _OUTAGE
     return _write(flags, rule)
+
+
+def _outages(flags: Flags, rule: Record) -> list[str]:
+    # Unlike a new request field, a dry run cannot be ignored by an older server.
+    [name] = require_arguments(flags, 1, _NO_NAME)
+    fields = call(AgentClient(flags), "PUT", name, {"dry-run": ""}, rule).record()
+    return outages(msgspec.convert(fields, OverrideResult))
 
 
 @command(
@@ -74,7 +94,7 @@ def _delete(flags: Flags) -> int:
 
 
 def _write(flags: Flags, rule: Record | None) -> int:
-    [name] = require_arguments(flags, 1, "Missing the NAME of the rule")
+    [name] = require_arguments(flags, 1, _NO_NAME)
     as_json, is_dry_run = wants_json(flags), flags.switch("dry-run")
     method, query = "PUT" if rule else "DELETE", {"dry-run": ""} if is_dry_run else {}
     fields = call(AgentClient(flags), method, name, query, rule).record() or {}

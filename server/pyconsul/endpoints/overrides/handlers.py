@@ -128,7 +128,7 @@ def apply(
         if args.delete
         else writes.set_override(args.override, _spellings(catalog, args.override))
     ):
-        raise PermissionDeniedError
+        raise _denial(catalog, args, RecordWrites(authz, server.pending))
 
     def at_limit(error: BaseException) -> BaseException:
         if not str(error).startswith(INVALID_OVERRIDE):
@@ -155,6 +155,20 @@ def apply(
     proposal = server.log.propose(commands.encode_override(command))
     server.pending.track(proposal, writes.claims)
     return then(then_shielded(proposal, _deferred), report, at_limit)
+
+
+def _denial(
+    catalog: Catalog, args: OverrideRequest, writes: RecordWrites
+) -> PermissionDeniedError:
+    error, rule = PermissionDeniedError(), args.override
+    old = catalog.overrides.find(rule.name)
+    is_foreign = old and override_owner(old) != override_owner(rule)
+    if is_foreign and not writes.override(rule.name):
+        error.note = (
+            ", because the rule with this name concerns another service or node. All "
+            "rules of a datacenter share one set of names"
+        )
+    return error
 
 
 def _deferred(change: object) -> Future[object]:

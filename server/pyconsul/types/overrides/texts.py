@@ -37,8 +37,8 @@ def summary(rule: Override | ApiOverride) -> str:
     )
 
 
-def warnings(result: OverrideResult | ApiResult) -> list[str]:
-    """Return a warning for each effect of a write that its author might not expect."""
+def outages(result: OverrideResult | ApiResult) -> list[str]:
+    """Describe each service or tag that a write leaves without a passing instance."""
     found = [
         f"No healthy instance of {_tagged(one.service, one.tag)} remains."
         for one in result.unavailable
@@ -48,6 +48,12 @@ def warnings(result: OverrideResult | ApiResult) -> list[str]:
         "instances in the warning state."
         for one in result.only_warning
     )
+    return found
+
+
+def warnings(result: OverrideResult | ApiResult) -> list[str]:
+    """Return a warning for each effect of a write that its author might not expect."""
+    found = outages(result)
     for kept in result.kept_tags:
         others = f", and for {kept.instances - 1} more" if kept.instances > 1 else ""
         found.append(
