@@ -301,11 +301,11 @@ def weight_canary(day):
 # Deployments
 
 
-def exec_line(day, selection):
+def exec_line(day, selection, drain_s=1, healthy_s=2):
     # The drain is longer than a check needs to fail, as the guide requires.
-    drain_s = 3 if day.release.startswith("fragile") else 1
-    timeout_s = 4 if day.release.startswith("broken") else 20
-    flags = f"{selection} -drain={drain_s}s -healthy-for=2s"
+    drain_s = 3 if day.release.startswith("fragile") else drain_s
+    timeout_s = healthy_s + (2 if day.release.startswith("broken") else 18)
+    flags = f"{selection} -drain={drain_s}s -healthy-for={healthy_s}s"
     flags += f" -health-timeout={timeout_s}s {day.deploy_script}"
     return f"pyconsul exec -service-name=web {flags}"
 
@@ -402,6 +402,88 @@ def deploy_and_scale(day, change):
 
 
 @contextlib.contextmanager
+def departed(day, host, how):
+    """Shut a host down or cut its power, and start it again after the block."""
+    lasting = day.excuse(f"agent {host.name}", f"alert {host.name}")
+    with lasting, can_reserve_a_slot(day, host):
+        with contextlib.ExitStack() as stack:
+            with day.excuse("application"):
+                if how == "dies":
+                    host.power_off()
+                else:
+                    host.app.stop()
+                    host.agent.stop()
+                stack.enter_context(absent(day, host, "off", DETECTION_S))
+                day.wait(lambda: day.has_failed(host), DETECTION_S)
+            yield
+        host.agent.start()
+        host.app.start()
+        day.wait(lambda: day.own_checks_pass(host), DETECTION_S)
+
+
+@action
+def deploy_and_depart(day, how, phase, flag):
+    """The second host of a run leaves or loses power in one phase."""
+    with contextlib.ExitStack() as stack:
+        if len(day.clients) < 3:
+            stack.enter_context(add_host(day))
+        _, first, host, *_ = day.clients
+        release = day.release = day.version("good")
+        selection = "-batch=1" + " -skip-departed" * (flag == "skip")
+
+        def is_drained(one):
+            return one.name in rules.drained_by_exec(day)
+
+        has_begun = {
+            "waiting": lambda: is_drained(first),
+            "drain": lambda: is_drained(host),
+            "command": lambda: release in host.commands,
+            "checks": lambda: host.has_run(release) and day.own_checks_pass(host),
+            "finished": lambda: release in host.commands and not is_drained(host),
+        }
+        # A slow command keeps the run from ending before the catalog shows the change.
+        slow = {"waiting": first, "drain": host, "command": host}.get(phase, day.front)
+        with contextlib.ExitStack() as absence:
+            if phase == "before":
+                absence.enter_context(departed(day, host, how))
+            with slow.restarting:
+                process = day.start(exec_line(day, selection, 3, 4), "exec")
+                if phase != "before":
+                    if not day.wait(has_begun[phase], 2 * DETECTION_S):
+                        day.report("exec", f"the run never reached the phase {phase}")
+                    absence.enter_context(departed(day, host, how))
+            status, output = day.finish(process)
+            rules.a_deployment_reports_the_truth(day, release, status)
+            is_excused = how == "leaves" and phase in ("before", "waiting")
+            if flag == "skip" or is_excused:
+                rules.a_departure_is_no_failure(day, status, output)
+            elif how == "dies" or phase == "command":
+                rules.a_dead_host_fails_the_run(day, status, output)
+            if flag == "default" and phase in ("command", "checks") and status:
+                rules.a_failure_stops_the_run(day, release, 2)
+        repair_hosts(day)
+    yield
+
+
+@action
+def deploy_at_once(day):
+    """One batch has the whole service, which must serve again long before it ends."""
+    release = day.release = day.version("good")
+
+    def passes(host):
+        return host.has_run(release) and day.own_checks_pass(host)
+
+    with day.excuse("outage"):
+        line = exec_line(day, "-batch=100%", healthy_s=2 * PROPAGATION_S)
+        process = day.start(line, "exec")
+        day.wait(lambda: all(map(passes, day.clients)), DETECTION_S)
+        for host in day.clients:
+            returns(day, host)
+    rules.a_good_release_succeeds(day, "simultaneous", *day.finish(process))
+    yield
+
+
+@contextlib.contextmanager
 def unrepaired(day):
     """Within the block, the hosts stay as a stopped run has left them."""
     drained = rules.drained_by_exec(day)
@@ -426,6 +508,8 @@ def deploy_badly(day, quality, recovery):
         is_exposed = quality == "fragile" and len(day.serving) == 2
         with day.excuse(*["outage"] * is_exposed), rolling_restart(day, "25%"):
             pass
+        if quality == "broken":
+            rules.a_failure_stops_the_run(day, bad, 1)
         if not rules.a_bad_release_spares_a_host(day, bad):
             # That finding covers the outage that follows.
             stack.enter_context(day.excuse("outage", since=outage_start))

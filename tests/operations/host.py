@@ -65,6 +65,8 @@ class Host:
         self.absences = []
         """Why the host should get no requests, such as ``drained`` or ``failed``."""
         self.restarting = threading.Lock()
+        self.commands = []
+        """The releases whose deployment has started on this host."""
         day.hosts_by_address[self.address] = self
         network.add_host(name, self.address)
 
@@ -151,7 +153,10 @@ class Host:
     def deploy(self):
         """Do what the deployment script asks of the host's service manager."""
         release = (self.day.remote if self.name == REMOTE else self.day).release
+        self.commands.append(release)
         with self.restarting:
+            if "off" in self.absences:
+                return
             (self.app.directory / "installed").write_text(release)
             self.app.restart()
 

@@ -1,5 +1,6 @@
 """A seed chooses the steps of a day. A step has one action, or two at once."""
 
+import itertools
 import random
 from typing import NamedTuple
 
@@ -13,6 +14,8 @@ REMOTE_COST_S = 25
 OTHERS = ("c2", "c3", "c4")
 TARGETS = ("leader", "follower", *OTHERS)
 SCALING = ("joins-early", "joins-late", "leaves-early", "leaves-late")
+PHASES = ("before", "waiting", "drain", "command", "checks", "finished")
+DEPARTURES = list(itertools.product(("leaves", "dies"), PHASES, ("skip", "default")))
 # The weight, the estimated seconds, and the choices for each argument.
 CHOICES = {
     "drain": (5, 2, ("c1", "c1", *OTHERS), ("node", "service")),
@@ -164,7 +167,15 @@ def generate(seed):
             steps.append(step_with(choose(generator, set_up), generator, set_up))
         if cost(steps) <= MAX_COST_S - REMOTE_COST_S * bool(set_up.link):
             generator.shuffle(steps)
-            return steps
+            return [*departure_steps(seed), *steps]
+
+
+def departure_steps(seed):
+    """Give every third seed a departure, so that seeds 1 to 70 have each kind once."""
+    if seed % 3 != 1:
+        return []
+    steps = [[("deploy_and_depart", *DEPARTURES[seed // 3 % len(DEPARTURES)])]]
+    return steps + [[("deploy_at_once",)]] * (seed % 9 == 1)
 
 
 def to_text(steps):

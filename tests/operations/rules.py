@@ -166,6 +166,22 @@ def a_deployment_reports_the_truth(day, release, status):
             day.report("exec", f"status 0 for {release}, but a host fails and {runs}")
 
 
+def a_failure_stops_the_run(day, release, limit):
+    if (count := sum(release in host.commands for host in day.clients)) > limit:
+        day.report("exec", f"{release} reached {count} hosts, although one had failed")
+
+
+def a_departure_is_no_failure(day, status, output):
+    a_good_release_succeeds(day, "shrinking", status, output)
+    if drained_by_exec(day):
+        day.report("exec", "a drain is left after a departure")
+
+
+def a_dead_host_fails_the_run(day, status, output):
+    if status != 2 or "-skip-departed" not in output:
+        day.report("exec", f"status {status} with a dead host: {output[-300:]}")
+
+
 def a_bad_release_spares_a_host(day, release):
     if all(host.has_run(release) for host in day.serving):
         day.report("exec", f"{release} reached every serving host")
