@@ -4,7 +4,7 @@ import polling
 
 from .manual import adapted, code
 
-PAGE = "use/exec.md"
+PAGE, RECIPES = "use/exec.md", "use/deployments.md"
 
 
 def invocations(dc, unit="envconsul@web"):
@@ -17,14 +17,13 @@ def restarted(dc, before, unit="envconsul@web"):
 
 def test_exec_restarts_a_service_without_failed_requests(dc):
     dc.is_reusable = False
-    with dc.procedure(PAGE, "Enable remote execution") as (enable,):
+    with dc.procedure(RECIPES, "Prepare the hosts") as (enable,):
         dc.run(enable)
     agents, policy, token = code(PAGE, "ACL policy")
     dc.admin.write("exec-policy.hcl", policy)
     dc.run(agents + token)
-    (uname,) = code(PAGE, "Run a command")
-    assert dc.run(uname) == "==> c1, c2: ok\n    Linux\n2 node(s): 2 ok\n"
-    assert "exit code 126" in dc.run("fails " + adapted(uname, {"uname": "id"}))
+    unlisted = "fails pyconsul exec -token-file=exec.token -service-name=web id"
+    assert "exit code 126" in dc.run(unlisted)
 
     before = invocations(dc)
     with dc.procedure(PAGE, "Rolling restart") as (rolling,):
@@ -33,7 +32,7 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
     assert restarted(dc, before) == [True, True]
 
     before = invocations(dc)
-    with dc.procedure(PAGE, "Deploy a version from a pipeline") as (install, step):
+    with dc.procedure(RECIPES, "Deploy a version from a pipeline") as (install, step):
         dc.run(install)
         runner = dc.hosts["c2"]
         runner.write("exec.token", dc.run("cat exec.token"))
@@ -41,6 +40,7 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
         output = runner.run(f"({step}) 2>&1 || echo status $?")
         assert "Version 1.4.2 is not installed." in output
         assert output.endswith("status 2\n")
+        dc.run("fails pyconsul kv get deploy/web/released")
         output = dc.run(f"fails drain {runner.address}")
         assert "c2 has the last serving instance of web" in output
         for host in dc.clients:
@@ -48,13 +48,14 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
         assert "2 node(s): 2 ok" in runner.run(step)
     assert restarted(dc, before) == [True, True]
     assert {host.run("readlink /opt/web/current") for host in dc.clients} == {"1.4.2\n"}
+    assert dc.run("pyconsul kv get deploy/web/released") == "1.4.2\n"
 
     before = invocations(dc)
-    with dc.procedure(PAGE, "Recover from a broken release") as (repair,):
+    title = "Repair a node without an instance"
+    with dc.procedure("../reference/exec.md", title) as (repair,):
         for host in dc.clients:
             host.run("sed -i.good 's/return /return status 500 /' /etc/web.cfg")
-        restart = rolling.partition("\n")[2].strip()
-        restart = adapted(restart, {" sudo": " -health-timeout=45s sudo"})
+        restart = adapted(rolling.strip(), {" sudo": " -health-timeout=45s sudo"})
         output = dc.run(f"{restart} 2>&1 || echo status $?")
         assert "2 node(s): 1 unhealthy, 1 skipped" in output
         assert output.endswith("status 2\n")
@@ -66,12 +67,12 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
         dc.traffic.settle()
 
     before = invocations(dc, "pyconsul")
-    with dc.procedure(PAGE, "Restart the agents") as (agents,):
+    with dc.procedure(RECIPES, "Restart the agents") as (agents,):
         assert "2 node(s): 2 ok" in dc.run(agents)
     assert restarted(dc, before, "pyconsul") == [True, True]
 
     before = invocations(dc)
-    with dc.procedure(PAGE, "Deploy by event") as (deploy,):
+    with dc.procedure(RECIPES, "Deploy by event") as (deploy,):
         dc.run(deploy)
         journal = "journalctl -u pyconsul-watch@deploy"
         polling.until(

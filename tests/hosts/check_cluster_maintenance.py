@@ -48,8 +48,8 @@ def test_add_and_remove_the_sandbox(dc):
 
 def test_move_the_data_to_another_disk(dc):
     before = dc.node_ids()
-    title = "Move the data to another disk"
-    with dc.procedure(PAGE, title) as (block,), dc.drained("s2") as host:
+    move = dc.procedure("operate/replace-hardware.md", "Move the data to another disk")
+    with move as (block,), dc.drained("s2") as host:
         host.run(block)
     host.run("[ ! -e /var/lib/pyconsul/node-id ]")
     assert dc.node_ids() == before

@@ -102,7 +102,7 @@ def test_a_server_is_replaced_and_the_others_keep_running(dc):
     search = "grep -rlFf - /etc /root /var/lib /var/log"
     # After a rotation, only the data directory has the token.
     old.run(search, token)
-    page = "operate/host-maintenance.md"
+    page = "operate/replace-hardware.md"
     with dc.procedure(page, "Replace a server") as (start, leave, _, finish):
         dc.run(start)
         output = dc.run(leave)
@@ -120,7 +120,7 @@ def test_a_server_is_replaced_and_the_others_keep_running(dc):
 def test_a_failed_server_is_replaced(dc):
     dc.add("s1")
     old, new = {"10.0.0.1": SERVERS["s2"]}, {"10.0.0.5": SERVERS["s1"]}
-    page, title = "operate/host-maintenance.md", "Replace a server"
+    page, title = "operate/replace-hardware.md", "Replace a server"
     with dc.procedure(page, title, variant="failed") as (start, _, remove, finish):
         dc.remove("s2")
         dc.run(adapted(start, old | new))

@@ -3,7 +3,7 @@
 import pytest
 from scale import soak_only
 
-from .manual import maintenance, systemd
+from .manual import hardware, maintenance, systemd
 
 ADMIN = ". shops/keep/env.sh\n"
 SETTINGS = """
@@ -86,7 +86,7 @@ def test_the_data_stays_until_it_is_moved(host):
     read = ADMIN + "eventually 'pyconsul kv get app/value'"
     host.write("/etc/pyconsul/storage.hcl", 'data_dir = "/srv/pyconsul"')
     assert host.run("systemctl restart pyconsul\n" + read) == "kept\n"
-    host.run(*maintenance("Move the data to another disk"))
+    host.run(*hardware("Move the data to another disk"))
     assert host.run(read) == "kept\n"
     host.run("[ ! -e /var/lib/pyconsul/node-id ]")
 

@@ -10,7 +10,7 @@ from pyconsul import __version__
 
 from . import images
 from .datacenter import Datacenter
-from .manual import code, maintenance, set_up, systemd
+from .manual import code, hardware, maintenance, set_up, systemd
 
 SANDBOX = """systemctl show pyconsul | grep -E \
     '^(Protect|Private|Restrict|SystemCall|Capab|Ambient|NoNew|Lock|UMask|KillMode)'"""
@@ -55,7 +55,7 @@ def test_a_rolling_upgrade_changes_no_directory_and_no_sandbox(dc, package):
 
 def test_the_data_can_be_moved_in_the_sandbox(dc):
     before = dc.node_ids()
-    dc.hosts["s1"].run(*maintenance("Move the data to another disk"))
+    dc.hosts["s1"].run(*hardware("Move the data to another disk"))
     assert dc.hosts["s1"].run(DATA_DIR) == "/srv/pyconsul/agent.lock\n"
     assert dc.node_ids() == before
 

@@ -46,6 +46,10 @@ def maintenance(section):
     return code("operate/host-maintenance.md", section)
 
 
+def hardware(section):
+    return code("operate/replace-hardware.md", section)
+
+
 def systemd(section):
     return [text for _, text in blocks("docs/how-to/operate/systemd.md", section)]
 

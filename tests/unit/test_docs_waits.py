@@ -3,6 +3,7 @@
 import re
 import subprocess
 
+import pytest
 from typed_docs import ROOT, blocks
 
 
@@ -32,6 +33,31 @@ def test_resume_hides_the_errors_of_a_starting_server():
     """)
     assert (done.returncode, done.stdout) == (0, "wait\n")
     assert "ACL" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("alive", "broken", "status", "resumed"),
+    [
+        ("a b c", "", 0, "a b c"),
+        ("a c", "", 0, "a c"),
+        ("a b c", "b", 1, "a"),
+        ("x", "", 1, ""),
+    ],
+    ids=["all", "departed", "stops early", "no known address"],
+)
+def test_the_reboot_loop_skips_departed_hosts_and_fails_if_it_stops(
+    alive, broken, status, resumed
+):
+    [(_, loop)] = blocks("docs/how-to/operate/host-maintenance.md", "Reboot all hosts")
+    done = run(f"""
+        servers=a clients='b c'
+        pyconsul() {{ printf 'node  %s:8301  alive\\n' {alive}; }}
+        ssh() {{ :; }}
+        drain() {{ [ $1 != "{broken}" ]; }}
+        resume() {{ echo resumed $1; }}
+        {loop}""")
+    found = re.findall(r"resumed (\w)", done.stdout)
+    assert (done.returncode, found) == (status, resumed.split())
 
 
 def test_every_until_loop_has_a_deadline():

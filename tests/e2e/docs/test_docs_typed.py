@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -98,6 +99,15 @@ def test_the_service_definitions(tmp_path: Path) -> None:
     assert '"Output": "7 jobs done"' in done.stdout
     assert "mail-1 is passing\n" in done.stdout
     assert done.stdout.endswith("Deregistered service: shop-2\n")
+
+
+def test_exec_runs_on_a_development_agent(tmp_path: Path) -> None:
+    (_, first), *_ = blocks("docs/how-to/use/exec.md")
+    done = typed(
+        tmp_path, first if shutil.which("uptime") else first.replace("uptime", "id")
+    )
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert "finished with exit code 0" in done.stdout
 
 
 def test_the_routes_of_the_mesh(tmp_path: Path) -> None:
