@@ -55,7 +55,7 @@ class LeaderGate(Protocol):
 class _Waiter:
     """One client's blocking query, which is waiting for a change.
 
-    It completes when the result's index exceeds ``min_index`` or its wait time ends.
+    It completes when the result is newer than ``min_index`` or its wait time ends.
     """
 
     __slots__ = ("future", "group", "min_index", "slot")
@@ -71,7 +71,8 @@ class _Waiter:
         group = self.group
         if self.future.done() or not (is_first or self in group.waiters):
             return
-        if group.is_outdated:
+        # A lagging server can have reached the client's index without a cell firing.
+        if group.is_outdated or group.reply.index < self.min_index:
             if is_first and (pending := group.preparation()) is not None:
                 pending.add_done_callback(lambda _: self.answer(is_first=False))
                 return
@@ -184,7 +185,8 @@ class _Group:
         is_replaced |= reply.authorizer is not self.reply.authorizer
         self.reply = reply
         self._watch(reply.cells)
-        due = [w for w in self.waiters if is_replaced or reply.index > w.min_index]
+        changed = reply.changed_index or reply.index
+        due = [w for w in self.waiters if is_replaced or changed > w.min_index]
         role = self.role
         if role is not None and due and not role.can_serve():
             for waiter in due:
@@ -270,10 +272,10 @@ class BlockingQueries:
         role: LeaderGate | None = None,
         prepare: Prepare | None = None,
     ) -> Reply | Future[Reply]:
-        """Block a query until its index exceeds ``min_index`` or its wait time ends.
+        """Block a query until it is newer than ``min_index`` or its wait time ends.
 
-        ``reply`` is the query's current result. It is returned directly if its index
-        already exceeds ``min_index``. Otherwise a future is returned.
+        ``reply`` is the query's current result. It is returned directly if it is
+        already newer than ``min_index``. Otherwise a future is returned.
 
         - ``key`` identifies the query, without its timing options. Queries with the
           same key share their results.
@@ -282,7 +284,7 @@ class BlockingQueries:
           if this server loses leadership.
         - ``prepare`` can return a future that an evaluation after a change waits for.
         """
-        if reply.index > min_index:
+        if reply.is_newer_than(min_index):
             return reply
         group = self._groups.get(key)
         if group is None:

@@ -444,7 +444,8 @@ class QueryCache(Cache[CachedQuery]):
             # A stale read is repeated for each request, to report its last contact.
             entry.store(reply, self._clock(), None)
             return reply
-        return entry.store(reply, self._clock(), Version(reply.cells))
+        version = Version((*reply.cells, *reply.index_cells))
+        return entry.store(reply, self._clock(), version)
 
     def _store_remote(
         self, entry: CachedQuery, method: str, args: QueryOptions, reply: Reply

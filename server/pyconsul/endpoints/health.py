@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
@@ -14,6 +16,7 @@ from pyconsul.endpoints.catalog import (
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.rtt_sort import sort_records
 from pyconsul.entry_kinds.sameness_group import SamenessGroup
+from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import CHECK_SERVICE_NODE, HEALTH_CHECK
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, value_or_lazy
 from pyconsul.state.memdb.watch import Read
@@ -26,7 +29,11 @@ from pyconsul.types.messages import (
     Row,
     ServiceSpecificRequest,
 )
-from pyconsul.types.records import FAILED_STATUSES
+from pyconsul.types.records import FAILED_STATUSES, HealthCheck
+
+
+def _is_hidden(authz: Authorizer, check: HealthCheck) -> bool:
+    return not can_read_check(authz, check)
 
 
 def _readable(read: Read, authz: Authorizer) -> Read:
@@ -61,7 +68,15 @@ def checks_in_state(
     server: Context, args: ChecksInStateRequest, authz: Authorizer
 ) -> Read:
     """``Health.ChecksInState``: return the ``HealthCheck`` rows with a given status."""
-    read = server.state.checks_in_state(args.state, args.node_meta_filters, args.scope)
+    state, meta, scope = server.state, args.node_meta_filters, args.scope
+    selects = compile_filter(args.filter, HEALTH_CHECK) if args.filter else None
+    if args.state == "any" and selects and selects.excludes("Status", "passing"):
+        read = state.checks_not_passing(meta, scope)
+        if not (authz.allows_all or authz.reads_whole_catalog()):
+            # As in a scan, a hidden passing check also marks the result as filtered.
+            read.depend_on(state.find_check(partial(_is_hidden, authz), meta, scope))
+    else:
+        read = state.checks_in_state(args.state, meta, scope)
     read = sort_records(server, args.source, _readable(read, authz))
     return apply_filter(read, args.filter, HEALTH_CHECK)
 

@@ -232,7 +232,7 @@ def _index_if_missing(read: Read, args: QueryOptions) -> Read:
     A client that has seen the query gets the table's index, which ends its wait.
     """
     if not read.value and args.min_query_index <= 1:
-        read.index = 1
+        read.index = read.changed_index = 1
     return read
 
 

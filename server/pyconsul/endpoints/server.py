@@ -633,7 +633,7 @@ class Server:
         self, method: str, read: ReadHandler, args: QueryOptions
     ) -> Reply | Future[Reply]:
         reply = self.evaluate(method, read, args, blocks=args.min_query_index > 0)
-        if not args.min_query_index or reply.index > args.min_query_index:
+        if not args.min_query_index or reply.is_newer_than(args.min_query_index):
             return _resolve_lazy(reply)
         untimed = msgspec.structs.replace(args, min_query_index=0, max_query_time=0)
         key = method.encode() + b"\0" + msgspec.msgpack.encode(untimed)
@@ -670,6 +670,9 @@ class Server:
         reply = Reply(
             result.value, result.index or 1, result.cells, cacheable=result.cacheable
         )
+        if result.changed_index:
+            reply.changed_index = result.changed_index
+            reply.index_cells = result.index_cells
         reply.filtered = result.filtered and not is_anonymous(token)
         if self.options.acl.enabled and (result.cells or blocks):
             reply.cells = result.cells + self.resolver.cells(token)

@@ -167,7 +167,7 @@ class _TopologyBuilder:
 
     def _track(self, read: Read) -> Iterable[Intention]:
         self._index = max(self._index, read.index)
-        self._cells.update(dict.fromkeys(read.cells))
+        self._cells.update(dict.fromkeys(read.cells + read.index_cells))
         return read.value
 
     # -- upstreams

@@ -244,7 +244,7 @@ Shared parameters: peer
 Shared parameters: blocking
 ?index: Makes the request a
     [blocking query](getting-started/concepts.md#blocking-queries), which waits until
-    the `X-Consul-Index` response header would exceed this value.
+    the result has changed since the response that had this `X-Consul-Index`.
 ?wait: The longest time that a blocking query waits, such as `30s`. The default is
     `default_query_time`, and the maximum is `max_query_time`.
 
@@ -483,7 +483,7 @@ def _finish(
         and not args.min_query_index
         and not args.require_consistent
     ):
-        response.cells = reply.cells
+        response.cells = (*reply.cells, *reply.index_cells)
         if args.allow_stale:
             bound = args.max_stale_duration
             response.max_contact_ms = bound // _MS if bound else ANY_CONTACT

@@ -20,10 +20,12 @@ from pyconsul.types.errors import ConsulError
 from pyconsul_support.filter.compiler import Meter, Predicate, compile_tree
 from pyconsul_support.filter.fields import Schema
 from pyconsul_support.filter.parser import (
+    AllOf,
     Expression,
     ExpressionError,
     Match,
     Not,
+    Operator,
     TooManyTermsError,
     parse,
 )
@@ -190,6 +192,7 @@ class Filter:
             ) from None
         except ExpressionError as error:
             raise FilterError(str(error)) from None
+        self._tree = tree
         tests = _count_tests(tree)
         self._record_steps = tests * _STEPS_PER_TEST
         self.complexity = tests + meter.pattern_width
@@ -201,6 +204,13 @@ class Filter:
         """Return whether a record matches."""
         self._meter.reset()
         return self._matches(record)
+
+    def excludes(self, field: str, value: str) -> bool:
+        """Return whether no record with this value in a string field can match.
+
+        The result can be false although none does.
+        """
+        return _outcome(self._tree, field, value) is False
 
     def select(
         self, items: Sequence[T], record_of: Callable[[T], Any] | None = None
@@ -250,6 +260,23 @@ class Filter:
             if meter.steps >= _STEPS_PER_PAUSE:
                 break
         return at
+
+
+def _outcome(tree: Expression, field: str, value: str) -> bool | None:
+    """Evaluate an expression for one known field; ``None`` means that others matter."""
+    if isinstance(tree, Match):
+        is_comparison = tree.operator in (Operator.EQUAL, Operator.NOT_EQUAL)
+        if tree.selector != (field,) or not is_comparison:
+            return None
+        return (tree.value == value) == (tree.operator is Operator.EQUAL)
+    if isinstance(tree, Not):
+        inner = _outcome(tree.inner, field, value)
+        return None if inner is None else not inner
+    outcomes = {_outcome(part, field, value) for part in tree.parts}
+    decisive = not isinstance(tree, AllOf)
+    if decisive in outcomes:
+        return decisive
+    return None if None in outcomes else not decisive
 
 
 def _count_tests(tree: Expression) -> int:

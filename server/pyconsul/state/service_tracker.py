@@ -77,8 +77,10 @@ class ServiceTracker:
             [group[:2] for group in groups] != [group[:2] for group in self._groups]
         )
         self.close()
-        self._generation, self._groups, self._cells = generation, groups, read.cells
-        for cell in read.cells:
+        # A subscriber's index must not fall behind that of a plain read.
+        self._cells = read.cells + read.index_cells
+        self._generation, self._groups = generation, groups
+        for cell in self._cells:
             cell.subscribe(self)
         keys, self._keys = self._keys, {}
         instances: dict[InstanceKey, CheckServiceNode | None] = {}

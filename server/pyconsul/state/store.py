@@ -639,6 +639,16 @@ class StateStore:
         """Read the ``HealthCheck`` rows with a status; ``any`` selects all of them."""
         return self._reads_in(scope).checks_in_state(state, meta)
 
+    def checks_not_passing(self, meta: Meta = None, scope: Scope = LOCAL) -> Read:
+        """Read the ``HealthCheck`` rows with any other status than ``passing``."""
+        return self._reads_in(scope).checks_not_passing(meta)
+
+    def find_check(
+        self, test: Callable[[HealthCheck], bool], meta: Meta, scope: Scope
+    ) -> Read:
+        """Read whether any check passes ``test``."""
+        return self._reads_in(scope).find_check(test, meta)
+
     def check_service_nodes(
         self,
         service: ServiceKey,
@@ -762,7 +772,7 @@ class StateStore:
 
     def config_entry(self, kind: str, name: str) -> Read:
         """Read one config entry, as a ``Row`` of ``ConfigEntry`` or ``None``."""
-        return self._config.as_read(self._config.row(kind, name))
+        return self._config.entry_read(self._config.row(kind, name), kind, name)
 
     def config_entries(self, kind: str = "") -> Read:
         """Read config entries, as ``ConfigEntry`` rows sorted by kind and name."""
@@ -846,7 +856,7 @@ class StateStore:
     def coordinates(self, node: NodeKey | None = None) -> Read:
         """Read the coordinates of all nodes or one node, sorted by node and segment."""
         table = self._tables.coordinates
-        return table.list() if node is None else table.as_read(table.of_node(node))
+        return table.list() if node is None else table.select("node", node)
 
     def coordinates_of(self, node: NodeKey) -> Mapping[str, Coordinate]:
         """Return a node's coordinates, keyed by network segment."""
@@ -897,8 +907,7 @@ class StateStore:
 
     def node_sessions(self, node: NodeKey) -> Read:
         """Read a node's sessions, sorted by ID."""
-        table = self._session_table
-        return table.as_read(table.of_node(node))
+        return self._session_table.select("node", node)
 
     def txn_read(self, ops: Sequence[TxnOp]) -> TxnResponse:
         """Run a read-only transaction and return its response.

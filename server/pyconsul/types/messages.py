@@ -399,6 +399,14 @@ class Reply(msgspec.Struct, eq=False):
     """
     encoded: Any = None
     """The encoded response, which identical blocking queries share."""
+    changed_index: int = 0
+    """An index since which ``value`` has not changed, or 0 if that is ``index``."""
+    index_cells: Sequence[Cell] = ()
+    """The cells that fire when only ``index`` changes, which caches also watch."""
+
+    def is_newer_than(self, index: int) -> bool:
+        """Return whether a client with this index might have another result."""
+        return (self.changed_index or self.index) > index
 
     def __repr__(self) -> str:
         return "<Reply>"  # The value can contain secrets.

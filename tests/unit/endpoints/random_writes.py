@@ -37,6 +37,7 @@ from pyconsul.types.prepared_queries import (
     QueryTemplate,
     ServiceQuery,
 )
+from pyconsul_client.override_names import DRAIN_CHECK_PREFIX, NODE_DRAIN_CHECK
 
 ROOT, NARROW = uuid(100), uuid(101)
 """The secrets of a management token and of a token that can read only some names."""
@@ -93,7 +94,9 @@ class RandomWrites(Generator):
             [self.imported] * 6
             + [self.register, self.register, self.permissions, self.peering, self.group]
         )
-        topics.append([*catalog, self.txn, self.gateway] + [self.override] * 4)
+        topics.append(
+            [*catalog, self.txn, self.gateway, self.maintenance] + [self.override] * 4
+        )
         self.topic = topics[seed % len(topics)]
 
     def setup(self):
@@ -159,7 +162,22 @@ class RandomWrites(Generator):
             check_id=self.spelled("up", "disk", "load"),
             status=self.pick("passing", "warning", "critical"),
             service_id=self.pick("", "s1", "s2"),
+            service_name=self.rarely("a", ""),
             modify_index=self.earlier_index(),
+        )
+
+    def maintenance(self):
+        """Write or delete a check that hides the drain of an override."""
+        node, service_id = self.node_name(), self.pick("", "s1", "s2")
+        check_id = DRAIN_CHECK_PREFIX + service_id if service_id else NODE_DRAIN_CHECK
+        check = replace(self.check(node), check_id=check_id, service_id=service_id)
+        return self.rarely(
+            commands.encode_deregister(
+                messages.DeregisterRequest(node=node, check_id=check_id)
+            ),
+            commands.encode_register(
+                messages.RegisterRequest(node=node, skip_node_update=True, check=check)
+            ),
         )
 
     def imported(self):

@@ -88,7 +88,12 @@ INSTANCES = [
     B | {"connect": True} | META,
     A | {"connect": True} | MERGED,
 ]
-NODE_SERVICES = [*NODES, {"node": uuid(1)}, {"node": "n1", "filter": "v1 in Tags"}]
+NODE_SERVICES = [
+    *NODES,
+    {"node": uuid(1)},
+    {"node": uuid(1)[:8]},
+    {"node": "n1", "filter": "v1 in Tags"},
+]
 SERVICE_LISTS = [PLAIN, META, {"filter": "NodeMeta.env == prod"}]
 QUESTION = ACLAuthorizationRequest(resource="service", segment="b", access="read")
 GET_TREE = TxnOp(kv=TxnKVOp(verb="get-tree", dir_ent=DirEntry(key="k/")))
@@ -144,7 +149,10 @@ VARIANTS = {
     "FederationState.ListMeshGateways": [PLAIN],
     "Health.ChecksInState": [
         {"state": "any"} | NEAR,
-        {"state": "critical"},
+        *({"state": state} for state in ("critical", "warning", "passing")),
+        {"state": "critical"} | META,
+        {"state": "any", "filter": "Status != passing"},
+        {"state": "any", "filter": "Status != passing"} | META,
         {"state": "any"} | META,
         {"state": "any", "filter": "v1 in ServiceTags"},
     ],
@@ -152,7 +160,7 @@ VARIANTS = {
         *NODES,
         OVERRIDDEN,
         OVERRIDDEN | {"with_node_drain": True},
-        {"node": "n1", "only_drains": True},
+        *(node | {"only_drains": True} for node in NODES),
     ],
     "Health.ServiceChecks": [A, B, A | META],
     "Health.ServiceNodes": [
@@ -276,6 +284,8 @@ URLS = [
     "/v1/health/checks/a",
     "/v1/health/connect/a",
     "/v1/health/ingress/a",
+    "/v1/health/node/n1",
+    "/v1/health/state/critical",
     "/v1/health/service/a?passing&cached",
     "/v1/health/service/a?passing&cached&peer=east",
     "/v1/health/service/a?passing&sameness-group=g",

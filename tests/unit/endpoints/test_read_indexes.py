@@ -1,5 +1,7 @@
 """Every change of a result raises its index, wakes its query and clears its caches.
 
+The index never falls, and a query that arrives after the change does not wait.
+
 A server applies random writes, and each read method is checked after each write.
 ``--scale`` runs more seeds, and ``INDEX_SEED=7`` repeats one.
 
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections import Counter
 from functools import partial
 from random import Random
@@ -154,8 +157,8 @@ class MethodProbe:
         )
         self.is_sorted_by_rtt = "source" in fields
         self.last = self.authorizer = self.blocked = None
-        self.outdated_index = 0
-        """The highest index with which any other result was returned."""
+        self.highest_index = self.outdated_index = 0
+        """The highest indexes of all results so far, and of any other result."""
 
     def content(self, reply):
         value = reply.value
@@ -198,8 +201,15 @@ class MethodProbe:
         if self.can_block:
             if has_changed and authorizer is self.authorizer:
                 self.outdated_index = max(self.outdated_index, last.index)
+            if authorizer is not self.authorizer:
+                self.highest_index = 0  # Hidden records add nothing to the index.
             is_higher = not current.reply or current.index > self.outdated_index
             self.expect(is_higher, "the index did not rise")
+            if current.reply:
+                is_newer = current.reply.is_newer_than(self.outdated_index)
+                self.expect(is_newer, "a query with an earlier index would wait")
+                self.expect(current.index >= self.highest_index, "the index fell")
+                self.highest_index = current.index
             if has_changed and last.reply and not current.reply:
                 await self.check_late_query(last)
             await self.check_blocking_query(current, has_changed)
@@ -257,7 +267,9 @@ class HttpProbe:
         headers = {b"x-consul-token": self.token.encode()}
         response = app.handle(app.open("GET", self.url.encode(), headers, "127.0.0.1"))
         response = response if isinstance(response, Response) else await response
+        index = re.findall(rb"X-Consul-Index: \d+", response.headers)
         key, body = f"{self.url} {self.token}".encode(), bytes(response.body)
+        body += b"".join(index if "cached" not in self.url else ())
         if (cached := app.response_cache.entries.get(key)) is not None:
             world.counts["HTTP cache hits"] += 1
             stored = cached.status, cached.head + (cached.body or b"")
@@ -320,7 +332,8 @@ async def explore(seed):
             world.reap_tombstones()
             # A client that is older than a reaped tombstone can miss that deletion.
             for probe in probes:
-                probe.outdated_index *= not probe.method.startswith("KVS.List")
+                if probe.method.startswith("KVS.List"):
+                    probe.highest_index = probe.outdated_index = 0
         else:
             command = writes.next(world.cluster.log.index + 1)
             world.step = f"seed {seed}, step {step}: {command!r}"

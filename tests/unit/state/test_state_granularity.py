@@ -35,13 +35,16 @@ READS: dict[str, Reader] = {
     "service checks by meta": lambda s: s.service_checks("web", {"a": "b"}),
     "node checks": lambda s: s.node_checks("n1"),
     "state": lambda s: s.checks_in_state("passing"),
+    "drains": lambda s: s.node_drains("n1"),
+    "critical": lambda s: s.checks_in_state("critical"),
     "node": lambda s: s.node_services("n1"),
 }
 
-CHECKS = {"service checks", "node checks", "state"}
-WEB = {"service", "health", "service checks", "service checks by meta"}
-SERVICES = {"services", "services by meta", "node"}
-NODES = {"nodes", "services by meta", "node"}
+CHECKS = {"node checks", "state"}
+WEB_CHECKS = {"health", "service checks", "service checks by meta"}
+WEB = WEB_CHECKS | {"service"}
+SERVICES = {"services", "services by meta"}
+NODES = {"nodes", "services by meta"}
 SESSIONS = {"session", "sessions", "node sessions"}
 BELOW = {"prefix", "keys", "all keys"}
 
@@ -54,12 +57,13 @@ WRITES: dict[str, tuple[Write, set[str]]] = {
     "delete absent": (lambda g: g.kv("delete", "p/none"), set()),
     "delete tree": (lambda g: g.kv("delete-tree", "p"), BELOW | {"key"}),
     "lock": (lambda g: g.kv("lock", "p/a", session=uuid(1)), BELOW | {"key"}),
-    "new session": (lambda g: g.session(2, "n1"), SESSIONS),
+    "new session": (lambda g: g.session(2, "n1"), SESSIONS - {"session"}),
+    "other's session": (lambda g: g.session(2, "n2"), {"sessions"}),
     "end session": (lambda g: g.destroy(uuid(1)), SESSIONS),
     "new node": (lambda g: g.register("n9"), NODES),
     "change host": (
         lambda g: g.register("n1", address="2"),
-        NODES | WEB | {"connect"},
+        NODES | WEB | {"connect", "node"},
     ),
     "same host": (lambda g: g.register("n1"), set()),
     "drop other node": (lambda g: g.deregister("n2"), NODES | SERVICES),
@@ -72,7 +76,7 @@ WRITES: dict[str, tuple[Write, set[str]]] = {
     "same instance": (lambda g: g.service("n1", "web"), set()),
     "drop instance": (
         lambda g: g.deregister("n1", service_id="web"),
-        WEB | SERVICES | CHECKS,  # its check goes with it
+        WEB | SERVICES | CHECKS | {"node"},  # its check goes with it
     ),
     "new proxy": (
         lambda g: g.service(
@@ -88,15 +92,18 @@ WRITES: dict[str, tuple[Write, set[str]]] = {
         lambda g: g.service("n2", "none"),
         SERVICES | {"absent service"},
     ),
-    "service check": (lambda g: g.check("n1", "c", "critical", "web"), WEB | CHECKS),
-    "other's check": (lambda g: g.check("n2", "c", "critical", "db"), CHECKS),
+    "service check": (
+        lambda g: g.check("n1", "c", "critical", "web"),
+        WEB_CHECKS | CHECKS | {"critical"},
+    ),
+    "other's check": (lambda g: g.check("n2", "c", "critical", "db"), {"critical"}),
     "node check": (
         lambda g: g.check("n1", "alive", "critical"),
-        WEB | CHECKS | {"connect"},
+        {"health", "node checks", "critical"},
     ),
-    "other's node check": (lambda g: g.check("n2", "alive", "critical"), CHECKS),
+    "other's node check": (lambda g: g.check("n2", "alive", "critical"), {"critical"}),
     "same check": (lambda g: g.check("n1", "c", "passing", "web"), set()),
-    "drop check": (lambda g: g.deregister("n1", check_id="c"), WEB | CHECKS),
+    "drop check": (lambda g: g.deregister("n1", check_id="c"), WEB_CHECKS | CHECKS),
     "refused": (lambda g: g.check("n1", "new", "passing", "nope"), set()),
     "rolled back": (
         lambda g: g.txn(
@@ -108,6 +115,10 @@ WRITES: dict[str, tuple[Write, set[str]]] = {
     "reap": (lambda g: g.reap(g.index), set()),
     "coordinates": (lambda g: g.apply(b"\x86\x90"), set()),
 }
+
+
+def changed_index(read: Read) -> int:
+    return read.changed_index or read.index
 
 
 def filled() -> Log:
@@ -139,10 +150,10 @@ def test_a_write_wakes_exactly_who_reads_what_it_changed(name: str):
     assert woken == expected
     for reader in woken:
         # Who is woken finds a higher index, or it would sleep on.
-        assert READS[reader](log.store).index == log.index, reader
+        assert changed_index(READS[reader](log.store)) == log.index, reader
         assert waiters[reader].fired == 1
     for reader in set(READS) - woken - {"absent key", "absent service"}:
-        assert READS[reader](log.store).index == before[reader].index, reader
+        assert changed_index(READS[reader](log.store)) <= before[reader].index, reader
 
 
 def test_the_last_instance_leaves_the_extinction_index():

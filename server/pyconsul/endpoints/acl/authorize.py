@@ -17,10 +17,11 @@ from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Le
 from pyconsul.endpoints.acl.common import (
     check_enabled,
     read_with_links,
+    record_read,
     with_policy_names,
 )
 from pyconsul.endpoints.acl.resolver import token_rules_of
-from pyconsul.endpoints.acl.tokens import find_token_by_secret, roles_of
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, roles_of, secret_item
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, mapped
 from pyconsul.state.memdb.watch import Read
@@ -106,7 +107,9 @@ def explain(server: Context, args: ACLExplainRequest, authz: Authorizer) -> Read
         _deciders(server, args, decision),
         lambda deciders: replace(explanation, decided_by=deciders),
     )
-    return read_with_links(server, TOKENS, LazyValue(work))
+    read = read_with_links(server, TOKENS, LazyValue(work))
+    token = find_token_by_secret(server, args.token)
+    return record_read(server, read, secret_item(server, args.token), token)
 
 
 def _deciders(

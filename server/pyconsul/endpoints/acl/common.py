@@ -192,6 +192,19 @@ def read_with_links(server: Context, kind: Schema[Any], value: object) -> Read:
     return read
 
 
+def record_read(server: Context, read: Read, item: str, record: object | None) -> Read:
+    """Make the read of one record wait only for that record and what it links to."""
+    state, items = server.state, [item]
+    holders = [record]
+    for link in getattr(record, "roles", None) or ():
+        items.append(state.table(ROLES).item(link.id))
+        holders.append(state.table(ROLES).find(link.id))
+    for holder in holders:
+        links: Iterable[ACLTokenPolicyLink] = getattr(holder, "policies", None) or ()
+        items += [state.table(POLICIES).item(link.id) for link in links]
+    return state.table(POLICIES).journal.narrow(read, *items)
+
+
 def with_policy_names(
     server: Context, links: Iterable[ACLTokenPolicyLink] | None
 ) -> list[ACLTokenPolicyLink] | None:

@@ -25,7 +25,7 @@ from pyconsul.endpoints.acl.common import (
     hash_of,
 )
 from pyconsul.endpoints.acl.resolver import ANONYMOUS
-from pyconsul.endpoints.acl.tokens import find_token_by_secret, is_expired
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, is_expired, secret_item
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.lengths import check_new_secret
@@ -81,7 +81,7 @@ def read(server: Context, args: ACLSpecificRequest, authz: Authorizer) -> Read:
     """
     check_enabled(server)
     acls = _legacy_form(find_token_by_secret(server, args.acl) if args.acl else None)
-    return server.state.table(TOKENS).as_read(acls)
+    return server.state.table(TOKENS).items_read(acls, secret_item(server, args.acl))
 
 
 def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:

@@ -16,6 +16,7 @@ from pyconsul.endpoints.acl.common import (
     find_by_name,
     propose_deletion,
     read_with_links,
+    record_read,
     stub_of,
 )
 from pyconsul.endpoints.context import Context
@@ -56,12 +57,16 @@ class RecordEndpoints:
     def read(self, server: Context, args: Any, authz: Authorizer) -> Read:
         """Return the requested record, or ``None``."""
         check_read(server, authz)
+        table = server.state.table(self.schema)
         if self.has_unique_name and not getattr(args, self.kind.key_field):
             name = getattr(args, f"{self.kind.field}_name")
             record = find_by_name(server, self.schema, name)
+            item = table.item_where("Name", name.lower())
         else:
-            record = server.state.table(self.schema).find(self._key(args))
-        return self._as_read(server, record and self._linked(server, record))
+            key = self._key(args)
+            record, item = table.find(key), table.item(key)
+        read = self._as_read(server, record and self._linked(server, record))
+        return record_read(server, read, item, record)
 
     def read_all(self, server: Context, args: Any, authz: Authorizer) -> Read:
         """Return the selected records."""

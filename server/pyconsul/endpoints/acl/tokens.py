@@ -24,6 +24,7 @@ from pyconsul.endpoints.acl.common import (
     link_roles,
     propose_deletion,
     read_with_links,
+    record_read,
     stub_of,
     validate_node_identities,
     validate_service_identities,
@@ -103,6 +104,11 @@ def find_token_by_secret(server: Context, secret: str) -> ACLToken | None:
     return None if token is None or is_expired(server, token) else token
 
 
+def secret_item(server: Context, secret: str) -> str:
+    """Return the watched item of the token that ``find_token_by_secret`` finds."""
+    return server.state.table(TOKENS).item_where("SecretID", secret or ANONYMOUS)
+
+
 def roles_of(server: Context, token: ACLToken) -> list[ACLRole]:
     """Return the roles that a token links to, omitting deleted roles."""
     table = server.state.table(ROLES)
@@ -136,22 +142,24 @@ def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     check_enabled(server)
     if (args.expanded or args.token_id_type != "secret") and not authz.acl_read():
         raise PermissionDeniedError
+    table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
-        token = find_token_by_secret(server, args.token_id)
+        item = secret_item(server, args.token_id)
+        token = stored = find_token_by_secret(server, args.token_id)
         if token is not None:
             shown = _for_response(server, token, authz)
             token = replace(shown, secret_id=token.secret_id)
     else:
         check_id(args.token_id, "token")
-        token = find_token(server, args.token_id)
-        token = None if token is None else _for_response(server, token, authz)
+        item, stored = table.item(args.token_id), find_token(server, args.token_id)
+        token = None if stored is None else _for_response(server, stored, authz)
     redacted = token is not None and token.secret_id == REDACTED_SECRET
     response = TokenResponse(
         token=token, redacted=redacted, source_datacenter=server.options.datacenter
     )
     if args.expanded and token is not None:
         response = _expanded(server, response, token)
-    return read_with_links(server, TOKENS, response)
+    return record_read(server, read_with_links(server, TOKENS, response), item, stored)
 
 
 def _expanded(

@@ -12,6 +12,8 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.service_config import central_extensions
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled
+from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import INTENTION
 from pyconsul.lib.timeslice import mapped, value_or_lazy
@@ -126,6 +128,10 @@ def _denials(
 
     All proxies and native applications, of any version, enforce the result of a match.
     """
+    read.depend_on(server.state.config_entry(ServiceDefaults.KIND, service))
+    read.depend_on(
+        server.state.config_entry(ProxyDefaults.KIND, ProxyDefaults.FIXED_NAME)
+    )
     extensions = central_extensions(server, service)
     if not (
         cause := guards.inbound_denial(extensions, runs_extensions=runs_extensions)
@@ -180,13 +186,14 @@ def gateway_intentions(
     check_namespace("destination", entries[0].namespace)
     if not (authz.allows_all or authz.service_read(entries[0].name)):
         raise PermissionDeniedError
-    read = server.state.intentions()
-    links = read.depend_on(server.state.gateway_services(entries[0].name))
+    links = server.state.gateway_services(entries[0].name)
     services = {
         service_key(link.service)
-        for link in links
+        for link in links.value
         if link.gateway_kind == "terminating-gateway"
     }
+    read = server.state.intentions([_ANY, *sorted(services)])
+    read.depend_on(links)
     readable = [intention for intention in read.value if _can_read(authz, intention)]
     read.value = Intentions(
         intentions=_with_destination(readable, services), data_origin=_origin(server)

@@ -22,9 +22,15 @@ from pyconsul.lib.timeslice import SlicedWork, mapped, run_sliced, value_or_lazy
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.catalog import Catalog
+from pyconsul.state.tables.catalog_items import (
+    INSTANCES_OF,
+    PROXIES_OF,
+    RULE,
+    SERVICES_ON,
+)
 from pyconsul.state.tables.catalog_rows import Instance
 from pyconsul.state.tables.overrides import TABLE, RuleChange, selects
-from pyconsul.types.catalog_keys import LOCAL, node_key
+from pyconsul.types.catalog_keys import LOCAL, node_key, service_key
 from pyconsul.types.errors import (
     INVALID_OVERRIDE,
     BadRequestError,
@@ -47,8 +53,12 @@ def list_rules(server: Context, args: OverrideQuery, authz: Authorizer) -> Read:
     """``Override.List``: return the readable rules with their numbers of matches."""
     catalog = server.state.catalog(LOCAL)
     table = catalog.overrides
+    narrow = catalog.journal.narrow
+    read = catalog.table_read([], TABLE)
+    if args.name:
+        narrow(read, RULE + args.name.lower())
     if not table.rows:
-        return catalog.table_read([], TABLE)
+        return read
     named = table.find(args.name)
     rules = [
         rule
@@ -58,8 +68,18 @@ def list_rules(server: Context, args: OverrideQuery, authz: Authorizer) -> Read:
         and _overlaps(rule.service_id, args.service_id)
         and (not rule.node or authz.node_read(rule.node))
     ]
-    listed = value_or_lazy(_listed(catalog, rules, args, authz))
-    return catalog.table_read(listed, TABLE, "services", "nodes")
+    read.value = value_or_lazy(_listed(catalog, rules, args, authz))
+    items = {item for rule in rules for item in _items_of(rule)}
+    read.depend_on(narrow(catalog.table_read(None, "services", "nodes"), *items))
+    return read
+
+
+def _items_of(rule: Override) -> tuple[str, ...]:
+    """Return the items of the catalog with the instances that a rule can match."""
+    if rule.node:
+        return (SERVICES_ON + node_key(rule.node),)
+    service = service_key(rule.service)
+    return INSTANCES_OF + service, PROXIES_OF + service
 
 
 def _overlaps(first: str, second: str) -> bool:

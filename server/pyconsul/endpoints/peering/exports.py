@@ -32,8 +32,7 @@ def configured_consumers(state: StateStore) -> Read:
         for consumer in service.consumers or ():
             if consumer.peer:
                 peers.add(consumer.peer.lower())
-            # The read of the entry already watches all config entries.
-            elif group := state.sameness_group(consumer.sameness_group).value:
+            elif group := read.depend_on(state.sameness_group(consumer.sameness_group)):
                 peers.update(filter(None, group.clusters()))
     read.value = consumers
     return read

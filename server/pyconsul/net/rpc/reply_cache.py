@@ -114,4 +114,5 @@ class ReplyCache(Cache[_CachedReply]):
         ):
             size = len(request) + len(body) + _OVERHEAD
             stale_reply = reply if args.allow_stale else None
-            self.add(_CachedReply(key, size, body, stale_reply), reply.cells)
+            cells = *reply.cells, *reply.index_cells
+            self.add(_CachedReply(key, size, body, stale_reply), cells)

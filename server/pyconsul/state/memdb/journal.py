@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
-from pyconsul.state.memdb.watch import Cell, WatchSet
+from pyconsul.state.memdb.watch import Cell, Read, ReadCell, WatchSet
 from pyconsul.types.records import Session
 
 Undo = Callable[[], object]
@@ -24,6 +24,8 @@ RecordChange = tuple[str, Any, Any]
 The node name is set only for service instances, and is otherwise empty.
 """
 Discarded = list[Any] | dict[str, Any] | Generator[None, None, None]
+MARKS_MAX = 20_000
+"""The number of changed items whose indexes are kept, in less than 3 MiB."""
 
 
 class Journal:
@@ -34,6 +36,8 @@ class Journal:
     """
 
     __slots__ = (
+        "_marks",
+        "_marks_since",
         "as_consul",
         "cells",
         "changes",
@@ -49,6 +53,10 @@ class Journal:
     def __init__(self, watch: WatchSet) -> None:
         self.watch = watch
         self.indexes: dict[str, int] = {}
+        self._marks: dict[str, int] = {}
+        """The index of each item's last change. It is not replicated state."""
+        self._marks_since = 0
+        """The index up to which any item might have changed, or 0 if it is unknown."""
         self.undo: list[Undo] | None = None
         self.as_consul = False
         """Whether ``state/rules/consul`` applies to the current command."""
@@ -96,6 +104,34 @@ class Journal:
         """
         self.set_index(table, index)
         self.watch.touch(self.watch.tables, table)
+
+    def mark(self, item: str, index: int) -> None:
+        """Record a change to a part of a table, such as one node's checks.
+
+        The queries that watch ``item`` are notified at the next commit. A rollback
+        keeps the mark, which can only cause a response that was not needed.
+        """
+        if not self._marks_since or len(self._marks) >= MARKS_MAX:
+            self._marks.clear()
+            self._marks_since = max(index, 2)  # Clients send 1 to get any result.
+        self._marks[item] = index
+        rows = self.watch.rows
+        if item in rows.waiting:
+            self.watch.touched.append((rows, item))
+
+    def narrow(self, read: Read, *items: str) -> Read:
+        """Make a blocking query wait for ``items``, instead of the cells of ``read``.
+
+        Every write that changes the result must ``mark`` one of the items. The result
+        keeps its index, which therefore equals that of earlier releases.
+        """
+        changed, rows = self._marks_since or read.index, self.watch.rows
+        for item in items:
+            changed = max(changed, self._marks.get(item, 0))
+        read.changed_index = min(changed, read.index)
+        read.index_cells += read.cells
+        read.cells = tuple([ReadCell(rows, item) for item in items])
+        return read
 
     def raise_index(self, name: str, index: int) -> None:
         """Increase the last-write Raft index of the table ``name`` to at least

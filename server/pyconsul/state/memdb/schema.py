@@ -154,7 +154,23 @@ class Table(Generic[R]):
 
         The result's value is ``None`` if the record does not exist.
         """
-        return self.as_read(self.find(key))
+        return self.items_read(self.find(key), self.item(key))
+
+    def select(self, name: str, value: Any) -> Read:
+        """Return the result of ``where`` as a query result (``Read``)."""
+        return self.items_read(self.where(name, value), self.item_where(name, value))
+
+    def items_read(self, value: Any, *items: str) -> Read:
+        """Like ``as_read``, but a blocking query wakes only if an item changes."""
+        return self.journal.narrow(self.as_read(value), *items)
+
+    def item(self, key: Any) -> str:
+        """Return the watched item of the record with this key."""
+        return f"{self.schema.name}/{key}"
+
+    def item_where(self, name: str, value: Any) -> str:
+        """Return the watched item of the records that ``where`` returns."""
+        return f"{self.schema.name}?{name}={value}"
 
     def as_read(self, value: Any) -> Read:
         """Wrap ``value`` in a query result (``Read``) that depends on this table.
@@ -169,7 +185,7 @@ class Table(Generic[R]):
 
     def row_cell(self, key: Any) -> Cell:
         """Return the watch cell for writes to the record ``key``."""
-        return Cell(self.journal.watch.rows, f"{self.schema.name}/{key}")
+        return Cell(self.journal.watch.rows, self.item(key))
 
     # -- writes
 
@@ -197,6 +213,7 @@ class Table(Generic[R]):
     def _store(self, index: int, key: Any, record: R) -> None:
         if (old := self.rows.get(key)) is not None:
             self._unlink(key, old.record)
+            self._mark_indexed(index, old.record)
         self.journal.put(self.rows, key, Row(record))
         for name, values in self.schema.indexes.items():
             entries = self._secondary[name]
@@ -227,12 +244,16 @@ class Table(Generic[R]):
     def _changed(self, index: int, key: Any, record: R) -> None:
         if key in self._verbatim:
             self.journal.remove(self._verbatim, key)
-        watch = self.journal.watch
-        if watch.rows.waiting:
-            watch.touch(watch.rows, f"{self.schema.name}/{key}")
+        self.journal.mark(self.item(key), index)
+        self._mark_indexed(index, record)
         self.journal.bump(self.schema.name, index)
         for name in self.schema.also_bumps(record):
             self.journal.bump(name, index)
+
+    def _mark_indexed(self, index: int, record: R) -> None:
+        for name, values in self.schema.indexes.items():
+            for value in values(record):
+                self.journal.mark(self.item_where(name, value), index)
 
     # -- snapshots
 

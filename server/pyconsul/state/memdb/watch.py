@@ -37,13 +37,22 @@ class Read:
     - ``value`` is the data that was read.
     - ``index`` is the data's Raft index, which is at least 1.
     - ``cells`` holds the change notifications to subscribe to.
-    - ``cacheable`` is true if every change of ``index`` triggers one of ``cells``.
+    - ``cacheable`` is true if every change of ``index`` triggers one of ``cells``
+      or ``index_cells``.
 
     Many reads of missing objects are not cacheable, because they report the index of a
     whole table without watching that table.
     """
 
-    __slots__ = ("cacheable", "cells", "filtered", "index", "value")
+    __slots__ = (
+        "cacheable",
+        "cells",
+        "changed_index",
+        "filtered",
+        "index",
+        "index_cells",
+        "value",
+    )
 
     def __init__(
         self, value: Any, index: int, cells: tuple[Cell, ...], *, cacheable: bool = True
@@ -52,6 +61,10 @@ class Read:
         self.index = index
         self.cells = cells
         self.cacheable = cacheable
+        self.changed_index = 0
+        """An index since which ``value`` has not changed, or 0 if that is ``index``."""
+        self.index_cells: tuple[Cell, ...] = ()
+        """The cells that fire when only ``index`` changes, which caches also watch."""
         self.filtered = False
         """Whether the endpoint removed results that the token may not read."""
 
@@ -61,6 +74,11 @@ class Read:
         A result that is computed from several reads must depend on all of them, even on
         those that contribute nothing at present.
         """
+        if self.changed_index or other.changed_index:
+            self.changed_index = max(
+                self.changed_index or self.index, other.changed_index or other.index
+            )
+            self.index_cells += other.index_cells
         self.index = max(self.index, other.index)
         self.cells += other.cells
         self.cacheable = self.cacheable and other.cacheable
@@ -228,7 +246,7 @@ class CellObserver(Protocol):
 
 
 class ReadCell(Cell):
-    """A change notification that belongs to one read of a key, prefix or service.
+    """A change notification that belongs to one read, such as that of a key.
 
     Least-privilege advice sets ``observer`` and ``request``, to find the caches that
     store the result. That is cheaper than adding another cell to the read.

@@ -11,6 +11,7 @@ names:
 - ``service_last_extinction``, for the last time that a service lost its final instance.
 
 ``NAME`` is the service's key. The other names start with the prefix of the scope.
+Each write also marks the items of ``catalog_items.py`` that it changes.
 """
 
 from __future__ import annotations
@@ -35,13 +36,21 @@ from pyconsul.state.tables.case_conflicts import (
     DroppedRecord,
     find_conflicts,
 )
+from pyconsul.state.tables.catalog_items import (
+    INSTANCES_OF,
+    PROXIES_OF,
+    RULE,
+    CatalogItems,
+)
 from pyconsul.state.tables.catalog_rows import (
+    Drain,
     Instance,
     InstanceGroup,
     NodeEntry,
     destination_keys,
     upstream_keys,
 )
+from pyconsul.state.tables.check_index import CheckIndex
 from pyconsul.state.tables.coordinates import CoordinateTable
 from pyconsul.state.tables.overrides import Deriver, OverrideTable, RuleChange
 from pyconsul.types.catalog_keys import LOCAL, NodeKey, Scope, ServiceKey
@@ -105,11 +114,13 @@ class Catalog:
         "_service_key",
         "by_id",
         "changed_names",
+        "check_index",
         "connect",
         "coordinates",
         "downstreams",
         "dropped",
         "groups",
+        "items",
         "journal",
         "names",
         "nodes",
@@ -124,6 +135,8 @@ class Catalog:
         self.scope = scope
         self._node_key, self._service_key = scope.node_key, scope.service_key
         self.journal = journal
+        self.items = CatalogItems(journal, scope)
+        self.check_index = CheckIndex()
         self.rules = rules
         self.dropped: list[DroppedRecord] = []
         self.sessions: SessionTable | None = None
@@ -184,6 +197,22 @@ class Catalog:
         self, value: object, service: ServiceKey, connect: bool = False
     ) -> Read:
         """Wrap ``value`` in a ``Read`` that depends on the instances of a service."""
+        read = self._read_at_service_index(value, service, connect)
+        if service in (self.connect if connect else self.groups):
+            return read
+        # The index of a missing service rises whenever any other one disappears.
+        return self.journal.narrow(read, _instances_item(service, connect))
+
+    def instances_read(
+        self, value: object, service: ServiceKey, connect: bool = False
+    ) -> Read:
+        """Like ``service_read``, for a value that does not depend on health checks."""
+        read = self._read_at_service_index(value, service, connect)
+        return self.journal.narrow(read, _instances_item(service, connect))
+
+    def _read_at_service_index(
+        self, value: object, service: ServiceKey, connect: bool
+    ) -> Read:
         journal = self.journal
         if connect:
             prefix, space = CONNECT, journal.watch.connect
@@ -218,8 +247,10 @@ class Catalog:
         version's case sensitivity.
         """
         self.rules = rules
+        self.check_index.by_status.clear()
         for entry in self.nodes.values():
             entry.fold = rules.fold
+            self.check_index.add(entry, entry.checks.values())
             for key, old in [*entry.instances.items()]:
                 if rules.fold(old.svc.id) != key:
                     del entry.instances[key]
@@ -333,6 +364,7 @@ class Catalog:
                 created = old.create_index
         stored = msgspec.structs.replace(node, create_index=created, modify_index=index)
         journal = self.journal
+        replaced = entry and entry.node
         if entry is None:
             self._record_changes(("", None, stored))
             entry = self._new_entry(key, stored)
@@ -342,6 +374,9 @@ class Catalog:
             self._set_node_row(entry, Row(stored))
             if self.overrides.rows and entry.all_drains():  # They have the node's name.
                 journal.bump("checks", index)
+        if self.overrides.rows and entry.all_drains():
+            self.items.drain_changed(index, entry)
+        self.items.node_changed(index, entry, replaced, stored)
         if entry.node.id:
             journal.put(self.by_id, stored.id.lower(), entry)
         journal.bump(self.scope.prefix + "nodes", index)
@@ -406,9 +441,15 @@ class Catalog:
         node_id = entry.node.id.lower()
         if node_id and self.by_id.get(node_id) is entry:
             journal.remove(self.by_id, node_id)
-        instances = entry.instances.values()
+        instances, rows = entry.instances.values(), entry.checks.values()
         if journal.undo is not None:
             journal.undo.append(lambda: [*map(self._add_to_groups, instances)])
+            journal.undo.append(partial(self.check_index.add, entry, rows))
+        self.check_index.remove(entry, rows)
+        self.items.node_changed(index, entry, entry.node, None)
+        self.items.checks_changed(index, entry, [row.record for row in rows])
+        if self.overrides.rows and entry.all_drains():
+            self.items.drain_changed(index, entry)
         for instance in instances:
             self._remove_from_groups(instance)
             self._notify_trackers(instance)
@@ -426,7 +467,7 @@ class Catalog:
         if entry.checks or drains:
             journal.bump(self.scope.prefix + "checks", index)
         journal.bump(self.scope.prefix + "nodes", index)
-        checks = [("", row.record, None) for row in (*entry.checks.values(), *drains)]
+        checks = [("", row.record, None) for row in (*rows, *drains)]
         removed = [
             (entry.node.node, service, None)
             for service in services[:_RECORDED_INSTANCES_MAX]
@@ -482,17 +523,21 @@ class Catalog:
         journal = self.journal
         journal.put(entry.instances, entry.fold(stored.id), instance)
         self._record_changes((entry.node.node, old and old.registered, stored))
+        versions = (instance,) if old is None else (old, instance)
+        self.items.instances_changed(index, versions)
         if self.overrides.rows:
             self._drain_changed(index, _drain_of(old), _drain_of(instance))
             if _derived_in_checks(old) != _derived_in_checks(instance):
                 journal.bump("checks", index)
+                for version in versions:
+                    self.items.derived_changed(index, version)
         if old is not None:
             self._unlink_instance(index, old, stored)
         self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
         self._bump_kind(index, stored)
         self._bump_instances(index, (instance,))
         if self.overrides.rows:
-            for destination in filter(None, (old, instance)):
+            for destination in versions:
                 self._derive_sidecars(index, destination)
         return stored
 
@@ -506,6 +551,8 @@ class Catalog:
             self.delete_check(index, node, check.check_id)
         if instance.drain:
             self._drain_changed(index, _drain_of(instance), None)
+            self.items.derived_changed(index, instance)
+        self.items.instances_changed(index, (instance,))
         self._record_changes((entry.node.node, instance.registered, None))
         self.journal.remove(entry.instances, entry.fold(service_id))
         self._unlink_instance(index, instance, None)
@@ -565,6 +612,7 @@ class Catalog:
     def _add_to_groups(self, instance: Instance) -> None:
         service = instance.svc
         _join_group(self.groups, self._service_key(service.service), instance)
+        self.check_index.set_drained(instance, instance.drain is not None)
         self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
             _join_group(self.connect, destination, instance)
@@ -575,6 +623,7 @@ class Catalog:
     def _remove_from_groups(self, instance: Instance) -> None:
         service = instance.svc
         _leave_group(self.groups, self._service_key(service.service), instance)
+        self.check_index.set_drained(instance, False)
         self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
             _leave_group(self.connect, destination, instance)
@@ -600,6 +649,7 @@ class Catalog:
         if change is not None and change.old is not change.new:
             self.overrides.put(command.rule.name, change.new)
             self.journal.bump(overrides.TABLE, index)
+            self.journal.mark(RULE + command.rule.name.lower(), index)
             self._record_changes(("", change.old, change.new))
             for rule in filter(None, change):
                 if entry := self.nodes.get(self._node_key(rule.node)):
@@ -644,6 +694,7 @@ class Catalog:
             old, entry.drain = _drain_of(entry), drain
             entry.invalidate_rows()
             self.journal.bump("checks", index)
+            self.items.drain_changed(index, entry)
             self._drain_changed(index, old, _drain_of(entry))
 
     def _derive(self, index: int, instances: Iterable[Instance]) -> None:
@@ -660,17 +711,23 @@ class Catalog:
                 continue
             changed.append(instance)
             is_new_drain = drain != instance.drain
-            affects_checks |= is_new_drain or service.tags != instance.svc.tags
+            changes_checks = is_new_drain or service.tags != instance.svc.tags
+            affects_checks |= changes_checks
             is_recorded = is_new_drain and len(changes) <= _RECORDED_INSTANCES_MAX
             old = _drain_of(instance) if is_recorded else None
             if (undo := self.journal.undo) is not None:
-                undo.append(partial(instance.show, instance.svc, instance.drain))
-            instance.show(service, drain)
+                undo.append(partial(self._show, instance, instance.svc, instance.drain))
+            if changes_checks:
+                self.items.derived_changed(index, instance)
+            self._show(instance, service, drain)
+            if changes_checks:
+                self.items.derived_changed(index, instance)
             if is_recorded:
                 self._drain_changed(index, old, _drain_of(instance))
         if affects_checks:
             self.journal.bump("checks", index)
         self._bump_instances(index, changed)
+        self.items.instances_changed(index, (i for i in changed if i.key in edited))
         for service in {(s.service, s.kind): s for s in edited.values()}.values():
             self.groups[self._service_key(service.service)].invalidate_tags()
             self._note_change(service.service)
@@ -678,6 +735,12 @@ class Catalog:
         for upstream, proxies in self.downstreams.items() if edited else ():
             if not edited.keys().isdisjoint(proxies.members.keys()):
                 self._touch_callers(upstream)
+
+    def _show(
+        self, instance: Instance, service: NodeService, drain: Drain | None
+    ) -> None:
+        instance.show(service, drain)
+        self.check_index.set_drained(instance, drain is not None)
 
     def _derive_sidecars(self, index: int, destination: Instance) -> None:
         """Update the sidecars of an instance that was added or removed."""
@@ -744,18 +807,32 @@ class Catalog:
             or old.service_name != stored.service_name
         ):
             self._record_changes(("", old or self._drain_named(entry, stored), stored))
-        self._put_check(entry, stored.check_id, Row(stored))
+        self._put_check(index, entry, stored.check_id, Row(stored))
         self.journal.bump(self.scope.prefix + "checks", index)
         self._check_changed(index, entry, stored)
         if stored.status == "critical" and self.sessions is not None:
             self.sessions.check_failed(index, entry.key, stored.check_id)
         return stored
 
-    def _put_check(self, entry: NodeEntry, check_id: str, row: Row | None) -> None:
+    def _put_check(
+        self, index: int, entry: NodeEntry, check_id: str, row: Row | None
+    ) -> None:
+        old = self._install_check(entry, check_id, row)
         if self.journal.undo is not None:
-            old = entry.checks.get(entry.fold(check_id))
-            self.journal.undo.append(lambda: entry.put_check(check_id, old))
+            self.journal.undo.append(lambda: self._install_check(entry, check_id, old))
+        versions = [one.record for one in (old, row) if one is not None]
+        self.items.checks_changed(index, entry, versions)
+
+    def _install_check(
+        self, entry: NodeEntry, check_id: str, row: Row | None
+    ) -> Row | None:
+        """Add, replace or remove a check, and return the row that it had."""
+        if (old := entry.checks.get(entry.fold(check_id))) is not None:
+            self.check_index.remove(entry, (old,))
         entry.put_check(check_id, row)
+        if row is not None:
+            self.check_index.add(entry, (row,))
+        return old
 
     def _with_service_fields(self, entry: NodeEntry, check: HealthCheck) -> HealthCheck:
         name, tags = check.service_name, check.service_tags
@@ -779,7 +856,7 @@ class Catalog:
         check = entry.check(check_id) if entry is not None else None
         if entry is None or check is None:
             return
-        self._put_check(entry, check_id, None)
+        self._put_check(index, entry, check_id, None)
         self._record_changes(("", check, self._drain_named(entry, check)))
         self.journal.bump(self.scope.prefix + "checks", index)
         self._check_changed(index, entry, check)
@@ -888,6 +965,8 @@ class Catalog:
             self.groups,
             self.connect,
             self.downstreams,
+            self.check_index.drained,
+            *self.check_index.by_status.values(),
         ):
             while rows:
                 rows.popitem()
@@ -929,14 +1008,14 @@ class Catalog:
             shown = Deriver(self.overrides).shown
             for group in self.connect.values():
                 for one in group.members.values():
-                    one.show(*shown(one.node_entry, one.registered))
+                    self._show(one, *shown(one.node_entry, one.registered))
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
         """Insert a check from a snapshot; if its ID is taken, keep the newer check."""
         check = self._in_scope(check)
         old = entry.check(check.check_id)
         if old is None or self._drop_older(entry, old, check) is old:
-            entry.put_check(check.check_id, Row(check))
+            self._install_check(entry, check.check_id, Row(check))
 
     def _drop_older(
         self, entry: NodeEntry, *records: NodeService | HealthCheck
@@ -957,6 +1036,10 @@ class Catalog:
             conflict = CaseConflict(kind, entry.node.node, first, second)
             self.dropped.append(DroppedRecord(conflict, older))
         return older
+
+
+def _instances_item(service: ServiceKey, connect: bool) -> str:
+    return (PROXIES_OF if connect else INSTANCES_OF) + service
 
 
 def _drain_of(owner: Instance | NodeEntry | None) -> HealthCheck | None:

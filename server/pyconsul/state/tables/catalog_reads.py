@@ -1,14 +1,15 @@
 """The catalog's queries for nodes, services and health checks.
 
-Each result has the same Raft index as it would have in Consul. It also has change
-notifications (``Cell`` objects), which wake blocking queries when the result changes.
+Each result has the Raft index of its service, or else of the tables that it reads. It
+also has change notifications (``Cell`` objects) for the parts of those tables that it
+depends on, which wake blocking queries when the result changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from pyconsul.lib.ip_addresses import parse_ip
@@ -23,6 +24,14 @@ from pyconsul.state.tables.catalog import (
     SERF_CHECK,
     Catalog,
 )
+from pyconsul.state.tables.catalog_items import (
+    CHECKS_OF,
+    CHECKS_ON,
+    DRAINS_ON,
+    INSTANCES_OF,
+    NODE,
+    SERVICES_ON,
+)
 from pyconsul.state.tables.catalog_rows import (
     TRANSPARENT,
     Instance,
@@ -30,6 +39,7 @@ from pyconsul.state.tables.catalog_rows import (
     NodeEntry,
     distinct_tags,
 )
+from pyconsul.state.tables.check_index import CheckKey
 from pyconsul.types.catalog_keys import NodeKey, ServiceKey, name_of
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
@@ -57,11 +67,12 @@ class WatchedGroup(NamedTuple):
 class CatalogReads:
     """The ``Catalog`` and ``Health`` queries on the catalog of one scope."""
 
-    __slots__ = ("_agentless", "_catalog", "_read")
+    __slots__ = ("_agentless", "_catalog", "_narrow", "_read")
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._read = catalog.table_read
+        self._narrow = catalog.journal.narrow
         self._agentless = (0, 0)  # The index of the last count, and its result.
 
     def nodes(self, meta: Meta) -> Read:
@@ -119,7 +130,7 @@ class CatalogReads:
         """
         chosen = self._choose(service, tags, meta, connect)
         rows = [instance.catalog_row or instance.service_row() for instance in chosen]
-        return self._catalog.service_read(rows, service, connect)
+        return self._catalog.instances_read(rows, service, connect)
 
     def check_service_nodes(
         self,
@@ -199,29 +210,37 @@ class CatalogReads:
 
         The name in ``node`` can also be a unique prefix of the node's ID.
         """
-        entry = self._catalog.nodes.get(node) or self._by_id_prefix(name_of(node))
+        entry, items = self._catalog.nodes.get(node), [NODE + node]
+        if entry is None and (digits := _id_digits(name_of(node))):
+            entry = self._by_id_prefix(name_of(node), digits)
+            items.append(self._catalog.items.node_ids(digits))
+            items += [NODE + entry.key] if entry else ()
         if entry is None:
-            return self._read(None, "nodes")
+            return self._narrow(self._read(None, "nodes"), *items)
         view = attrgetter("svc" if overridden else "registered")
         services = [*map(view, entry.sorted_instances())]
         value = NodeServices(node=entry.node, services=services)
-        return self._read(value, "nodes", "services")
+        read = self._read(value, "nodes", "services")
+        return self._narrow(read, *items, SERVICES_ON + entry.key)
 
     def node_service(self, name: str, node_id: str, service_id: str) -> Read:
         """Return a node, by name or else by ID, and one of its services, as a pair."""
         catalog = self._catalog
-        entry = (
-            catalog.nodes.get(catalog.scope.node_key(name))
-            if name
-            else catalog.by_id.get(node_id.lower())
-        )
+        if name:
+            key = catalog.scope.node_key(name)
+            entry, items = catalog.nodes.get(key), [NODE + key, SERVICES_ON + key]
+        else:
+            entry = catalog.by_id.get(node_id.lower())
+            items = [catalog.items.node_ids(node_id)]
+            items += [NODE + entry.key, SERVICES_ON + entry.key] if entry else ()
         instance = entry.instance(service_id) if entry else None
         if entry is None or instance is None:
-            return self._read((entry and entry.node, None), "nodes", "services")
-        node, service = entry.node, instance.registered
-        cells = catalog.service_read(None, catalog.scope.service_key(service.service))
-        index = max(node.modify_index, service.modify_index)
-        return Read((node, service), index, cells.cells, cacheable=False)
+            read = self._read((entry and entry.node, None), "nodes", "services")
+        else:
+            node, service = entry.node, instance.registered
+            index = max(node.modify_index, service.modify_index)
+            read = Read((node, service), index, (), cacheable=False)
+        return self._narrow(read, *items)
 
     def agentless_proxies(self) -> int:
         """Return the number of proxies and gateways on nodes without an agent."""
@@ -236,10 +255,9 @@ class CatalogReads:
             self._agentless = (index, count)
         return self._agentless[1]
 
-    def _by_id_prefix(self, prefix: str) -> NodeEntry | None:
-        digits = prefix.replace("-", "")
-        if len(digits) < 2 or len(digits) % 2 or not _HEX.issuperset(digits):
-            return None
+    def _by_id_prefix(self, prefix: str, digits: str) -> NodeEntry | None:
+        if (entry := self._catalog.by_id.get(prefix)) is not None:
+            return entry
         entries = [
             entry
             for node_id, entry in self._catalog.by_id.items()
@@ -256,12 +274,13 @@ class CatalogReads:
         rows = checks_of(entry) if entry else []
         if entry and entry.drain and not with_node_drain:
             rows = [row for row in rows if row is not entry.drain_row()]
-        return self._read(rows, "checks")
+        return self._narrow(self._read(rows, "checks"), CHECKS_ON + node)
 
     def node_drains(self, node: NodeKey) -> Read:
         """Return the checks that rules add to a node and its instances."""
         entry = self._catalog.nodes.get(node)
-        return self._read(entry.all_drains() if entry else [], "checks")
+        read = self._read(entry.all_drains() if entry else [], "checks")
+        return self._narrow(read, DRAINS_ON + node)
 
     def _shown_checks(self) -> Callable[[NodeEntry], list[Row]]:
         """Return the function that lists the checks that readers see on a node."""
@@ -283,19 +302,75 @@ class CatalogReads:
         read = self._catalog.service_read(rows, service)
         if not meta:  # Consul reports the index of the whole table.
             read.depend_on(self._read(None, "checks"))
-        return read
+        return self._narrow(read, INSTANCES_OF + service, CHECKS_OF + service)
 
     def checks_in_state(self, state: str, meta: Meta) -> Read:
         """Return the checks with the status ``state``; ``any`` selects all checks."""
-        rows: list[Row] = []
+        if state == "any":
+            return self._checks_read([*self._all_checks(meta)], meta)
         statuses = FAILED_STATUSES if state == "critical" else (state,)
+        if state == "passing":
+            rows = [row for row in self._all_checks(meta) if row.record.status == state]
+        else:
+            rows = self._indexed_checks(statuses, meta)
+        return self._checks_read(rows, meta, *map(self._catalog.items.status, statuses))
+
+    def checks_not_passing(self, meta: Meta) -> Read:
+        """Return the checks with any other status than ``passing``."""
+        catalog = self._catalog
+        rows = self._indexed_checks({"critical", *catalog.check_index.by_status}, meta)
+        return self._checks_read(rows, meta, catalog.items.not_passing)
+
+    def find_check(self, test: Callable[[HealthCheck], bool], meta: Meta) -> Read:
+        """Return whether any check passes ``test``.
+
+        If one does, the result stays valid until the checks of its node change.
+        """
         checks_of = self._shown_checks()
-        for entry in self._entries():
-            if _matches(entry.node, meta):
-                for row in checks_of(entry):
-                    if state == "any" or row.record.status in statuses:
-                        rows.append(row)  # noqa: PERF401
-        return self._read(rows, "checks", *(("nodes",) if meta else ()))
+        for entry in self._catalog.nodes.values():
+            if _matches(entry.node, meta) and any(
+                test(row.record) for row in checks_of(entry)
+            ):
+                return self._checks_read(True, meta, CHECKS_ON + entry.key)
+        return self._checks_read(False, meta)
+
+    def _checks_read(self, value: object, meta: Meta, *items: str) -> Read:
+        """Wrap a result that depends on ``items``, or else on all checks."""
+        if not meta:
+            read = self._read(value, "checks")
+            return self._narrow(read, *items) if items else read
+        read = self._read(value, "checks", "nodes")
+        node_meta = self._catalog.items.node_meta
+        return self._narrow(read, node_meta, *items) if items else read
+
+    def _all_checks(self, meta: Meta) -> Iterator[Row]:
+        entries = (entry for entry in self._entries() if _matches(entry.node, meta))
+        return chain.from_iterable(map(self._shown_checks(), entries))
+
+    def _indexed_checks(self, statuses: Collection[str], meta: Meta) -> list[Row]:
+        """Return the shown checks with these statuses, in the order of a scan."""
+        catalog = self._catalog
+        nodes, has_rules = catalog.nodes, bool(catalog.overrides.rows)
+        found: list[tuple[CheckKey, Row]] = []
+        for status in statuses:
+            found += catalog.check_index.by_status.get(status, {}).items()
+        if has_rules:
+            found = [(key, nodes[key[0]].shown_check(row)) for key, row in found]
+            found += self._shown_drains() if "critical" in statuses else ()
+        if meta:
+            found = [pair for pair in found if _matches(nodes[pair[0][0]].node, meta)]
+        found.sort(key=itemgetter(0))
+        return [row for _, row in found]
+
+    def _shown_drains(self) -> Iterator[tuple[CheckKey, Row]]:
+        catalog = self._catalog
+        entries = filter(None, map(catalog.nodes.get, catalog.overrides.nodes()))
+        for entry, owner in chain(
+            ((entry, entry) for entry in entries),
+            ((one.node_entry, one) for one in catalog.check_index.drained.values()),
+        ):
+            if (row := owner.shown_drain()) is not None:
+                yield (entry.key, entry.fold(row.record.check_id)), row
 
     def node_dump(self) -> Read:
         """Return all nodes with their services and checks."""
@@ -308,7 +383,8 @@ class CatalogReads:
         entry = self._catalog.nodes.get(node)
         checks_of = self._shown_checks()
         nodes = [] if entry is None else [_node_info(entry, checks_of(entry))]
-        return self._read(nodes, "nodes", "services", "checks")
+        read = self._read(nodes, "nodes", "services", "checks")
+        return self._narrow(read, NODE + node, SERVICES_ON + node, CHECKS_ON + node)
 
     def names_of_kind(self, kind: str) -> Read:
         """Return the sorted names of the services that have an instance of a kind."""
@@ -345,6 +421,12 @@ def _node_info(entry: NodeEntry, checks: list[Row]) -> NodeInfo:
         services=[instance.svc for instance in entry.sorted_instances()],
         checks=[row.record for row in checks],
     )
+
+
+def _id_digits(name: str) -> str:
+    """Return the digits of a name that can be the start of a node ID, or ``""``."""
+    digits = name.replace("-", "")
+    return digits if len(digits) % 2 == 0 and _HEX.issuperset(digits) else ""
 
 
 def _matches(node: Node, meta: Meta) -> bool:

@@ -215,6 +215,13 @@ class NodeEntry:
         owners = self, *self.sorted_instances()
         return [row for one in owners if (row := one.drain_row())]
 
+    def shown_check(self, row: Row) -> Row:
+        """Return the row of a stored check as readers see it."""
+        instance = self.instance(row.record.service_id)
+        if instance is None or not instance.is_retagged:
+            return row
+        return instance.retagged_checks()[self.fold(row.record.check_id)]
+
     def shown_checks(self) -> list[Row]:
         """Return the rows of all checks as readers see them, sorted by ID."""
         retagged: dict[str, Row] = {}

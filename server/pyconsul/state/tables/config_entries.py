@@ -10,7 +10,7 @@ request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -33,8 +33,8 @@ from pyconsul.mesh.chain import CompileRequest
 from pyconsul.mesh.chain_cache import ChainCache
 from pyconsul.mesh.entries import Entries as MeshEntries
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX, Schema, Table
-from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.state.memdb.schema import Schema, Table
+from pyconsul.state.memdb.watch import Read
 from pyconsul.state.rules.chains_v2 import (
     ROUTES_TO_INDEX,
     find_services_routing_to,
@@ -86,15 +86,16 @@ CONFIG_ENTRY = 22
 GATEWAYS = "gateway-services"
 WILDCARD = "*"
 
-_ROUTING_OF = TRANSIENT_INDEX_PREFIX + "routing "
-"""The name prefix of the watch cells that track one service's config entries.
+_ROUTING_OF = "routing of "
+"""The prefix of the watched item of one service's config entries.
 
-Such a cell covers the service's router, splitter, resolver and defaults entries.
+Such an item covers the service's router, splitter, resolver and defaults entries.
 """
 _CHAIN_KINDS = kinds_with(Role.CHAIN_INPUT)
 _LINKS = "links"
 """The name of the index that finds terminating gateways by a linked service's key."""
 _DESTINATIONS = "destinations"
+_KIND = "kind"
 _HEADER_FIELD = "SamenessGroups"
 _DEFAULT_GROUPS = "default sameness groups"
 _API_GATEWAYS = "api-gateways"
@@ -237,11 +238,12 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
     def _changed(self, index: int, key: Any, record: ConfigEntry) -> None:
         super()._changed(index, key, record)
-        watch, is_group = self.journal.watch, record.kind == SamenessGroup.KIND
+        mark, is_group = self.journal.mark, record.kind == SamenessGroup.KIND
+        mark(self.entry_item(record.kind, record.name), index)
         if is_group or record.kind in _CHAIN_KINDS:
-            watch.touch(watch.tables, _ROUTING_OF + service_key(record.name))
+            mark(_ROUTING_OF + service_key(record.name), index)
         if is_group:
-            watch.touch(watch.tables, _ROUTING_OF + service_key(DEFAULT_GROUP))
+            mark(_ROUTING_OF + service_key(DEFAULT_GROUP), index)
 
     def insert(self, record: ConfigEntry, last_index: int) -> None:
         """Insert a config entry from a snapshot.
@@ -313,8 +315,26 @@ class ConfigEntryTable(Table[ConfigEntry]):
         An empty ``kind`` selects all supported kinds. Entries of other kinds can hold
         secrets, and the permission to read them is unknown.
         """
-        kinds = (kind,) if kind else KINDS
-        return self.as_read([self.rows[k] for k in sorted(self.rows) if k[0] in kinds])
+        if kind:
+            rows = [self.rows[key] for key in self.keys_of(kind)]
+            return self.items_read(rows, self.kind_item(kind))
+        return self.as_read([self.rows[k] for k in sorted(self.rows) if k[0] in KINDS])
+
+    def keys_of(self, kind: str) -> Sequence[tuple[str, str]]:
+        """Return the sorted keys of the entries of one kind."""
+        return sorted(self._secondary[_KIND].get(kind, ()))
+
+    def kind_item(self, kind: str) -> str:
+        """Return the watched item of all entries of one kind."""
+        return self.item_where(_KIND, kind)
+
+    def entry_item(self, kind: str, name: str) -> str:
+        """Return the watched item of an entry, whose name is case-insensitive."""
+        return self.item(entry_key(kind, name))
+
+    def entry_read(self, value: Any, kind: str, name: str) -> Read:
+        """Wrap ``value`` in a query result (``Read``) that watches one entry."""
+        return self.items_read(value, self.entry_item(kind, name))
 
     def stored_kinds(self) -> set[str]:
         """Return the kinds of which entries are stored, including unsupported ones."""
@@ -327,7 +347,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
     def sameness_group(self, name: str) -> Read:
         """Read the content of a sameness group, or ``None``."""
         entry = self.find((SamenessGroup.KIND, name))
-        return self.as_read(entry and SamenessGroup.of(entry))
+        return self.entry_read(
+            entry and SamenessGroup.of(entry), SamenessGroup.KIND, name
+        )
 
     def chain(self, compile_request: CompileRequest) -> Read:
         """Compile a service's discovery chain and return it as a ``Read``.
@@ -346,11 +368,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         ``proxy-defaults`` entry with one of these names changes. As in Consul, the
         result has the Raft index of the whole config entry table.
         """
-        journal = self.journal
-        space = journal.watch.tables
-        cells = tuple(Cell(space, _ROUTING_OF + service_key(name)) for name in names)
-        index = journal.index(self.schema.name)
-        return Read(value, index, cells, cacheable=False)
+        read = Read(value, self.journal.index(self.schema.name), (), cacheable=False)
+        items = [_ROUTING_OF + service_key(name) for name in names]
+        return self.journal.narrow(read, *items)
 
     def service_names(self, kinds: Collection[str]) -> Read:
         """Read the names of the services that entries of these kinds configure."""
@@ -366,7 +386,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         for entry in self.where(_DESTINATIONS, True):
             key = service_key(entry.name)
             is_registered = key in self._catalog.groups
-            if not read.depend_on(self._catalog.service_read(is_registered, key)):
+            if not read.depend_on(self._catalog.instances_read(is_registered, key)):
                 read.value.append(entry.name)
         read.value.sort()
         return read
@@ -401,6 +421,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
         services.sort(key=lambda service: (service.service, service.port))
         journal = self.journal
         read = Read(services, journal.index(*tables), journal.table_cells(*tables))
+        if len(tables) == 1:  # The entry has no wildcard.
+            journal.narrow(read, *(self.entry_item(k, gateway) for k in _GATEWAY_KINDS))
         for at, link in enumerate(services):
             if link.gateway_kind == TerminatingGateway.KIND:
                 kind = read.depend_on(self._service_kind(link.service))
@@ -410,7 +432,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
     def _service_kind(self, name: str) -> Read:
         """Read whether a gateway's service is registered or is a ``Destination``."""
         key = service_key(name)
-        read = self._catalog.service_read("service", key)
+        read = self._catalog.instances_read("service", key)
         if key not in self._catalog.groups:
             defaults = read.depend_on(
                 self.routing_read(self.find(("service-defaults", name)), (name,))
@@ -421,26 +443,26 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
     def all_gateway_services(self) -> Read:
         """Read the ``GatewayService`` links of all gateways, sorted by gateway."""
-        read = self._gateways_read([])
-        for name in sorted({n for kind, n in self.rows if kind in _GATEWAY_KINDS}):
+        read = self._gateways_read([], *map(self.kind_item, _GATEWAY_KINDS))
+        for name in sorted({n for k in _GATEWAY_KINDS for _, n in self.keys_of(k)}):
             read.value += read.depend_on(self.gateway_services(name))
         read.cells = tuple(set(read.cells))
+        read.index_cells = tuple(set(read.index_cells))
         return read
 
     def ingress_gateways(self, service: ServiceKey) -> Read:
         """Read the sorted names of the ingress gateways that expose a service."""
-        read = self._gateways_read([])
-        for entry in self.all():
-            if entry.kind == IngressGateway.KIND:
-                links = [*_declared_links(entry)]
-                keys = {service_key(link.service) for link in links}
-                wanted = [link.protocol for link in links if link.service == WILDCARD]
-                if service in keys - {_ANY_SERVICE} or (
-                    wanted
-                    and read.depend_on(self._is_in_mesh(service))
-                    and read.depend_on(self._protocol(service)) in wanted
-                ):
-                    read.value.append(entry.name)
+        read = self._gateways_read([], self.kind_item(IngressGateway.KIND))
+        for entry in self.where(_KIND, IngressGateway.KIND):
+            links = [*_declared_links(entry)]
+            keys = {service_key(link.service) for link in links}
+            wanted = [link.protocol for link in links if link.service == WILDCARD]
+            if service in keys - {_ANY_SERVICE} or (
+                wanted
+                and read.depend_on(self._is_in_mesh(service))
+                and read.depend_on(self._protocol(service)) in wanted
+            ):
+                read.value.append(entry.name)
         return read
 
     def services_routing_to(self, service: str) -> Read:
@@ -453,7 +475,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
     def terminating_gateways(self, service: ServiceKey) -> Read:
         """Read the names of the terminating gateways that are linked to a service."""
-        read = self._gateways_read(None)
+        items = (self.item_where(_LINKS, key) for key in (service, _ANY_SERVICE))
+        read = self._gateways_read(None, *items)
         names = {entry.name for entry in self.where(_LINKS, service)}
         wildcards = self.where(_LINKS, _ANY_SERVICE)
         if wildcards and (
@@ -484,14 +507,15 @@ class ConfigEntryTable(Table[ConfigEntry]):
         is_outside = is_outside and service not in self._catalog.groups
         return self.routing_read(is_outside, [service])
 
-    def _gateways_read(self, value: object) -> Read:
+    def _gateways_read(self, value: object, *items: str) -> Read:
         journal = self.journal
-        return Read(value, journal.index(GATEWAYS), journal.table_cells(GATEWAYS))
+        read = Read(value, journal.index(GATEWAYS), journal.table_cells(GATEWAYS))
+        return journal.narrow(read, *items)
 
     def _is_in_mesh(self, service: ServiceKey) -> Read:
         """Read whether an ingress gateway's ``*`` covers a service."""
         is_covered = service != _CONSUL and service in self._catalog.connect
-        return self._catalog.service_read(is_covered, service, connect=True)
+        return self._catalog.instances_read(is_covered, service, connect=True)
 
     def _protocol(self, service: ServiceKey) -> Read:
         """Read a service's protocol, which must equal that of a wildcard listener."""
@@ -504,7 +528,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         group = self._catalog.groups.get(service) if service != _CONSUL else None
         instances = group.members.values() if group else ()
         is_covered = any(_lacks_mesh_tls(instance.svc) for instance in instances)
-        return self._catalog.service_read(is_covered, service)
+        return self._catalog.instances_read(is_covered, service)
 
     def _expand_wildcard(
         self, wildcard: GatewayService, named: set[tuple[ServiceKey, int]]
@@ -717,6 +741,7 @@ def _schema(rules: Rules) -> Schema[ConfigEntry]:
             ROUTES_TO_INDEX: routed_services,
             REFERS_TO_INDEX: referenced_services,
             FAILS_OVER_TO_INDEX: failover_services,
+            _KIND: lambda entry: (entry.kind,),
             _LINKS: _linked,
             _DEFAULT_GROUPS: lambda entry: [True] if _is_default_group(entry) else [],
             _API_GATEWAYS: lambda entry: [True] * (entry.kind in _API_GATEWAY_KINDS),

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.entry_kinds.sameness_group import referenced_groups
+from pyconsul.entry_kinds.sameness_group import SamenessGroup, referenced_groups
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions, jwt_requirement
 from pyconsul.state.memdb.schema import Table
 from pyconsul.state.memdb.watch import Read
@@ -47,8 +47,8 @@ class IntentionReads:
 
         Without ``destinations``, all intentions are returned.
         """
-        wanted = dict.fromkeys(destinations)
-        names = wanted or [name for kind, name in self._config.rows if kind == KIND]
+        config, wanted = self._config, dict.fromkeys(destinations)
+        names = wanted or [name for _, name in config.keys_of(KIND)]
         intentions = [
             intention for name in names for intention in self._for_destination(name)
         ]
@@ -62,7 +62,9 @@ class IntentionReads:
                 and (not wanted or service_key(intention.destination_name) in wanted)
             ]
         intentions.sort(key=precedence_key)
-        read = self._config.as_read(intentions)
+        items = [config.entry_item(KIND, name) for name in wanted]
+        groups = config.kind_item(SamenessGroup.KIND)
+        read = config.items_read(intentions, *items or [config.kind_item(KIND)], groups)
         read.depend_on(self._legacy.as_read(None))
         return read
 

@@ -82,6 +82,10 @@ class OverrideTable:
         """Return the stored rules with the same service and node as ``rule``."""
         return self.groups.get(_group_key(rule), ())
 
+    def nodes(self) -> list[NodeKey]:
+        """Return the nodes that a rule selects without selecting a service."""
+        return [NodeKey(node) for service, node in self.groups if not service]
+
     def has_inherited(self, service: str, node: NodeKey) -> bool:
         """Return whether a service's sidecars on a node can inherit from a rule."""
         name = service.lower()

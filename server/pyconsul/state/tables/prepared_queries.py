@@ -83,7 +83,7 @@ class PreparedQueryTable(Table[PreparedQuery]):
         if reason := uuid_problem(key):
             raise ConsulError(f"failed prepared query lookup: index error: {reason}")
         query = self.find(key)
-        return self.as_read([query] if query is not None else [])
+        return self.items_read([] if query is None else [query], self.item(key))
 
     def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
         """Return the prepared query whose ID or name is ``wanted``, or ``None``.

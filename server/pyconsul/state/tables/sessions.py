@@ -61,7 +61,7 @@ class SessionTable(Table[Session]):
     def get(self, key: str) -> Read:
         """Read a session by ID, as a list that is empty if the session is unknown."""
         session = self.find(key)
-        return self.as_read([session] if session is not None else [])
+        return self.items_read([] if session is None else [session], self.item(key))
 
     def apply(self, index: int, request: SessionRequest) -> object:
         """Apply a Raft command that creates or destroys a session.

@@ -28,7 +28,7 @@ from pyconsul.state.commands import (
 )
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX, Table
-from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.catalog_keys import LOCAL, Scope, ServiceKey, service_key
 from pyconsul.types.gomsgpack import (
     MsgpackError,
@@ -199,8 +199,8 @@ class VirtualIPTable:
         """Read the address of a service, which is ``""`` if the service has none."""
         assigned, journal = self.find(service), self._journal
         address = "" if assigned is None else self.range.address(assigned.offset)
-        cell = Cell(journal.watch.tables, f"{_TABLE} {service}")
-        return Read(address, journal.index(_TABLE), (cell,), cacheable=False)
+        read = Read(address, journal.index(_TABLE), (), cacheable=False)
+        return journal.narrow(read, f"{_TABLE} {service}")
 
     # -- writes
 
@@ -291,8 +291,7 @@ class VirtualIPTable:
         # A restore passes 0, because it can run in another thread.
         if index:
             self._journal.set_index(_TABLE, index)
-            watch = self._journal.watch
-            watch.touch(watch.tables, f"{_TABLE} {key}")
+            self._journal.mark(f"{_TABLE} {key}", index)
 
     # -- snapshots
 
