@@ -70,7 +70,7 @@ FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator s
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
 BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events exec \
 	fleet freshness gossip latency links memory overrides peering production replicas \
-	restarts stalls takeover tls tools ui wan)
+	restarts size stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
 .PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \

@@ -32,7 +32,7 @@ from harness import unprivileged, wait_until
 
 BASE_PORT = 26000
 """Agent ``n`` uses the ten ports from ``BASE_PORT + 10 * n``."""
-ROOT_TOKEN = str(uuid.uuid4())
+ROOT_TOKEN = os.environ.get("BENCH_ROOT_TOKEN") or str(uuid.uuid4())
 GOSSIP_KEY = os.urandom(32)
 RULES = """
 key_prefix "app/" { policy = "write" }
