@@ -167,7 +167,7 @@ class Scene:
         block: dict[str, object] = {
             "source": str(HERE / "haproxy.cfg.j2"),
             "destination": str(self.config),
-            "keep_last_good": True,
+            "keep_last_good": "together",
         }
         hosts = {"source": str(HERE / "hosts.map.j2"), "destination": str(self.hosts)}
         self.hosts.touch()  # HAProxy's first check needs the file.

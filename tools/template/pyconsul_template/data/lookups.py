@@ -443,6 +443,8 @@ class Lookups(QueryTracker):
             query = replace(query, path=path)
         convert = instances if near else sorted_instances
         entry = self._source.entry(query)
+        if statuses not in (_PASSING, _ANY, *entry.status_filters):
+            entry.status_filters += (statuses,)
         return _ServiceCall(entry, convert, statuses, dotted, dc, near)
 
     def services(

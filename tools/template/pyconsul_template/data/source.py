@@ -109,7 +109,7 @@ class Entry:
     compare by identity, which makes set operations on them fast.
     """
 
-    __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
+    __slots__ = ("_cache", "changed_at", "is_live", "query", "status_filters", "view")
 
     def __init__(self, query: Query, view: QueryResult) -> None:
         self.query = query
@@ -118,6 +118,8 @@ class Entry:
         """Whether the query is still running, so that its result is up to date."""
         self.changed_at = time.monotonic() if view.ready else None
         """The monotonic time at which the data last changed or was first seen."""
+        self.status_filters: tuple[frozenset[str], ...] = ()
+        """The health statuses that ``service`` lookups select from the result."""
         self._cache: dict[Callable[[Any], Any], tuple[Any, Any]] = {}
 
     def __repr__(self) -> str:
