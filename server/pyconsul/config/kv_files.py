@@ -41,7 +41,12 @@ def entries(data: bytes) -> list[Entry]:
     """Return the KV entries in a file; raise ``ValueError`` if it is invalid."""
     try:
         text = decoded(data)
-        given = _parse(text) if text.strip() else loads(text)
+        if not text.strip():  # The message begins like Consul's.
+            raise ValueError(
+                "unexpected end of JSON input: the data is empty; check the command "
+                "that has written it, or use [] for no keys"
+            )
+        given = _parse(text)
     except ValueError as error:
         raise _unmarshal_error(str(error)) from None
     if given is None:

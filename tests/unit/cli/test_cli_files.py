@@ -75,5 +75,8 @@ def test_a_folder_can_be_opened_but_not_read(run: Any, tmp_path: Path) -> None:
 
 
 def test_nothing_is_no_export(run: Any) -> None:
-    wrong = "Cannot unmarshal data: unexpected end of JSON input\n"
+    wrong = (
+        "Cannot unmarshal data: unexpected end of JSON input: the data is empty; check "
+        "the command that has written it, or use [] for no keys\n"
+    )
     assert run("kv", "import", "") == (1, "", wrong)
