@@ -86,6 +86,22 @@ def is_world_readable(file: int | str) -> bool:
         return False  # The code that reads the file reports the error.
 
 
+def is_world_reachable(path: str) -> bool:
+    """Return whether all users can enter the directories that contain a file."""
+    if sys.platform == "win32":
+        return True  # By default, Windows does not check them.
+    else:
+        directory = os.path.realpath(path)
+        while directory != (parent := os.path.dirname(directory)):
+            directory = parent
+            try:
+                if not os.stat(directory).st_mode & stat.S_IXOTH:
+                    return False
+            except OSError:
+                return False
+        return True
+
+
 def restrict_command(path: str) -> str:
     """Return a command that stops other users from reading the file ``path``."""
     if sys.platform == "win32":

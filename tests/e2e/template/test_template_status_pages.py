@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import http.client
+import json
 import signal
 import socket
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from running_agent import RunningAgent, free_port
 from shared_fixtures import start_template_with_key  # noqa: F401
 from template_process import Start, until, write
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """A directory that other users can enter, unlike pytest's."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        (path := Path(name).resolve()).chmod(0o755)
+        yield path
+
 
 ONE = {"contents": "{{ key('a') }}\n", "destination": "out"}
 
@@ -117,6 +130,44 @@ def test_who_may_read_the_texts(tmp_path: Path, start: Start) -> None:
     one = start(write(tmp_path, ONE), "-status-addr=unix:s")
     one.wrote("out", "1\n")
     assert page(tmp_path / "s", "/render/0")[::2] == (200, b"1\n")
+
+
+@pytest.mark.parametrize("keys", [{}, {"status_render": True}], ids=["default", "all"])
+def test_a_private_file_and_its_values_need_status_render(
+    tmp_path: Path, start: Start, agent: RunningAgent, keys: dict[str, bool]
+) -> None:
+    (tmp_path / "closed").mkdir(0o750)
+    (tmp_path / "link").symlink_to("closed/linked")
+    (tmp_path / "existing").touch(0o640)
+    contents = '{{ key "a" | parseInt }}'
+    templates = [
+        {"contents": contents, "syntax": "go"} | own
+        for own in (
+            {"destination": "public"},
+            {"destination": "mode", "perms": "0600"},
+            {"destination": "held", "perms": "0640", "keep_last_good": "together"},
+            {"destination": "closed/out"},
+            {"destination": "link"},
+            {"destination": "existing"},
+        )
+    ]
+    port = free_port()
+    one = start(write(tmp_path, *templates, status_addr=f"127.0.0.1:{port}", **keys))
+    one.wrote("existing", "1")
+    shown = [True] + [bool(keys)] * 5
+    statuses = [page(port, f"/render/{n}")[0] for n in range(6)]
+    assert statuses == [200 if each else 403 for each in shown]
+
+    def errors() -> list[str]:
+        return [t["error"] for t in json.loads(page(port, "/status")[2])["templates"]]
+
+    agent.put("/v1/kv/a", b"plum-4711")
+    until("all renders have failed", lambda: all(errors()))
+    assert ["plum-4711" in error for error in errors()] == shown
+    assert all("parseInt" in error and "key a" in error for error in errors())
+    (tmp_path / "public").chmod(0o600)
+    assert (b"plum-4711" in page(port, "/health")[2]) == bool(keys)
+    one.said("plum-4711")
 
 
 def test_the_status_of_a_stop(tmp_path: Path, start: Start) -> None:

@@ -282,6 +282,30 @@ def test_file_reads_only_below_the_sandbox_path(
             template(views, f"{{{{ file('{name}') }}}}", file_root=root).render()
 
 
+@pytest.mark.parametrize(
+    "statement", ["include 'x'", "include 'x' ignore missing", "import 'x' as x"]
+)
+def test_include_reads_only_below_the_sandbox_path(
+    tmp_path: Path, views: FakeViews, statement: str
+) -> None:
+    root, main = tmp_path / "root", tmp_path / "main.j2"
+    root.mkdir()
+    (root / "f").write_text("in")
+    (tmp_path / "g").write_text("out")
+    (root / "link").symlink_to(tmp_path / "g")
+
+    def including(name: str) -> Template:
+        main.write_text("{% " + statement.replace("'x'", repr(name)) + " %}")
+        source = TemplateSource(path=main, file_root=root, include_path=(root,))
+        return Template(source, Source(views))
+
+    assert including("f").render().content == b"in" * ("include" in statement)
+    for name in ("g", "link"):
+        with pytest.raises(TemplateError, match=f"{name} is outside sandbox_path"):
+            including(name).render()
+        assert "outside sandbox_path" in str(including(name).lint()[0])
+
+
 def test_the_agents_own_node_is_found_through_the_agent() -> None:
     views = FakeViews()
     asked = template(views, "{{ node() }}").render().outcome

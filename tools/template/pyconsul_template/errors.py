@@ -21,6 +21,8 @@ class TemplateError(Exception):
         self.text = f"{text} ({origin})" if origin else text
         where = path if line is None else f"{path}:{line}"
         super().__init__(f"{where}: {self.text}")
+        self.redacted = str(self)
+        """The message without the values that it quotes."""
 
 
 class GoExecError(Exception):

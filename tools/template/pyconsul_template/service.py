@@ -38,6 +38,7 @@ from pyconsul_template.errors import ConfigError, RunError, TemplateError
 from pyconsul_template.logs import set_up
 from pyconsul_template.once import Handover
 from pyconsul_template.output.dry_run import print_to_stdout
+from pyconsul_template.settings.addresses import ALL
 from pyconsul_template.settings.files import config_files
 from pyconsul_template.settings.plans import NONE, ChildPlan, Settings
 
@@ -204,6 +205,7 @@ class Service:
             self._watches(self._runner),
             self._providers,
             self._coordination and self._coordination.status(),
+            hides_private_values=self._runner.settings.render_visibility != ALL,
         )
 
     def _watches(self, runner: Runner) -> WatchStatus | None:
@@ -238,10 +240,17 @@ class Service:
         runner = self._runner
         if runner is None:
             return RenderedOutput(self._settings.render_visibility)
+        states = runner.states
+
+        def may_serve(index: int, path: Path) -> bool:
+            # A notice replaces the output of a template that reads secrets.
+            return states[index].has_secrets or states[index].is_public([path])
+
         return RenderedOutput(
             runner.settings.render_visibility,
             [plan.output_rules.encoding for plan in runner.settings.templates],
-            [state.visible_texts() for state in runner.states],
+            [state.visible_texts() for state in states],
+            may_serve,
         )
 
     def _handle_signals(self) -> None:

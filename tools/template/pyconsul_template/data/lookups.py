@@ -75,6 +75,13 @@ class BadLookupError(Exception):
     """A lookup was called with invalid arguments."""
 
 
+def is_in_sandbox(path: Path, root: Path | None) -> bool:
+    """Return whether ``sandbox_path`` allows a file, after links are resolved."""
+    if root is None:
+        return True
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(root))
+
+
 def strip_scope(text: str) -> str:
     """Remove ``?name=value&...`` from a lookup argument."""
     return _SCOPE.sub("", text, count=1)
@@ -160,15 +167,19 @@ class QueryTracker:
         message. If a template function failed on a value from the KV store, the
         returned error lists the keys that hold this value.
         """
-        if self.reads_secrets:
-            from pyconsul_template.data.redaction import redacted
+        from pyconsul_template.data.redaction import redacted
 
-            text = redacted(error, text)
+        safe = redacted(error, text)
         while isinstance(error, CallError) and isinstance(error.__cause__, CallError):
             error = error.__cause__
         values = error.values if isinstance(error, CallError) else ()
         texts = {value.strip() for value in values if isinstance(value, str)}
-        return TemplateError(path, line, text, ", ".join(self._keys_of(texts)))
+        origin = ", ".join(self._keys_of(texts))
+        failure = TemplateError(
+            path, line, safe if self.reads_secrets else text, origin
+        )
+        failure.redacted = str(TemplateError(path, line, safe, origin))
+        return failure
 
     def _keys_of(self, texts: set[str]) -> list[str]:
         """Return the KV keys that this render has read whose values are in ``texts``.
@@ -551,9 +562,8 @@ class Lookups(QueryTracker):
         """Return a file's text; the template is rendered again when it changes."""
         if not name:
             return ""
-        path = Path(os.path.realpath(name))
-        root = self._file_root
-        if root is not None and not path.is_relative_to(os.path.realpath(root)):
+        path, root = Path(os.path.realpath(name)), self._file_root
+        if not is_in_sandbox(path, root):
             raise BadLookupError(f"file: {name} is outside sandbox_path {root}")
         self.files |= {path}
         if path.stat().st_size > FILE_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""Removes values from the errors of a template that reads secrets."""
+"""Removes values from the errors of a template whose output is not public."""
 
 from __future__ import annotations
 

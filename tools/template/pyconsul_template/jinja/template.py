@@ -32,7 +32,7 @@ from jinja2.loaders import split_template_path
 from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.compiled import CompiledTemplate
 from pyconsul_template.data.extra_lookups import AllLookups
-from pyconsul_template.data.lookups import LOOKUP_FILTERS
+from pyconsul_template.data.lookups import LOOKUP_FILTERS, is_in_sandbox
 from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.data.records import did_you_mean
 from pyconsul_template.data.result import (
@@ -102,6 +102,9 @@ class _Loader(BaseLoader):
             searched = ", ".join(map(str, self._directories)) or "template_path"
             reason = f"cannot find the template {template!r} in {searched}"
             raise TemplateNotFound(template, reason)
+        root = self._source.file_root
+        if path != self._source.path and not is_in_sandbox(path, root):
+            raise ValueError(f"{path} is outside sandbox_path {root}")
         stamp = _stamp(path)
         text = decoded(self._source.read(path))
         self.read.add(path)

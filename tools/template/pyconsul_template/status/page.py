@@ -15,11 +15,12 @@ from msgspec import Struct
 
 from pyconsul_support.runtime.prometheus import Metric
 from pyconsul_support.runtime.status import PLAIN, StatusPage, StatusResponse
-from pyconsul_template.settings.addresses import NO, may_read
+from pyconsul_template.settings.addresses import ALL, NO, may_read
 from pyconsul_template.status.report import UNRENDERED, Status, metrics
 
 PREFIX = "pyconsul_template_"
 """The prefix of Prometheus metric names."""
+_PRIVATE = b"other users cannot read this file; set status_render = true to serve it\n"
 
 
 class RenderedOutput(Struct, frozen=True):
@@ -30,6 +31,8 @@ class RenderedOutput(Struct, frozen=True):
     charsets: Sequence[str] = ()
     files: Sequence[Mapping[Path, bytes]] = ()
     """The latest complete output of each file, by template."""
+    may_serve: Callable[[int, Path], bool] = lambda _index, _path: False
+    """Returns whether every local user may see a file of a template."""
 
 
 class TemplatePage(StatusPage):
@@ -101,6 +104,8 @@ def _rendered(path: str, host: str, texts: RenderedOutput) -> StatusResponse:
     at = numbers[1] if len(numbers) == 2 else 0
     if at >= len(paths):
         return 404, PLAIN, b"it has no such file\n"
+    if texts.shown != ALL and not texts.may_serve(numbers[0], paths[at]):
+        return 403, PLAIN, _PRIVATE
     kind = f"text/plain; charset={texts.charsets[numbers[0]]}"
     return 200, kind, files[paths[at]]
 
