@@ -48,15 +48,18 @@ RELOAD = f"echo >>reloads; exec {HAPROXY} -D -f CFG -p pid -sf $(cat pid) >log 2
 RUNTIME = {"command": "sh reload", "haproxy_socket": "WORK/admin"}
 GUIDE = {"from": haproxy_guide.PAGE}
 WITHOUT_LAST_GOOD = GUIDE | {"omit": "keep_last_good"}
-BAD_KEY = GUIDE | {"bad": "/v1/kv/app/timeout"}
+BAD_KEYS = GUIDE | {"bad": [f"app/queue/{number}" for number in range(40)]}
 KEYED = '  timeout client {{ key("app/timeout", "30s") }}\n' + SHORT
+MANY_KEYS = "".join(
+    f'  timeout queue {{{{ key("{key}", "30s") }}}}\n' for key in BAD_KEYS["bad"]
+)
 ROWS = {
     "The file alone": (GO, {}),
     "Runtime API": (GO, RUNTIME),
     "Runtime API, `haproxy_servers`": (SHORT, RUNTIME),
     "The guide's settings, `haproxy_servers`": (KEYED, GUIDE),
     "The same without `keep_last_good`": (KEYED, WITHOUT_LAST_GOOD),
-    "The guide's settings, while a key is bad": (KEYED, BAD_KEY),
+    "The guide's settings, while 40 keys are bad": (MANY_KEYS + SHORT, BAD_KEYS),
     "Runtime API, with `check` first": (
         GO,
         RUNTIME | {"check": f"{HAPROXY} -c -q -f {{{{path}}}}"},
@@ -155,13 +158,14 @@ def balancer(server, text, settings, program):
         files = {source: HEAD + text, "c.hcl": block}
     with running_tool(server, program, files) as running:
         running.until((running.work / ("pid" if settings else "cfg")).read_text)
-        if key := settings.get("bad"):
-            Http(server.http_port)("PUT", key, b"soon")
+        if keys := settings.get("bad", ()):
+            for key in keys:
+                Http(server.http_port)("PUT", f"/v1/kv/{key}", b"soon")
             log = running.work / "tool.log"
             running.until(lambda: "last good value" in log.read_text())
         yield running
-        if key:
-            Http(server.http_port)("DELETE", key)
+        for key in keys:
+            Http(server.http_port)("DELETE", f"/v1/kv/{key}")
 
 
 def _add_instance(http, running, service, port, has_proxy):

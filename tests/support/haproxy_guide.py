@@ -5,11 +5,20 @@ import re
 from typed_docs import blocks
 
 PAGE = "docs/how-to/tools/template.md"
+PAGES = {
+    "Route by service tags": "shared-haproxy",
+    "Renew certificates from Vault": "shared-haproxy",
+    "Keep serving when every check fails": "haproxy-backends",
+    "Use another datacenter as a backup": "haproxy-backends",
+}
+"""The page of each section that continues the guide."""
 COMMAND = "systemctl try-reload-or-restart haproxy"
 
 
 def section(heading):
-    return [text for _, text in blocks(PAGE, heading)]
+    name = PAGES.get(heading)
+    page = f"docs/how-to/tools/template/{name}.md" if name else PAGE
+    return [text for _, text in blocks(page, heading)]
 
 
 def localized(text, directory, command, haproxy):

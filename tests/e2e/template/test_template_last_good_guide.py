@@ -21,7 +21,7 @@ def register(agent, port):
 
 @pytest.mark.grants("key:write")
 def test_a_route_and_its_access_rule_are_applied_together(agent, start, tmp_path):
-    [*_, (_, example)] = blocks("docs/how-to/tools/template/last-good.md")
+    [*_, (_, example)] = blocks("docs/reference/template-last-good.md")
     template = {
         "contents": "{{ key('app/route', '/') }} {{ key('app/allow', 'all') }}\n",
         "destination": "out",

@@ -126,7 +126,7 @@ def test_the_real_program_accepts_the_example(text, instances, tmp_path, monkeyp
 )
 def test_critical_instances_serve_only_if_no_other_can(other, backend, tmp_path):
     heading = "Keep serving when every check fails"
-    [(_, text)] = blocks("docs/how-to/tools/template.md", heading)
+    [(_, text)] = blocks("docs/how-to/tools/template/haproxy-backends.md", heading)
     front, port = free_port(), free_port()
     text = f"""{GLOBAL}
 defaults

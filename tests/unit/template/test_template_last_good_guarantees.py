@@ -102,6 +102,13 @@ class History:
             self.set_instances(name, own)
             await self.pause()
 
+    async def release_badly(self):
+        """A rolling release replaces each instance with a rejected one."""
+        name = self.random.choice(["web", "filtered"])
+        for id in "xy":
+            self.set_instances(name, {id: self.value(1)})
+            await self.pause()
+
     async def switch(self, bad_share=0.25):
         value = self.value(bad_share)
         self.site.register("green", **{f"g{self.count}": value})
@@ -166,6 +173,7 @@ class History:
             *(self.add_route, self.add_service, self.correct) * 2,
             *(self.replace_instance, self.switch, self.restart, self.lose_the_leader),
             *(self.run_without_the_setting, self.restart_without_a_key),
+            self.release_badly,
         ]
         for step in self.random.sample(steps, len(steps)):
             await step()
