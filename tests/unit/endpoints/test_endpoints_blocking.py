@@ -52,6 +52,18 @@ def test_only_its_own_key_wakes_a_reader() -> None:
     run(main)
 
 
+def test_a_timeout_has_the_clients_index_once_the_server_has_caught_up() -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.put("a")
+        seen_elsewhere = cluster.log.index + 1
+        future = waits(cluster.call("KVS.Get", blocked("missing", seen_elsewhere)))
+        await cluster.put("b")
+        assert (await future).index == seen_elsewhere
+
+    run(main)
+
+
 def test_queries_that_one_write_wakes_are_spread_over_iterations() -> None:
     async def main() -> None:
         cluster = Cluster()
