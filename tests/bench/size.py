@@ -8,10 +8,11 @@ program then runs one durable server with ACLs, which restores that snapshot whi
 client writes 20 times a second. The server is killed and restarted, and its memory is
 read once it is idle. It then has each watcher in turn, and finally saves a snapshot.
 
-The cost of a change is all CPU time of the server, divided by the number of changes,
-of which there are up to ten a second. It therefore includes the write itself and the
-server's background work, which the row without a watcher shows. Only the duration of
-the write outage is elapsed time, so a busy machine has little effect on the other rows.
+A change registers an instance on a node without a watcher, or else makes one instance's
+check fail or recover. Its cost is all CPU time of the server, divided by the number of
+changes, of which there are up to ten a second. It therefore includes the write itself
+and the server's background work, which the row without a watcher shows. Only the write
+outage is elapsed time, so a busy machine has little effect on the other rows.
 
 ``--keep DIR`` reuses the snapshots in later runs with the same ``BENCH_ROOT_TOKEN``.
 """
@@ -51,9 +52,8 @@ PYCONSUL = str(BIN / "pyconsul")
 PORT_GROUP = 70
 PATIENCE_S = 900
 PACE_S = 0.1
-WINDOW_S = 4
-PAGE_WINDOW_S = 20
-"""An expensive page is refreshed rarely, and the measurement must include refreshes."""
+WINDOW_S = 10
+"""The period of most of a server's background work."""
 _serial = itertools.count(1)
 
 
@@ -106,17 +106,22 @@ def register_instance(server: SecuredAgent, node: str) -> None:
     server.request(*put("/v1/catalog/register", body))
 
 
-def set_check(server: SecuredAgent, node: str, status: str) -> None:
-    check = {"CheckID": "host", "Name": "Host", "Status": status}
-    body = {"Node": node, "SkipNodeUpdate": True, "Check": check}
+def set_check(
+    server: SecuredAgent, node: str, check: dict[str, str], status: str
+) -> None:
+    body = {"Node": node, "SkipNodeUpdate": True, "Check": check | {"Status": status}}
     server.request(*put("/v1/catalog/register", body))
 
 
-def flap_check(server: SecuredAgent) -> Callable[[], None]:
-    """Return a function that makes one node's check fail and recover alternately."""
-    set_check(server, node_name(0), "passing")
+def flap_check(server: SecuredAgent, scale: int) -> Callable[[], None]:
+    """Return a function that changes the status of one instance's check."""
+    node, check = node_name(0), sized_state.instance_check(scale)
+    set_check(server, node, check, "passing")
     statuses = itertools.cycle(("critical", "passing"))
-    return lambda: set_check(server, node_name(0), next(statuses))
+    # With a new output, a watcher that skips some changes still sees a difference.
+    return lambda: set_check(
+        server, node, check | {"Output": str(next(_serial))}, next(statuses)
+    )
 
 
 def wait_until_idle(server: SecuredAgent, watchers: Watchers) -> None:
@@ -132,12 +137,18 @@ def change_ms(
     server: SecuredAgent,
     watchers: Watchers,
     change: Callable[[], None],
-    window_s: float = WINDOW_S,
+    responses: int = 0,
 ) -> float:
-    """Return the milliseconds of CPU time that the server needs for each change."""
+    """Return the milliseconds of CPU time that the server needs for each change.
+
+    The changes continue until the watchers have had this number of responses, because
+    an expensive page is refreshed rarely.
+    """
     wait_until_idle(server, watchers)
-    before, deadline, changes = cpu_s(server.pid), time.monotonic() + window_s, 0
-    while time.monotonic() < deadline:
+    before, began, changes = cpu_s(server.pid), time.monotonic(), 0
+    responses += watchers.responses
+    while time.monotonic() < began + WINDOW_S or watchers.responses < responses:
+        assert time.monotonic() < began + 150, "a watcher does not follow the changes"
         change()
         changes += 1
         watchers.run(PACE_S)
@@ -146,7 +157,7 @@ def change_ms(
 
 def without_watcher(server: SecuredAgent, scale: int) -> float:
     with Watchers(server) as watchers:
-        return change_ms(server, watchers, flap_check(server))
+        return change_ms(server, watchers, flap_check(server, scale))
 
 
 def with_node_watchers(server: SecuredAgent, scale: int) -> float:
@@ -169,22 +180,20 @@ def with_node_watchers(server: SecuredAgent, scale: int) -> float:
         return cost
 
 
-def with_query(server: SecuredAgent, path: str, window_s: float) -> float:
-    change = flap_check(server)
+def with_query(server: SecuredAgent, scale: int, path: str) -> float:
+    change = flap_check(server, scale)
     with Watchers(server, [(path, ROOT_TOKEN)]) as watchers:
-        cost = change_ms(server, watchers, change, window_s)
-        assert watchers.responses, f"{path} did not follow the changes"
-        return cost
+        return change_ms(server, watchers, change, responses=2)
 
 
 def with_critical_watcher(server: SecuredAgent, scale: int) -> float:
-    return with_query(server, "/v1/health/state/critical", WINDOW_S)
+    return with_query(server, scale, "/v1/health/state/critical")
 
 
 def with_overview(server: SecuredAgent, scale: int) -> float | None:
     if "pyconsul" not in Path(server.program).name:
         return None  # Consul's UI is another program, which runs in the browser.
-    return with_query(server, "/ui/dc1/overview", PAGE_WINDOW_S)
+    return with_query(server, scale, "/ui/dc1/overview")
 
 
 def with_alerts(server: SecuredAgent, scale: int) -> float:
@@ -195,8 +204,8 @@ def with_alerts(server: SecuredAgent, scale: int) -> float:
         "CONSUL_HTTP_ADDR": f"{server.address}:{server.http_port}",
         "CONSUL_HTTP_TOKEN": ROOT_TOKEN,
     }
-    change = flap_check(server)
-    set_check(server, failing, "critical")
+    change, host = flap_check(server, scale), {"CheckID": "host", "Name": "Host"}
+    set_check(server, failing, host, "critical")
     with (
         (server.directory / "alerts.log").open("wb") as log,
         subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process,
@@ -213,7 +222,7 @@ def with_alerts(server: SecuredAgent, scale: int) -> float:
             return change_ms(server, watchers, change)
         finally:
             process.terminate()
-            set_check(server, failing, "passing")
+            set_check(server, failing, host, "passing")
 
 
 WATCHERS: dict[str, Callable[[SecuredAgent, int], float | None]] = {

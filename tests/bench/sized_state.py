@@ -36,6 +36,11 @@ def node_token(number: int) -> str:
     return _uuid("secret", 2 * number + 1)
 
 
+def instance_check(scale: int) -> dict[str, str]:
+    """Return a check of the first node, for an instance of an ordinary service."""
+    return _checks(_service(0, 1, scale) | {"Address": "127.1.0.0"})[0]
+
+
 def _uuid(*parts: object) -> str:
     return str(uuid.UUID(int=Random(repr(parts)).getrandbits(128), version=4))
 
