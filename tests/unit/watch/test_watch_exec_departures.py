@@ -54,6 +54,7 @@ def test_without_the_flag_the_message_names_the_remedies(scene, how, at, state):
         world = await scene.world(3)
         later(at, getattr(world.hosts["h0"], how))
         assert ((await scene.call(**ONE_BY_ONE))[0], states(scene)["h0"]) == (2, state)
+        assert states(scene)["h2"] == "skipped"
         for remedy in "-skip-departed", "force-leave", "advertise_reconnect_timeout":
             assert remedy in scene.errors
 
@@ -161,8 +162,8 @@ def test_a_percentage_counts_only_live_nodes(scene):
             if number > 2:
                 host.lose_power(0)
         await asyncio.sleep(1)
-        await scene.call(batch="25%", **ROLLING)
-        assert sum(starts(world)) == 1
+        status, _ = await scene.call(batch="25%", **ROLLING)
+        assert (status, sum(starts(world))) == (2, 1)
 
     run(main)
 
