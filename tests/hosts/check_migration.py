@@ -128,7 +128,8 @@ def test_replace_the_program_on_the_servers(dc):
 
 
 def test_hand_the_data_back(dc):
-    with dc.procedure(PAGE, "Hand the data back to Consul") as (convert,):
+    title = "Hand the data back to Consul"
+    with dc.procedure("operate/return-to-consul.md", title) as (convert,):
         for name in dc.servers:
             dc.on(name, f"systemctl stop consul\n{convert}")
             start(dc.hosts[name], RUN_CONSUL)

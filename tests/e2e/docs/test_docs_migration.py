@@ -18,6 +18,7 @@ pytestmark = [
 ]
 
 PAGE = "docs/how-to/operate/migrate-from-consul.md"
+RETURN = "docs/how-to/operate/return-to-consul.md"
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 APP = "0e2c0d8e-31a4-4d5c-8f5b-000000000002"
 SHELL = f"""
@@ -63,10 +64,10 @@ FILL = "\n".join(
 )
 
 
-def steps(section):
+def steps(section, page=PAGE):
     """Return the section's commands, with relative paths and agents as shell jobs."""
     found = []
-    for _, text in blocks(PAGE, section):
+    for _, text in blocks(page, section):
         text = re.sub(r"/(etc|opt)/", "", text)
         text = re.sub(r"(?m)^(\w+ agent .*)$", r"\1 >> agent.log 2>&1 &", text)
         found.append(re.sub(r"(?m)^\w+ leave$", r"\g<0>\nsoon stopped", text))
@@ -112,8 +113,8 @@ def test_replace_the_program_and_return_to_the_backup(tmp_path):
     machine(tmp_path, 1, bootstrap=True, retry_join=[])
     check, start, wait = steps("Replace the program")
     wait = wait.replace("-voters=3", "-voters=1")
-    [hand_back] = steps("Hand the data back to Consul")
-    start_consul, _ = steps("Roll back to Consul")
+    [hand_back] = steps("Hand the data back to Consul", RETURN)
+    start_consul, _ = steps("Roll back to Consul", RETURN)
     stop, ready = "kill $!; wait $! || true", "soon upgraded 1"
     output = run(
         tmp_path,
@@ -138,7 +139,7 @@ def test_server_by_server_and_back(tmp_path):
     machine(tmp_path, 3)
     machine(tmp_path, 4, server=False)
     start, status, leave = steps("Migrate server by server")
-    start_consul, leave_pyconsul = steps("Roll back to Consul")
+    start_consul, leave_pyconsul = steps("Roll back to Consul", RETURN)
     service = {"Name": "web", "Check": {"TTL": "1h"}, "Connect": {"SidecarService": {}}}
     output = run(
         tmp_path,
@@ -175,7 +176,7 @@ def test_server_by_server_and_back(tmp_path):
 def test_with_a_snapshot_and_back(tmp_path):
     machine(tmp_path, 1, bootstrap=True, retry_join=[])
     save, start, *restore = steps("Migrate with a snapshot")
-    start_consul, _ = steps("Roll back to Consul")
+    start_consul, _ = steps("Roll back to Consul", RETURN)
     stop, ready = "kill $!; wait $! || true", "soon upgraded 1"
     # Most clusters got their management token from a bootstrap.
     forget_token = f"""sed -i.old 's/"master": "{ROOT}", //' consul.d/agent.json"""
