@@ -439,7 +439,7 @@ class Adapter(Generic[T]):
                 children.revive()
             if progress.is_over and children.are_settled:
                 if turn and on_trial:
-                    turn.obstacle = await children.rejection()
+                    turn.obstruct(await children.rejection())
                 if not (turn and turn.obstacle):
                     break
                 await asyncio.sleep(PROBE_S)

@@ -34,7 +34,7 @@ from .host.planner import Plan, Planner
 from .host.recovery import Attempt, Recovery
 from .host.reports import after_stop, with_results
 from .host.steps import BASELINE_S, Steps
-from .host.turn import Turn
+from .host.turn import Phase, Turn
 from .host.view import View
 from .host.workload import Workload
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
@@ -230,8 +230,7 @@ class Host(Generic[T]):
         """Report that an ``Apply`` is in effect, and whether it changed anything."""
         if (turn := self.turn) is None:
             return
-        turn.has_effect |= changed
-        turn.is_applied = True
+        turn.applied(has_effect=changed)
         if not turn.has_effect:
             self.own.finish(turn)
 
@@ -266,7 +265,7 @@ class Host(Generic[T]):
     def failed(self, now: float, reason: str) -> None:
         """Report a failure of the turn. ``reason`` is published, so it has no data."""
         if self.turn is not None:
-            self.turn.is_applied = False
+            self.turn.failed()
         self.own.fail(now, reason)
 
     def tick(self, now: float) -> None:
@@ -347,9 +346,9 @@ class Host(Generic[T]):
         turn, session = claim
         if turn.kind == "refresh" and own.refresh_by is None:
             return
-        if turn.has_passed and turn is not own.turn:
-            return
-        turn.session = session
+        if turn.phase is not Phase.WAITING and turn is not own.turn:
+            return  # The turn has ended while it claimed a slot for a refresh.
+        turn.hold(session)
         self._begin(now, turn)
         if own.start is not None and own.accepted is not None:
             self.reload()

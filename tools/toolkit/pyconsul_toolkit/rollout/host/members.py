@@ -69,7 +69,7 @@ def with_stopped(shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
     trial = shared.ledger.trial
     assert trial is not None
     member = trial.members[key]
-    if not (member.has_passed or trial.is_over or turn is None or turn.was_healthy):
+    if not (member.has_passed or trial.is_over or turn is None or turn.passed_probes):
         is_unmeasured = turn.failing_s < BOOT_S
         return shared.with_member(key, replace(member, is_unmeasured=is_unmeasured))
     if len(trial.members) > 1:  # A deploy can stop any number of them.

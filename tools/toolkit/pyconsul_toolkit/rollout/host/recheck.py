@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Generic, TypeVar
 
+from msgspec.structs import replace
+
 from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
 from pyconsul_toolkit.rollout.shared.records import FAILED_VERSIONS, RECHECK
 from pyconsul_toolkit.rollout.shared.stamps import Candidate, Mark, Marks, secrets_among
 
 from .census import Census
-from .turn import Turn, tag_of_change
+from .turn import Purpose, Turn, tag_of_change
 from .workload import Workload
 
 T = TypeVar("T")
@@ -69,9 +71,8 @@ class Recheck(Generic[T]):
         if not secrets_among(failed):
             earlier = own.with_present_secrets(earlier)
             early = {**early, **secrets_among(own.early)}
-        turn = Turn("change", earlier, was_unhealthy=True, has_effect=True)
-        turn.changed, turn.is_early, turn.rechecks = dict(early), True, _tag(failed)
-        return turn
+        turn = Turn(Purpose.RECHECK, earlier, has_effect=True, is_early=True)
+        return replace(turn, changed=dict(early), rechecks=_tag(failed))
 
     def begun(self, turn: Turn[T], census: Census | None) -> None:
         """Report the start of a recheck. A lone host risks its service only once."""

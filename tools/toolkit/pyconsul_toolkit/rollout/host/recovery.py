@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
@@ -21,7 +22,7 @@ from .backlog import REPLACEMENTS
 from .census import Census
 from .condition import CONFIRM_S
 from .recheck import Recheck, failed_among
-from .turn import Turn
+from .turn import Purpose, Turn, tag_of_change
 from .workload import Workload
 
 T = TypeVar("T")
@@ -199,7 +200,8 @@ class Recovery(Generic[T]):
         # Without a rollout, the host would run the newest version.
         ranked.sort(key=lambda each: each[0].candidate is not own.backlog.newest)
         for turn, key in ranked:
-            turn.is_first = not own.condition.was_healthy
+            if not own.condition.was_healthy:
+                turn = replace(turn, purpose=Purpose.FIRST_ATTEMPT)
             is_taken = turn.attempt in taken or _is_on_trial(shared, turn, passed=False)
             if not is_taken and now >= self._due_at(key, 2):
                 return Attempt(turn, is_urgent=True)
@@ -229,7 +231,7 @@ class Recovery(Generic[T]):
             return None
         successor = self._repair(now, shared, turn)
         if is_alone and self._is_outdated(turn):
-            turn.is_over = True  # The newer data gets the trial, if it needs one.
+            turn.call_off()  # The newer data gets the trial, if it needs one.
             self._replacements += 1
             return None
         if turn.kind == "change" and (
@@ -240,7 +242,7 @@ class Recovery(Generic[T]):
             return None
         if own.accepted is None:
             own.roll_back(now, turn, "it was replaced")  # The host keeps running it.
-        successor.session = turn.session
+        successor.hold(turn.session)
         self._replacements += 1
         return Attempt(successor, needs_slot=False)
 
@@ -313,11 +315,10 @@ class Recovery(Generic[T]):
                 yield each, decision
 
     def _turn(self, shared: Shared, each: Candidate[T], decision: Decision) -> Turn[T]:
-        turn = self._own.change_to(shared, each, was_unhealthy=True)
-        turn.has_effect = True
-        if not decision.may_run or each is self._own.regular:
-            turn.changed, turn.is_early, turn.is_forced = decision.unproven, True, False
-        return turn
+        if decision.may_run and each is not self._own.regular:
+            return self._own.change_to(shared, each, Purpose.ATTEMPT, has_effect=True)
+        turn = Turn(Purpose.ATTEMPT, each, changed=decision.unproven, is_early=True)
+        return replace(turn, has_effect=True)
 
     def _key(self, shared: Shared, turn: Turn[T]) -> int:
         return _key_of(turn, works=self._works_elsewhere(shared, turn))
@@ -327,7 +328,7 @@ class Recovery(Generic[T]):
         if failed_among(shared, turn.changed):
             return self._recheck.is_needed(shared, turn.changed)
         tag, index = shared.ledger.repair
-        return tag == turn.tag and index >= self._healthy_index
+        return tag == tag_of_change(turn.changed) and index >= self._healthy_index
 
     def _works_elsewhere(self, shared: Shared, turn: Turn[T]) -> bool:
         if not turn.is_early:

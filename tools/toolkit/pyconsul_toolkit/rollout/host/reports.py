@@ -12,6 +12,7 @@ from pyconsul_toolkit.rollout.shared.records import Slot
 
 from .members import BOOT_S, with_progress, with_stopped
 from .recheck import failed_among
+from .turn import tag_of_change
 from .workload import Workload
 
 T = TypeVar("T")
@@ -37,7 +38,7 @@ def with_results(
             shared = shared.failed(failure)
         if turn and turn.kind == "rollback" and session:
             # An unhealthy host does not wait for a slot, but the others wait for it.
-            turn.session = turn.session or session
+            turn.hold(turn.session or session)
             if turn.session == session and session not in shared.state.holders:
                 slot = Slot(shared.index, 0, own.rules.reserved_s)
                 shared = shared.with_state(shared.state.with_slot(session, slot))
@@ -52,13 +53,14 @@ def with_results(
         shared = shared.with_ledger(repair=(own.needed, shared.index))
     elif finished and finished.is_early and finished.session in shared.state.slots:
         if not (finished.rechecks or failed_among(shared, finished.changed)):
-            shared = shared.with_ledger(repair=(finished.tag, shared.index))
+            tag = tag_of_change(finished.changed)
+            shared = shared.with_ledger(repair=(tag, shared.index))
     elif finished is not None and finished.session in shared.state.slots:
         shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
     is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
     if turn and is_healthy and turn.trial and trial and trial.limit > 1:
-        turn.session = ""
+        turn.hold("")
     slot = shared.state.slots.get(turn.session) if turn else None
     if turn and slot:
         # After a refresh, the slot belongs to the trial again.
