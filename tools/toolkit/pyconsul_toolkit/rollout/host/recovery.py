@@ -51,6 +51,23 @@ class Attempt(Struct, Generic[T], frozen=True):
     """Whether the host takes a slot even if none is free."""
 
 
+class _Failing(Struct, Generic[T], frozen=True):
+    """A turn whose probes fail, and what the host knows about the others."""
+
+    now: float
+    shared: Shared
+    turn: Turn[T]
+    census: Census | None
+
+    @property
+    def is_outage(self) -> bool:
+        return self.census is not None and not self.census.healthy
+
+    @property
+    def is_alone(self) -> bool:
+        return self.census is not None and not self.census.others
+
+
 class _Tried(Struct, frozen=True):
     """The number of a host's attempts at one version, and the start of the last."""
 
@@ -79,9 +96,9 @@ class Recovery(Generic[T]):
         self, now: float, shared: Shared, census: Census | None
     ) -> Attempt[T] | None:
         """Return what to try now. A failing turn can also end without a successor."""
-        own, condition, start = self._own, self._own.condition, self._own.start
+        own = self._own
         self._follow(now, shared)
-        if start is not None:
+        if own.start is not None:
             can_start = own.rules.starts_early and not (own.turn or own.accepted)
             return self._first(now, shared) if can_start else None
         if shared.state.paused:
@@ -90,21 +107,11 @@ class Recovery(Generic[T]):
             return self._instead(now, shared, own.turn, census)
         if census and self._recheck.is_due(shared):
             turn = self._recheck.choose(shared, census)
-            return turn and Attempt(turn)
+            return Attempt(turn) if turn else None
         if not own.is_settled:
             return None
-        is_outage = census and not census.healthy and self._is_failing(now)
-        if census and is_outage and (attempt := self._urgent(now, shared, census)):
-            return attempt
-        if not self._is_broken(now):
-            return None
-        for turn, key in self._ranked(now, shared):
-            is_down = condition.crashes >= DOWN_CRASHES
-            needs_slot = not (is_down or self._works_elsewhere(shared, turn))
-            due_at = max(self._due_at(key, 5), self._offered_at[key])
-            if now >= due_at + HEAD_START_S * needs_slot:
-                return Attempt(turn, needs_slot)
-        return None
+        urgent = self._urgent(now, shared, census) if self._is_failing(now) else None
+        return urgent or self._due(now, shared)
 
     def census_rivals(self, now: float, shared: Shared, hosts: int) -> int | None:
         """Return how many hosts might take a census; ``None`` if this one need not."""
@@ -184,9 +191,25 @@ class Recovery(Generic[T]):
                 return Attempt(self._turn(shared, each, decision), needs_slot=False)
         return None
 
-    def _urgent(self, now: float, shared: Shared, census: Census) -> Attempt[T] | None:
-        """Return a version that no host is trying in an outage."""
+    def _due(self, now: float, shared: Shared) -> Attempt[T] | None:
+        """Return the best version whose backoff has passed, if the host is broken."""
+        if not self._is_broken(now):
+            return None
+        is_down = self._own.condition.crashes >= DOWN_CRASHES
+        for turn, key in self._ranked(now, shared):
+            needs_slot = not (is_down or self._works_elsewhere(shared, turn))
+            due_at = max(self._due_at(key, 5), self._offered_at[key])
+            if now >= due_at + (HEAD_START_S if needs_slot else 0):
+                return Attempt(turn, needs_slot)
+        return None
+
+    def _urgent(
+        self, now: float, shared: Shared, census: Census | None
+    ) -> Attempt[T] | None:
+        """Return a version that no host is trying, if there is an outage."""
         own, slots = self._own, shared.state.slots.values()
+        if census is None or census.healthy:
+            return None
         taken = [slot.attempt for slot in slots if slot.attempt]
         if len(taken) >= own.rules.slots(census.others + 1) + EXTRA_SLOTS:
             return None
@@ -211,33 +234,58 @@ class Recovery(Generic[T]):
         self, now: float, shared: Shared, turn: Turn[T], census: Census | None
     ) -> Attempt[T] | None:
         """End a failing turn that only delays a repair, or return its successor."""
-        own, is_outage = self._own, census is not None and not census.healthy
-        is_alone = census is not None and not census.others
-        if not turn.is_failing or own.failure:
+        if not turn.is_failing or self._own.failure:
             return None
-        if turn.rechecks:
-            if is_outage and turn.failing_s >= own.boot_s + CONFIRM_S:
-                own.roll_back(now, turn, "no host is healthy")
+        failing = _Failing(now, shared, turn, census)
+        rules = (
+            self._end_recheck,
+            self._end_rollback,
+            self._avoid_duplicate,
+            self._await_quiet,
+            self._replace_turn,
+        )
+        result = next(filter(None, (rule(failing) for rule in rules)), None)
+        return result if isinstance(result, Attempt) else None
+
+    # The rules for a failing turn. ``False`` and ``None`` pass it to the next one.
+
+    def _end_recheck(self, failing: _Failing[T]) -> bool:
+        """Let a recheck run, unless it fails while no other host is healthy."""
+        own, turn = self._own, failing.turn
+        is_overdue = turn.failing_s >= own.boot_s + CONFIRM_S
+        if turn.rechecks and failing.is_outage and is_overdue:
+            own.roll_back(failing.now, turn, "no host is healthy")
+        return bool(turn.rechecks)
+
+    def _end_rollback(self, failing: _Failing[T]) -> bool:
+        """End a rollback in an outage, so that another version can have its slot."""
+        if not (failing.turn.kind == "rollback" and failing.is_outage):
+            return False
+        if not failing.is_alone or self.has_untried(failing.shared):
+            self._own.finish(failing.turn)
+        return True
+
+    def _avoid_duplicate(self, failing: _Failing[T]) -> Attempt[T] | None:
+        """In an outage, leave an attempt that all hosts might be making."""
+        if failing.is_alone or not _is_unseen(failing.turn):
             return None
-        if turn.kind == "rollback" and is_outage:
-            if not is_alone or self.has_untried(shared):
-                own.finish(turn)
-            return None
-        is_duplicate = census and is_outage and not is_alone and _is_unseen(turn)
-        if census and is_duplicate and (attempt := self._urgent(now, shared, census)):
-            return attempt
-        # A key that keeps changing would never let the child start.
-        if self._replacements >= REPLACEMENTS or not own.is_settled:
-            return None
+        return self._urgent(failing.now, failing.shared, failing.census)
+
+    def _await_quiet(self, _: _Failing[T]) -> bool:
+        """Keep the turn, because a key that keeps changing would never let it start."""
+        return self._replacements >= REPLACEMENTS or not self._own.is_settled
+
+    def _replace_turn(self, failing: _Failing[T]) -> Attempt[T] | None:
+        """Give the turn's slot to newer data, or to what has repaired another host."""
+        own, now, shared, turn = self._own, failing.now, failing.shared, failing.turn
         successor = self._repair(now, shared, turn)
-        if is_alone and self._is_outdated(turn):
+        if failing.is_alone and self._is_outdated(turn):
             turn.call_off()  # The newer data gets the trial, if it needs one.
             self._replacements += 1
             return None
-        if turn.kind == "change" and (
-            turn.was_unhealthy or (is_outage and not is_alone)
-        ):
-            successor = successor or self._newer(now, shared, turn)
+        is_lost = turn.was_unhealthy or (failing.is_outage and not failing.is_alone)
+        if successor is None and turn.kind == "change" and is_lost:
+            successor = self._newer(now, shared, turn)
         if successor is None or not (own.accepted or own.rules.starts_early):
             return None
         if own.accepted is None:

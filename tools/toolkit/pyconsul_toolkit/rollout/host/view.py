@@ -40,6 +40,11 @@ class View:
         """The number of hosts that might make the same write as this one."""
         return max(self.hosts - self.shared.state.done, 1)
 
+    @property
+    def running(self) -> list[HostRecord]:
+        """The records of the hosts that have started, if they were just read."""
+        return [r for r in (self.records or {}).values() if not r.is_starting]
+
     def observed(
         self,
         now: float,

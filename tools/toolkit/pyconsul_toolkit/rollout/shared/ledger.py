@@ -275,6 +275,11 @@ class Shared(Struct, frozen=True):
         ]
 
     @property
+    def trial(self) -> Trial | None:
+        """The ledger's trial."""
+        return self.ledger.trial
+
+    @property
     def has_release(self) -> bool:
         """Whether an operator, and not a trial, has made the last release."""
         return bool(self.release.command) and self.release.passed == self.ledger.passed
@@ -318,6 +323,10 @@ class Shared(Struct, frozen=True):
         """Return the record with another ``.lock``."""
         return self if state is self.state else replace(self, state=state)
 
+    def without_slots(self, *sessions: str) -> Shared:
+        """Return the record in which ``sessions`` hold no slot."""
+        return self.with_state(self.state.without(sessions))
+
     def with_ledger(self, **changes: Any) -> Shared:
         """Return the record with changed fields of the ledger."""
         return replace(self, ledger=replace(self.ledger, **changes))
@@ -328,6 +337,10 @@ class Shared(Struct, frozen=True):
         trial = replace(self.ledger.trial, **changes)
         is_gone = trial.is_over and not trial.members
         return self.with_ledger(trial=None if is_gone else trial)
+
+    def without_verdict(self) -> Shared:
+        """Return the record in which the trial is over, so that members roll back."""
+        return self.with_trial(is_over=True, awaits="")
 
     def with_member(self, key: str, member: Member | None) -> Shared:
         """Return the record in which a host has joined or left the trial."""
@@ -422,7 +435,7 @@ class Shared(Struct, frozen=True):
         if trial is not None and not trial.is_over and are_forced(trial.changed):
             shared = shared.with_ledger(trial=None, passed=trial.id)
         elif trial is not None:
-            shared = shared.with_trial(is_over=True, awaits="")
+            shared = shared.without_verdict()
         state = self.state.started(release.version)
         return replace(
             shared,
@@ -495,7 +508,7 @@ class Shared(Struct, frozen=True):
             else:
                 is_hit = trial.version <= failure.version
             if is_hit:
-                shared = shared.with_trial(is_over=True, awaits="")
+                shared = shared.without_verdict()
             elif trial.is_active:
                 return shared.with_state(state)  # A later change is on trial.
         return shared.with_state(
