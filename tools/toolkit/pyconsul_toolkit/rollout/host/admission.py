@@ -76,19 +76,26 @@ class Admission(Generic[T]):
             if first and not is_brief:
                 return Write(shared.used(wanted.inputs).released(first))
             return self._guarded(shared, Start(wanted))
-        verdict = "has failed" if decision.failure else "is not released yet"
-        if defect and not decision.failure:
-            verdict = f"cannot be used ({defect})"
-        problem = f"version {wanted.version} {verdict}"
+        problem = f"version {wanted.version} {_verdict(decision, defect)}"
         if is_brief and decision.action == "try" and not (live or defect):
             # Otherwise a fleet that only runs jobs could never change.
             warning = f"{problem}, and no host is running; starting with it"
             return Fetch(with_sessions=True) if live is None else Start(wanted, warning)
-        if fallback is None or self._is_outdated(shared, fallback, wanted):
-            recall = self._needed(shared, wanted, decision)
-            if isinstance(found := recall and self._found(recall), Recall):
+        return self._with_released(shared, wanted, fallback, problem)
+
+    def _with_released(
+        self,
+        shared: Shared,
+        wanted: Candidate[T],
+        cached: Candidate[T] | None,
+        problem: str,
+    ) -> Start[T] | Stop | Recall | None:
+        """Start with what KV history and Vault have, unless the cache is as recent."""
+        is_needed = cached is None or self._is_outdated(shared, cached, wanted)
+        if is_needed and (recall := self._needed(shared, wanted)):
+            if isinstance(found := self._found(recall), Recall):
                 return found
-            if recall and (recalled := self._usable(shared, found)):
+            if recalled := self._usable(shared, found):
                 warning = f"{problem}; starting with {_origins(recall)}"
                 return self._guarded(shared, Start(recalled, warning))
         self.is_waiting = True
@@ -123,16 +130,24 @@ class Admission(Generic[T]):
         if not is_untried or self._rules.is_brief or chosen.is_incomplete:
             return start
         earlier = self._usable(shared, self.fallback)
-        before = {name: m for name, m in ledger.previous.items() if name in marks}
-        is_kept = before and all(is_recallable(*each) for each in before.items())
-        if earlier is None and is_kept and not shared.state.done:
-            earlier = self._found(Recall(before, chosen.members(before)))
-        if isinstance(earlier, Recall):
+        if isinstance(
+            earlier := earlier or self._before(shared, chosen, marks), Recall
+        ):
             return earlier
         if earlier is None or chosen.differences(earlier.inputs).isdisjoint(marks):
             return start
         self._numbering.label(earlier.inputs)
         return Start(earlier) if self._is_reload else replace(start, earlier=earlier)
+
+    def _before(
+        self, shared: Shared, chosen: Candidate[T], marks: Marks
+    ) -> Candidate[T] | Recall | None:
+        """Return what preceded a release, until a host has applied that release."""
+        before = {n: m for n, m in shared.ledger.previous.items() if n in marks}
+        is_kept = before and all(is_recallable(*each) for each in before.items())
+        if not is_kept or shared.state.done:
+            return None
+        return self._found(Recall(before, chosen.members(before)))
 
     def _decide(self, shared: Shared, candidate: Candidate[T]) -> Decision:
         return decide(shared, candidate, self.accepted, is_start=True)
@@ -147,15 +162,13 @@ class Admission(Generic[T]):
         is_kept = self._is_reload or shared.state.paused
         return not is_kept and bool(shared.ledger.unreleased(marks))
 
-    def _needed(
-        self, shared: Shared, wanted: Candidate[T], decision: Decision
-    ) -> Recall | None:
+    def _needed(self, shared: Shared, wanted: Candidate[T]) -> Recall | None:
         """Return the request for what the cache, or else the newest data, lacks."""
         if (cached := self.fallback) is not None:
             marks = released_states(shared, self._decide(shared, cached))
             if marks and not any(map(key_source, marks)):
                 return Recall(marks, uses_cache=True)
-        marks = released_states(shared, decision)
+        marks = released_states(shared, self._decide(shared, wanted))
         return Recall(marks, wanted.members(marks)) if marks else None
 
     def _usable(
@@ -167,6 +180,12 @@ class Admission(Generic[T]):
         self._numbering.label(earlier.inputs)
         decision = self._decide(shared, replace(earlier, version=_NO_VERSION))
         return earlier if decision.may_run else None
+
+
+def _verdict(decision: Decision, defect: str) -> str:
+    if decision.failure:
+        return "has failed"
+    return f"cannot be used ({defect})" if defect else "is not released yet"
 
 
 def _origins(recall: Recall) -> str:

@@ -64,19 +64,15 @@ class Backlog(Generic[T]):
         self, shared: Shared, accepted: Candidate[T], chosen: Candidate[T]
     ) -> Candidate[T]:
         """Return the version to apply next; ``chosen`` is the previous result."""
-        newest, ledger, trial = self.newest, shared.ledger, shared.ledger.trial
+        newest, ledger, trial = self.newest, shared.ledger, shared.trial
         if not (self.has_busy_keys or shared.has_release):
             return newest
         before, on_trial = accepted.marks, newest
         is_undone = not newest.differences(accepted.inputs)
         if is_undone and not ledger.unreleased(before):
             return newest
-        for each in (newest, *reversed(self._earlier), chosen):
-            if each is not newest and each.marks == self.failed:
-                continue
+        for each in filter(self._is_usable, (newest, *reversed(self._earlier), chosen)):
             if not (changed := changes(each.marks, before)):
-                continue
-            if not all(read.mark for read in each.inputs.values()):
                 continue
             if not (unproven := ledger.unreleased(changed)):
                 is_forced = shared.is_forced(changed) and not is_undone
@@ -85,6 +81,10 @@ class Backlog(Generic[T]):
             elif trial and trial.is_active and is_same_change(trial, unproven):
                 on_trial = each if self._is_recent(each) else on_trial
         return on_trial
+
+    def _is_usable(self, candidate: Candidate[T]) -> bool:
+        has_failed = candidate is not self.newest and candidate.marks == self.failed
+        return not has_failed and all(read.mark for read in candidate.inputs.values())
 
     def _is_recent(self, candidate: Candidate[T]) -> bool:
         written = self.newest.written_since(candidate)

@@ -7,12 +7,12 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from pyconsul_toolkit.rollout.shared.ledger import Shared
+from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared
 from pyconsul_toolkit.rollout.shared.records import Slot
 
 from .members import BOOT_S, with_progress, with_stopped
 from .recheck import failed_among
-from .turn import tag_of_change
+from .turn import Turn, tag_of_change
 from .workload import Workload
 
 T = TypeVar("T")
@@ -28,14 +28,9 @@ def with_results(
 
     ``holding`` are the sessions with which the host might hold a slot.
     """
-    turn, finished = own.turn, own.finished
+    turn = own.turn
     if own.failure is not None:
-        number, failure = own.failure
-        trial, changed = shared.ledger.trial, failure.changed
-        is_ended = trial is None or trial.id != number or trial.is_over
-        is_known = is_ended and shared.failure_of(changed, changed, failure.version)
-        if not (is_known or shared.is_forced(changed)):
-            shared = shared.failed(failure)
+        shared = _with_failure(shared, *own.failure)
         if turn and turn.kind == "rollback" and session:
             # An unhealthy host does not wait for a slot, but the others wait for it.
             turn.hold(turn.session or session)
@@ -43,33 +38,52 @@ def with_results(
                 slot = Slot(shared.index, 0, own.rules.reserved_s)
                 shared = shared.with_state(shared.state.with_slot(session, slot))
                 holding.add(session)
-    trial = shared.ledger.trial
-    if trial is not None and own.key in trial.members:
-        has_finished = finished is not None
-        shared = with_progress(
-            shared, own.key, session, turn, has_finished=has_finished
+    trial, shared = shared.trial, _with_outcome(shared, own, session)
+    if turn is None:
+        return shared.without_slots(session, *holding)
+    shared = _with_slot(shared, turn, is_alone=trial is None or trial.limit <= 1)
+    return shared.without_slots(*{session, *holding} - {turn.session})
+
+
+def _with_failure(shared: Shared, trial_id: int, failure: Failure) -> Shared:
+    trial, changed = shared.trial, failure.changed
+    is_ended = trial is None or trial.id != trial_id or trial.is_over
+    is_known = is_ended and shared.failure_of(changed, changed, failure.version)
+    return shared if is_known or shared.is_forced(changed) else shared.failed(failure)
+
+
+def _with_outcome(shared: Shared, own: Workload[T], session: str) -> Shared:
+    """Return the record with a member's progress, or with a turn that has ended."""
+    done = own.finished
+    if shared.trial and own.key in shared.trial.members:
+        return with_progress(
+            shared, own.key, session, own.turn, has_finished=bool(done)
         )
-    elif own.needed:
-        shared = shared.with_ledger(repair=(own.needed, shared.index))
-    elif finished and finished.is_early and finished.session in shared.state.slots:
-        if not (finished.rechecks or failed_among(shared, finished.changed)):
-            tag = tag_of_change(finished.changed)
-            shared = shared.with_ledger(repair=(tag, shared.index))
-    elif finished is not None and finished.session in shared.state.slots:
-        shared = shared.with_state(replace(shared.state, done=shared.state.done + 1))
-    is_healthy = turn and turn.has_passed and turn.deadline == -math.inf
+    if own.needed:
+        return shared.with_ledger(repair=(own.needed, shared.index))
+    if done is None or done.session not in shared.state.slots:
+        return shared
+    if not done.is_early:
+        return shared.with_state(replace(shared.state, done=shared.state.done + 1))
+    if done.rechecks or failed_among(shared, done.changed):
+        return shared
+    return shared.with_ledger(repair=(tag_of_change(done.changed), shared.index))
+
+
+def _with_slot(shared: Shared, turn: Turn[T], *, is_alone: bool) -> Shared:
+    """Give up the slot of a healthy member, or else keep its description current."""
+    is_healthy_member = turn.trial and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
-    if turn and is_healthy and turn.trial and trial and trial.limit > 1:
+    if is_healthy_member and not is_alone:
         turn.hold("")
-    slot = shared.state.slots.get(turn.session) if turn else None
-    if turn and slot:
-        # After a refresh, the slot belongs to the trial again.
-        number = shared.state.number if is_healthy and turn.trial else 0
-        kept = replace(slot, attempt=turn.attempt, number=slot.number or number)
-        if kept != slot:
-            shared = shared.with_state(shared.state.with_slot(turn.session, kept))
-    unused = {session, *holding} - {turn.session if turn else ""}
-    return shared.with_state(shared.state.without(unused))
+    if (slot := shared.state.slots.get(turn.session)) is None:
+        return shared
+    # After a refresh, the slot belongs to the trial again.
+    number = shared.state.number if is_healthy_member else 0
+    kept = replace(slot, attempt=turn.attempt, number=slot.number or number)
+    if kept == slot:
+        return shared
+    return shared.with_state(shared.state.with_slot(turn.session, kept))
 
 
 def after_stop(
@@ -77,8 +91,7 @@ def after_stop(
 ) -> Shared:
     """Return the record as the host leaves it when the tool stops."""
     shared, turn = with_results(shared, own, session, holding), own.turn
-    trial = shared.ledger.trial
-    if trial is not None and own.key in trial.members:
+    if shared.trial and own.key in shared.trial.members:
         shared = with_stopped(shared, own.key, turn)
         if shared.ledger.trial and own.key in shared.ledger.trial.members:
             return shared  # Its slot stays reserved, as if the tool had been killed.
@@ -88,4 +101,4 @@ def after_stop(
         if shared.ledger.stops >= STOPS:
             reason = f"{STOPS} hosts were stopped while they were unhealthy"
             shared = shared.failed(own.failure_of(turn, reason))
-    return shared.with_state(shared.state.without(holding))
+    return shared.without_slots(*holding)

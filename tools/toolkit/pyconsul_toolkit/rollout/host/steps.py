@@ -51,15 +51,7 @@ class Steps:
         """Return ``shared`` with the next step, the release, or what it awaits."""
         trial, rules = shared.ledger.trial, self._rules
         assert trial is not None
-        members = trial.members.values()
-        if shared.state.paused or not all(member.has_passed for member in members):
-            self.stop()
-            return shared
-        if (baking := (trial.id, trial.step, [*trial.members])) != self._baking:
-            self._baking = baking
-            self._baked_at = self.due_at = now + rules.step(trial.step).bake_s
-        self.needs_records = False
-        if now < self._baked_at:
+        if not self._has_baked(now, trial, is_paused=shared.state.paused):
             return shared
         if rules.needs_promotion and trial.step == 0 and not trial.is_promoted:
             return shared.with_trial(awaits="promotion")
@@ -69,23 +61,37 @@ class Steps:
         is_measured = not has_probe or self._probed_at >= self._baked_at
         if not (is_measured and is_healthy) or now < self.due_at:
             return shared
+        self.needs_records = records is None
         if records is None:
-            self.needs_records = True
             return shared
-        are_healthy = all(
-            m.session in records and not records[m.session].health for m in members
-        )
-        # A step is not full if the other hosts read other keys.
-        is_filling = len(members) < trial.limit and any(
-            _can_join(record, trial) for record in records.values()
-        )
-        if is_filling or not are_healthy:
+        if not _is_complete(trial, records):
             self.due_at = now + CENSUS_S
             return shared
         if (step := trial.step + 1) >= trial.steps:
             return shared.passed()
         limit = max(rules.step(step).hosts(trial.hosts), trial.limit)
         return shared.with_trial(step=step, limit=limit, awaits="")
+
+    def _has_baked(self, now: float, trial: Trial, *, is_paused: bool) -> bool:
+        """Run the bake time, which a pause or a new member starts again."""
+        if is_paused or not all(each.has_passed for each in trial.members.values()):
+            self.stop()
+            return False
+        if (baking := (trial.id, trial.step, [*trial.members])) != self._baking:
+            self._baking = baking
+            self._baked_at = self.due_at = now + self._rules.step(trial.step).bake_s
+        self.needs_records = False
+        return now >= self._baked_at
+
+
+def _is_complete(trial: Trial, records: Mapping[str, HostRecord]) -> bool:
+    """Return whether a step's members are healthy, and no other host will join it."""
+    own = [records.get(member.session) for member in trial.members.values()]
+    # A step is not full if the other hosts read other keys.
+    is_filling = len(own) < trial.limit and any(
+        _can_join(record, trial) for record in records.values()
+    )
+    return not is_filling and all(record and not record.health for record in own)
 
 
 def _can_join(record: HostRecord, trial: Trial) -> bool:
