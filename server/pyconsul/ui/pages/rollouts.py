@@ -238,7 +238,7 @@ async def _revert(request: PageRequest, overview: Overview, form: Form) -> Outco
             lambda: apply_edits(request, edits),
             lambda error: isinstance(error, StaleError | WriteDeniedError),
         )
-    count = f"{len(edits):,} key{'s' * (len(edits) != 1)}"
+    count = f"{len(edits):,} key{'' if len(edits) == 1 else 's'}"
     done = UNDO_STORE.put(request, f"Reverted {count}.")
     return Redirect(request.link("rollouts", overview.prefix, done=done))
 

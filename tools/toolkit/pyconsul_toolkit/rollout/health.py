@@ -113,9 +113,8 @@ class Health:
         block, registration, self.lag_s = self._block, self._registration, 0.0
         if registration is not None and registration.is_draining:
             return None  # A stop or a reload says nothing about the change.
-        self.problem = (registration and await registration.measure()) or await probe(
-            block
-        )
+        problem = await registration.measure() if registration else ""
+        self.problem = problem or await probe(block)
         if self.problem:
             return False
         if block.service or block.check:

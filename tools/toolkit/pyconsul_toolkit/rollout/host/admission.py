@@ -191,9 +191,9 @@ def _verdict(decision: Decision, defect: str) -> str:
 def _origins(recall: Recall) -> str:
     are_keys = [key_source(name) is not None for name in recall.marks]
     origins = (
-        "the cached keys" * recall.uses_cache,
-        "the released keys from KV history" * any(are_keys),
-        "the released versions of the secrets" * (not all(are_keys)),
+        "the cached keys" if recall.uses_cache else "",
+        "the released keys from KV history" if any(are_keys) else "",
+        "" if all(are_keys) else "the released versions of the secrets",
     )
     return " and ".join(filter(None, origins))
 

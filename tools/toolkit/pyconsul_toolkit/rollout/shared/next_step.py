@@ -24,8 +24,9 @@ class NextStep(NamedTuple):
 
 def command_line(words: str, prefix: str, label: str = "") -> str:
     """Return a ``pyconsul rollout`` command that is safe to paste into a shell."""
-    flags = [f"-version={label}"] * bool(label) + ["--"] * prefix.startswith("-")
-    return shlex.join(("pyconsul", "rollout", *words.split(), *flags, prefix))
+    flags = [f"-version={label}"] if label else []
+    operands = ["--", prefix] if prefix.startswith("-") else [prefix]
+    return shlex.join(("pyconsul", "rollout", *words.split(), *flags, *operands))
 
 
 def next_step(overview: Overview) -> NextStep:
@@ -50,7 +51,7 @@ def next_step(overview: Overview) -> NextStep:
         purpose = "Only hosts that run the failed change are healthy"
         return step(f"{purpose}. If it is good, retry it", overview.retry_command)
     if overview.halt and any(map(key_source, overview.unreleased)):
-        first = "Repair the unhealthy hosts. " * bool(overview.unavailable)
+        first = "Repair the unhealthy hosts. " if overview.unavailable else ""
         if overview.halt == "failed" and early:
             purpose = "Some hosts run the failed change, but the released version works"
             return step(f"{purpose}. Unless they need it, restore the keys", "revert")
@@ -93,7 +94,7 @@ def next_step(overview: Overview) -> NextStep:
         return step("A failed change gets another trial. To undo it", "revert")
     if overview.last_serving:
         first = "Resume a drained instance, or end its maintenance mode"
-        skips = " and skip the trial" * bool(overview.unreleased)
+        skips = " and skip the trial" if overview.unreleased else ""
         return step(f"{first}. To accept an outage instead{skips}", "release")
     if (overview.unavailable or overview.obstacle) and _is_release_risky(overview):
         purpose = "This version is not proven. Its trial continues automatically"

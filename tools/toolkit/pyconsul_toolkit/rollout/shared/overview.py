@@ -182,14 +182,14 @@ class Overview(Struct, frozen=True):
             is_unaware = host.status == "current" and not self.is_current(host)
             details = (
                 host.reason or host.waiting,
-                "canary" * (host.status == "canary"),
+                "canary" if host.status == "canary" else "",
                 _HEALTH.get(host.health, ""),
-                "has just started" * host.is_unconfirmed,
-                "runs a change early" * host.is_early,
+                "has just started" if host.is_unconfirmed else "",
+                "runs a change early" if host.is_early else "",
                 _unversioned(host),
-                "has not read the released version" * is_unaware,
-                "older release" * host.is_older,
-                f"{sessions[host.host]} sessions" * (sessions[host.host] > 1),
+                "has not read the released version" if is_unaware else "",
+                "older release" if host.is_older else "",
+                f"{sessions[host.host]} sessions" if sessions[host.host] > 1 else "",
             )
             detail = "; ".join(filter(None, details))
             listed.setdefault(host.host, ListedHost(host, detail))
@@ -224,9 +224,10 @@ class Overview(Struct, frozen=True):
     @property
     def alarm(self) -> str:
         """A sentence that names the unavailable hosts, or ``""``."""
-        names = self.unavailable
+        if not (names := self.unavailable):
+            return ""
         count = f"{len(names)} of {self.total} hosts {'are' if names[1:] else 'is'}"
-        return f"{count} unhealthy or cannot start: {name_list(names)}." * bool(names)
+        return f"{count} unhealthy or cannot start: {name_list(names)}."
 
     @property
     def blocked_starts(self) -> list[str]:
@@ -236,11 +237,9 @@ class Overview(Struct, frozen=True):
     @property
     def warning(self) -> str:
         """A sentence about the hosts that do not keep the guarantee, or ``""``."""
-        names = sorted({host.host for host in self.hosts if host.is_older})
-        return (
-            "Hosts with an older release of the tool can run a change before it is "
-            f"proven: {name_list(names)}."
-        ) * bool(names)
+        names = name_list({host.host for host in self.hosts if host.is_older})
+        text = "Hosts with an older release of the tool can run a change before it is"
+        return f"{text} proven: {names}." if names else ""
 
     @property
     def last_serving(self) -> HostRecord | None:
@@ -272,7 +271,7 @@ class Overview(Struct, frozen=True):
             is_stuck = waiting and all(
                 host.waits_for == "trial" and host.is_unavailable for host in waiting
             )
-            return "no healthy host can try the change" * bool(is_stuck)
+            return "no healthy host can try the change" if is_stuck else ""
         if trial.awaits == "probe" and trial.probe_was_failing:
             return "the fleet-wide probe has been failing since before the change"
         return {
@@ -293,10 +292,9 @@ class Overview(Struct, frozen=True):
         if (trial := self.trial) is None:
             obstacle = "" if self.word == "paused" else self.obstacle
             return f"{obstacle[0].upper()}{obstacle[1:]}." if obstacle else ""
-        step = f", in step {trial.step + 1} of {trial.steps}" * (trial.steps > 1)
-        count = len(trial.members)
-        obstacle = self.obstacle and f"; {self.obstacle}"
-        hosts = f"{count} host{'s' * (count > 1)}"
+        step = f", in step {trial.step + 1} of {trial.steps}" if trial.steps > 1 else ""
+        obstacle = f"; {self.obstacle}" if self.obstacle else ""
+        hosts = f"{len(trial.members)} hosts" if len(trial.members) > 1 else "1 host"
         return f"The change is on trial on {hosts}{step}{obstacle}."
 
     @property

@@ -63,25 +63,27 @@ class ReleasePlan(Struct, frozen=True):
     @property
     def warnings(self) -> list[str]:
         """The sentences that an operator should read before the release."""
-        unread = ", ".join(
-            [name for name in self.unconfirmed if name in self.marks][:5]
-        )
-        secrets = secrets_among(_reported(self.overview)).keys() - self.marks.keys()
-        texts = (
-            *(
-                f"This includes the failed change. {explanation_of(each.failure)} "
-                f"These still have its values: {', '.join(each.names)}. To keep them "
-                "off the hosts, run 'pyconsul rollout revert' first."
-                for each in self.failed
-            ),
-            f"The hosts do not report the keys that your token reads in {unread}."
-            * bool(unread),
-            f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. Hosts "
-            "read Vault at their refresh interval and at a restart. If you have "
-            "changed a secret, release again once the status shows it as new."
-            * bool(secrets),
-        )
-        return [*filter(None, texts)]
+        texts = [
+            f"This includes the failed change. {explanation_of(each.failure)} "
+            f"These still have its values: {', '.join(each.names)}. To keep them "
+            "off the hosts, run 'pyconsul rollout revert' first."
+            for each in self.failed
+        ]
+        if unread := ", ".join([n for n in self.unconfirmed if n in self.marks][:5]):
+            text = (
+                f"The hosts do not report the keys that your token reads in {unread}."
+            )
+            texts.append(text)
+        if (
+            secrets := secrets_among(_reported(self.overview)).keys()
+            - self.marks.keys()
+        ):
+            texts.append(
+                f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. "
+                "Hosts read Vault at their refresh interval and at a restart. If you "
+                "have changed a secret, release again once the status shows it as new."
+            )
+        return texts
 
 
 async def read_present(keys: Backend, overview: Overview) -> Present:

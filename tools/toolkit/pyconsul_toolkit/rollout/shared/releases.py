@@ -34,11 +34,9 @@ class Release(Struct, frozen=True, rename="pascal", kw_only=True):
     @property
     def summary(self) -> str:
         """A sentence for the status, or ``""`` if there was no release."""
-        token = f" (token {self.accessor_id})" * bool(self.accessor_id)
-        return (
-            f"Version {self.version} was released with '{self.command}' by "
-            f"{self.user}{token} at {self.time}."
-        ) * bool(self.command)
+        token = f" (token {self.accessor_id})" if self.accessor_id else ""
+        how = f"with '{self.command}' by {self.user}{token} at {self.time}"
+        return f"Version {self.version} was released {how}." if self.command else ""
 
 
 def tag_of(source: str, mark: Mark) -> str:

@@ -75,7 +75,9 @@ class Revert(Struct, frozen=True):
 
 def revert_command(*, previous: bool, to: int = 0) -> str:
     """Return the words of a revert after ``pyconsul rollout``."""
-    return f"revert -to={to}" if to else "revert" + " -previous" * previous
+    if to:
+        return f"revert -to={to}"
+    return "revert -previous" if previous else "revert"
 
 
 async def plan_revert(
@@ -119,7 +121,7 @@ async def plan_revert(
         if restore.current and restore.current.session:
             raise RevertError(f'the key "{restore.key}" is locked by a session')
     others = sorted(name for name in targets if not key_source(name))
-    others += ledger.rotated * previous
+    others += ledger.rotated if previous else ()
     command = revert_command(previous=previous, to=to)
     return Revert([restores[key] for key in sorted(restores)], others, wanted, command)
 

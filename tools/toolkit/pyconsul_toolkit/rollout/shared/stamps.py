@@ -223,7 +223,8 @@ class KeySource(NamedTuple):
     def name(self) -> str:
         """The name of the source in the records."""
         kind = self.group or ("prefix" if self.is_prefix else "key")
-        return f"{kind}{'@' * bool(self.datacenter)}{self.datacenter}:{self.path}"
+        where = f"@{self.datacenter}" if self.datacenter else ""
+        return f"{kind}{where}:{self.path}"
 
     def covers(self, key: str) -> bool:
         """Return whether a write to ``key`` changes the source."""
