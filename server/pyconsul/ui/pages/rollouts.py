@@ -15,13 +15,7 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import Session
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.authors import token_descriptions
-from pyconsul.ui.kv.edits import (
-    Edit,
-    StaleError,
-    WriteDeniedError,
-    apply_edits,
-    rule,
-)
+from pyconsul.ui.kv.edits import Edit, StaleError, WriteDeniedError, apply_edits, rule
 from pyconsul.ui.kv.history import Comparer
 from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.kv.rollouts import (

@@ -13,26 +13,24 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple
 
 from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
 from pyconsul_client.records import KVPair
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, key_source
-from pyconsul_toolkit.watches.debounce import Burst
 
 from ..agent_link import CLOSE_S, AgentLink, wait_for
 from ..registration import Registration, instance_id
+from ..watches.debounce import Burst
 from ..workload_settings import RegisterBlock, RolloutBlock
 from .children import Children
 from .core import Host
 from .driver import PROBE_S, RETRY_MAX_S, RETRY_S, Rollout, make_rules
 from .messages import Accept, Action, Apply, Remember, Start, Stop
 from .restart_cache import RestartCache
+from .shared.stamps import Candidate, T, key_source
 from .status import RolloutStatus
 from .tool import Progress, Tool
-
-T = TypeVar("T")
 
 POLL_S = 0.02
 """Seconds between looks at a tool that is reading its inputs or applying them."""

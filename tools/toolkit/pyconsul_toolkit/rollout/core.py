@@ -20,11 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Set
 from random import Random
-from typing import Generic, TypeVar
-
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.rollout.shared.records import HostRecord
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Marks, grouped
+from typing import Generic
 
 from .host.admission import Admission
 from .host.census import VALID_S, Census
@@ -39,9 +35,10 @@ from .host.view import View
 from .host.workload import Workload
 from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Write
 from .rules import GRANT_S, Rules
+from .shared.ledger import Shared
+from .shared.records import HostRecord
+from .shared.stamps import Candidate, Inputs, Marks, T, grouped
 from .tool import Tool
-
-T = TypeVar("T")
 
 TURNS_MAX = 4
 """About how many restarts can follow each other within the default ``max_delay``."""
@@ -194,7 +191,7 @@ class Host(Generic[T]):
         """Report the newest data. It is only published until its changes are quiet."""
         own = self.own
         if candidate is not self.wanted or is_quiet != own.is_quiet:
-            trial, own.is_quiet = self.shared.ledger.trial, is_quiet
+            trial, own.is_quiet = self.shared.trial, is_quiet
             self._steps.baseline_until = -math.inf  # It can be a response to errors.
             own.backlog.add(candidate, is_during_trial=bool(trial and trial.members))
             self._view.is_outdated = False
@@ -250,7 +247,7 @@ class Host(Generic[T]):
 
     def fleet_probed(self, now: float, started_at: float, problem: str | None) -> None:
         """Report the fleet-wide probe: ``""``, its failure, or ``None`` if unknown."""
-        trial = self.shared.ledger.trial
+        trial = self.shared.trial
         if trial is None or not self.is_leading:
             if self._awaits_probe:
                 self._steps.baseline_until = now + BASELINE_S
@@ -325,7 +322,7 @@ class Host(Generic[T]):
             self._holding &= shared.state.holders.keys()
         own.follow(now, shared)
         if is_new and own.is_baking and not (self.is_leading or own.refresh_by):
-            trial = shared.ledger.trial
+            trial = shared.trial
             self._pacing.while_baking(now, len(trial.members) if trial else 0)
 
     def written(self, now: float, request: Write, *, is_stored: bool) -> None:
@@ -485,11 +482,10 @@ class Host(Generic[T]):
 
     def _wait(self, now: float) -> Fetch | Watch | None:
         """Watch the shared keys, and sometimes look for hosts that have died."""
-        view, pacing, trial = self._view, self._pacing, self.shared.ledger.trial
+        view, pacing, trial = self._view, self._pacing, self.shared.trial
         pacing.has_waited = pacing.must_read = False
-        if (
-            rivals := self._recovery.census_rivals(now, self.shared, view.hosts)
-        ) is None:
+        rivals = self._recovery.census_rivals(now, self.shared, view.hosts)
+        if rivals is None:
             pacing.census_at = math.inf
         elif not view.hosts:
             return Fetch(with_sessions=True)

@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct
 
-from pyconsul_toolkit.rollout.shared.groups import is_group, overlaps
-from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared, Trial, differ
-from pyconsul_toolkit.rollout.shared.records import WaitsFor
-from pyconsul_toolkit.rollout.shared.stamps import (
-    ABSENT,
-    TEMPLATES,
-    Candidate,
-    Inputs,
-    Mark,
-    Marks,
-)
-
-T = TypeVar("T")
+from .shared.groups import is_group, overlaps
+from .shared.ledger import Failure, Shared, Trial, differ
+from .shared.records import WaitsFor
+from .shared.stamps import ABSENT, TEMPLATES, Candidate, Inputs, Mark, Marks, T
 
 UNNUMBERED = Mark("#")
 """Stands for a new value of a secret without a version, until it has its number."""
@@ -182,7 +173,7 @@ def is_same_change(trial: Trial, unproven: Marks) -> bool:
 
 
 def _trial_in_the_way(shared: Shared, unproven: Marks) -> WaitsFor:
-    trial = shared.ledger.trial
+    trial = shared.trial
     if trial is None or not trial.members:
         return "trial" if shared.state.is_testing else ""  # On an older host.
     if trial.is_over or not is_same_change(trial, unproven):

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic
 
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Marks
 
-T = TypeVar("T")
+from .shared.ledger import Shared
+from .shared.stamps import Candidate, Inputs, Marks, T
 
 
 class Start(Struct, Generic[T], frozen=True):

@@ -25,10 +25,10 @@ from pyconsul_support.system.encrypted_files import (
     encrypt,
     read_trusted,
 )
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.state_directory import state_path
 
 from ..agent_link import AgentLink
+from ..state_directory import state_path
+from .shared.ledger import Shared
 from .store import Store
 from .tool import HeldData
 

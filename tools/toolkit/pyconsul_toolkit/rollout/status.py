@@ -8,7 +8,8 @@ from typing import get_args
 from msgspec import Struct
 
 from pyconsul_support.runtime.prometheus import Metric, attribute_metrics
-from pyconsul_toolkit.rollout.shared.records import HostStatus
+
+from .shared.records import HostStatus
 
 _METRICS = (
     ("halted", "gauge", "Whether a failed change holds the host back."),

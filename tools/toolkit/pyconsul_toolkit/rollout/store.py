@@ -12,20 +12,14 @@ from pyconsul_client.caller import Read
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
-from pyconsul_toolkit.rollout.shared.groups import overlaps
-from pyconsul_toolkit.rollout.shared.keys import ClientBackend, earlier_keys
-from pyconsul_toolkit.rollout.shared.ledger import Ledger, Shared, shared_keys
-from pyconsul_toolkit.rollout.shared.records import HostRecord, decode_host, state_key
-from pyconsul_toolkit.rollout.shared.stamps import (
-    Inputs,
-    KeySource,
-    is_remote,
-    key_source,
-    stamp_of_pairs,
-)
 
 from ..agent_link import AgentLink
 from .messages import Recall, Verify
+from .shared.groups import overlaps
+from .shared.keys import ClientBackend, earlier_keys
+from .shared.ledger import Ledger, Shared, shared_keys
+from .shared.records import HostRecord, decode_host, state_key
+from .shared.stamps import Inputs, KeySource, is_remote, key_source, stamp_of_pairs
 
 CONCURRENT_READS = 16
 SESSION_ID_LENGTH = 36

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Protocol, TypeVar
-
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, Inputs, Memory
+from typing import Any, NamedTuple, Protocol
 
 from .messages import Recalled
-
-T = TypeVar("T")
+from .shared.stamps import Candidate, Inputs, Memory, T
 
 
 class Progress(NamedTuple):

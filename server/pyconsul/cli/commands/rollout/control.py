@@ -22,19 +22,9 @@ from pyconsul.cli.commands.rollout.status import (
     warn,
 )
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import (
-    line,
-    print_json,
-)
+from pyconsul.cli.output import line, print_json
 from pyconsul_client.client import Client
-from pyconsul_client.commandline import (
-    BOOL,
-    FILE,
-    KEY,
-    Flag,
-    Flags,
-    WrongUsageError,
-)
+from pyconsul_client.commandline import BOOL, FILE, KEY, Flag, Flags, WrongUsageError
 from pyconsul_replicate.sync.rollouts import (
     IncompleteRevertError,
     apply_revert,

@@ -38,9 +38,7 @@ from pyconsul_client.errors import LockConflictError
 from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
 from pyconsul_replicate.sync.cli import WAIT_TIMEOUT_S
-from pyconsul_replicate.sync.rollouts import (
-    report,
-)
+from pyconsul_replicate.sync.rollouts import report
 from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.rollout.shared.changed_keys import ChangedKey, changed_keys
 from pyconsul_toolkit.rollout.shared.keys import ClientBackend

@@ -3,26 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from typing import Generic, TypeVar
+from typing import Generic
 
 from msgspec.structs import replace
-
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.rollout.shared.stamps import (
-    Candidate,
-    Inputs,
-    Mark,
-    Marks,
-    is_recallable,
-    key_source,
-)
 
 from ..decision import Decision, decide, first_readings
 from ..messages import Fetch, Recall, Start, Stop, Write
 from ..rules import Rules
+from ..shared.ledger import Shared
+from ..shared.stamps import Candidate, Inputs, Mark, Marks, T, is_recallable, key_source
 from .numbering import Numbering
-
-T = TypeVar("T")
 
 _NO_VERSION = 2**63
 """The version of data from before a halt, which older hosts cannot express."""
@@ -56,11 +46,6 @@ class Admission(Generic[T]):
         self._is_reload = is_reload
         self._problem_of = problem_of
         self._numbering = numbering
-        self._with_fallback = (
-            "keeping the previous keys"
-            if is_reload
-            else "starting with the cached keys"
-        )
 
     def next(
         self, shared: Shared, wanted: Candidate[T], live: Set[str] | None
@@ -106,7 +91,9 @@ class Admission(Generic[T]):
     ) -> Start[T] | Stop | None:
         """Return what the host does if ``problem`` keeps it from its newest data."""
         if fallback := self._usable(shared, self.fallback):
-            return Start(fallback, f"{problem}; {self._with_fallback}")
+            keys = "previous keys" if self._is_reload else "cached keys"
+            verb = "keeping" if self._is_reload else "starting with"
+            return Start(fallback, f"{problem}; {verb} the {keys}")
         if self._problem_of(wanted):
             return None  # The tool has its own timeout for missing data.
         if self._rules.starts_unproven:

@@ -8,14 +8,11 @@ finish the version that is on trial, although they have read a newer one.
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import Generic, TypeVar
-
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, Marks
+from typing import Generic
 
 from ..decision import changes, is_same_change
-
-T = TypeVar("T")
+from ..shared.ledger import Shared
+from ..shared.stamps import Candidate, Marks, T
 
 REPLACEMENTS = 3
 """How many trials in a row one key can replace."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from pyconsul_toolkit.rollout.shared.records import HostRecord
+from ..shared.records import HostRecord
 
 VALID_S = 1.0
 """How long a host acts on a census."""

@@ -21,7 +21,8 @@ class Hold:
     """What a host knows about its serving peers.
 
     Each count reads the whole service. A host therefore asks for one only just before
-    its claim, and then for as long as the result keeps it waiting.
+    its claim, and then for as long as the result keeps it waiting. A held host reports
+    that it waits for the trial, so that no step waits for it.
     """
 
     def __init__(self) -> None:

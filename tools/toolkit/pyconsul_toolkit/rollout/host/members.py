@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-
+from ..shared.ledger import Shared
+from ..shared.stamps import T
 from .turn import Turn
-
-T = TypeVar("T")
 
 REPLACEMENTS = 5
 """How often a trial replaces a lone member. The change might be what ends them."""
@@ -23,7 +19,7 @@ def departed(shared: Shared, key: str, *, has_returned: bool = False) -> Shared:
 
     A loss that the change has probably caused uses up half of the trial's budget.
     """
-    trial = shared.ledger.trial
+    trial = shared.trial
     assert trial is not None
     member, budget = trial.members[key], REPLACEMENTS + trial.limit
     has_worked = trial.step or any(each.has_passed for each in trial.members.values())
@@ -43,7 +39,7 @@ def with_progress(
 
     ``has_finished`` means that its turn has ended by itself, without a rollback.
     """
-    trial = shared.ledger.trial
+    trial = shared.trial
     assert trial is not None
     member = trial.members[key]
     if turn is None or (turn.kind != "rollback" and turn.trial != trial.id):
@@ -66,7 +62,7 @@ def with_progress(
 
 def with_stopped(shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
     """Return the record after the tool of the member ``key`` has stopped."""
-    trial = shared.ledger.trial
+    trial = shared.trial
     assert trial is not None
     member = trial.members[key]
     if not (member.has_passed or trial.is_over or turn is None or turn.passed_probes):

@@ -7,8 +7,8 @@ other host then reads the secret again, and gives that number to what it gets.
 
 from __future__ import annotations
 
-from pyconsul_toolkit.rollout.shared.ledger import Ledger
-from pyconsul_toolkit.rollout.shared.stamps import Input, Inputs, Mark
+from ..shared.ledger import Ledger
+from ..shared.stamps import Input, Inputs, Mark
 
 
 class Numbering:
@@ -28,10 +28,9 @@ class Numbering:
     def label(self, inputs: Inputs) -> None:
         """Fill in the marks of the values that have a number."""
         for name, known in self._known.items():
-            if name in self.sources and name in inputs:
-                inputs[name] = (
-                    known if known.digest == inputs[name].digest else inputs[name]
-                )
+            read = inputs.get(name) if name in self.sources else None
+            if read is not None and read.digest == known.digest:
+                inputs[name] = known
 
     def outdated(self, inputs: Inputs, ledger: Ledger) -> dict[str, int]:
         """Return the number that each value must get; the ledger can lack it."""

@@ -8,19 +8,16 @@ failed again, with a new process and while another host is healthy.
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
+from typing import Generic
 
 from msgspec.structs import replace
 
-from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
-from pyconsul_toolkit.rollout.shared.records import FAILED_VERSIONS, RECHECK
-from pyconsul_toolkit.rollout.shared.stamps import Candidate, Mark, Marks, secrets_among
-
+from ..shared.ledger import Shared, differ
+from ..shared.records import FAILED_VERSIONS, RECHECK
+from ..shared.stamps import Candidate, Mark, Marks, T, secrets_among
 from .census import Census
 from .turn import Purpose, Turn, tag_of_change
 from .workload import Workload
-
-T = TypeVar("T")
 
 
 class Recheck(Generic[T]):
@@ -81,16 +78,15 @@ class Recheck(Generic[T]):
 
     def _doubtful(self, shared: Shared) -> tuple[Marks, Candidate[T], Marks] | None:
         """Return a failed change, a version without it, and its early stamps."""
-        own, trial = self._own, shared.ledger.trial
+        own, trial = self._own, shared.trial
         retried = trial.changed if trial and trial.is_active else {}
         failures = [
             failed
             for failed in failed_among(shared, own.early)
             if _tag(failed) not in self._needed and not _is_part(failed, retried)
         ]
-        for earlier, early in filter(
-            None, (own.previous, (own.regular, dict[str, Mark]()))
-        ):
+        versions = own.previous, (own.regular, dict[str, Mark]())
+        for earlier, early in filter(None, versions):
             for failed in failures:
                 is_left = not _is_part(failed, early)
                 if earlier and is_left and not own.problem_of(earlier):
@@ -101,9 +97,8 @@ class Recheck(Generic[T]):
 def failed_among(shared: Shared, marks: Marks) -> list[Marks]:
     """Return the stamps of each failed change that is part of ``marks``."""
     ledger = shared.ledger
-    changes = (
-        ledger.unreleased(f.changed) for f in ledger.failures if not f.is_aborted
-    )
+    failures = (each for each in ledger.failures if not each.is_aborted)
+    changes = (ledger.unreleased(each.changed) for each in failures)
     return [failed for failed in changes if failed and _is_part(failed, marks)]
 
 

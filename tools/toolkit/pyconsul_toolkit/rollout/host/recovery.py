@@ -8,24 +8,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Generic, TypeVar
+from typing import Generic
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul_client.backoff import backoff_delay
-from pyconsul_toolkit.rollout.shared.ledger import Shared, differ
-from pyconsul_toolkit.rollout.shared.stamps import Candidate
 
 from ..decision import Decision, decide, still_written
+from ..shared.ledger import Shared, differ
+from ..shared.stamps import Candidate, T
 from .backlog import REPLACEMENTS
 from .census import Census
 from .condition import CONFIRM_S
 from .recheck import Recheck, failed_among
 from .turn import Purpose, Turn, tag_of_change
 from .workload import Workload
-
-T = TypeVar("T")
 
 DOWN_CRASHES = 2
 """Crashes in a row after which a version does not work."""
@@ -147,11 +145,8 @@ class Recovery(Generic[T]):
         self._recheck.follow(shared)
         if turn is not self._turn_seen:
             self._turn_seen, self._newest = turn, own.backlog.newest
-        if (
-            turn.has_passed and not turn.ignores_probes
-            if turn
-            else not own.condition.health
-        ):
+        is_proven = turn and turn.has_passed and not turn.ignores_probes
+        if is_proven or not (turn or own.condition.health):
             self._tried, self._offered_at, self._replacements = {}, {}, 0
             self._healthy_index = self._healthy_index if turn else shared.index
         if (failed := own.rolled_back) is not None:
@@ -217,9 +212,8 @@ class Recovery(Generic[T]):
         if not (own.turn or own.condition.is_unhealthy) and len(taken) >= census.others:
             return None
         # The version before an early one has already failed on this host.
-        ranked = [
-            r for r in self._ranked(now, shared) if r[0].candidate is not own.regular
-        ]
+        ranked = self._ranked(now, shared)
+        ranked = [each for each in ranked if each[0].candidate is not own.regular]
         # Without a rollout, the host would run the newest version.
         ranked.sort(key=lambda each: each[0].candidate is not own.backlog.newest)
         for turn, key in ranked:
@@ -386,7 +380,7 @@ class Recovery(Generic[T]):
 
 def _is_on_trial(shared: Shared, turn: Turn[T], *, passed: bool) -> bool:
     """Return whether a canary that has or has not ``passed`` runs the same version."""
-    trial = shared.ledger.trial
+    trial = shared.trial
     return (
         trial is not None
         and not trial.is_over

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 from msgspec.structs import replace
 
-from pyconsul_toolkit.rollout.shared.ledger import Failure, Shared
-from pyconsul_toolkit.rollout.shared.records import Slot
-
+from ..shared.ledger import Failure, Shared
+from ..shared.records import Slot
+from ..shared.stamps import T
 from .members import BOOT_S, with_progress, with_stopped
 from .recheck import failed_among
 from .turn import Turn, tag_of_change
 from .workload import Workload
-
-T = TypeVar("T")
 
 STOPS = 2
 """Hosts that must be stopped while unhealthy before a released change fails."""
@@ -93,7 +90,7 @@ def after_stop(
     shared, turn = with_results(shared, own, session, holding), own.turn
     if shared.trial and own.key in shared.trial.members:
         shared = with_stopped(shared, own.key, turn)
-        if shared.ledger.trial and own.key in shared.ledger.trial.members:
+        if shared.trial and own.key in shared.trial.members:
             return shared  # Its slot stays reserved, as if the tool had been killed.
     elif turn and turn.kind == "change" and turn.failing_s >= BOOT_S and turn.can_fail:
         # A supervisor that restarts unhealthy hosts would hide every failure.

@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from pyconsul_toolkit.rollout.shared.ledger import Shared, Trial
-from pyconsul_toolkit.rollout.shared.records import HostRecord
-
 from ..rules import Rules
+from ..shared.ledger import Shared, Trial
+from ..shared.records import HostRecord
 
 BASELINE_S = 5.0
 """How long a result of the fleet-wide probe can be the baseline of a new trial."""
@@ -49,7 +48,7 @@ class Steps:
         is_healthy: bool,
     ) -> Shared:
         """Return ``shared`` with the next step, the release, or what it awaits."""
-        trial, rules = shared.ledger.trial, self._rules
+        trial, rules = shared.trial, self._rules
         assert trial is not None
         if not self._has_baked(now, trial, is_paused=shared.state.paused):
             return shared

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from enum import Enum, auto
-from typing import Final, Generic, Literal, TypeVar
+from typing import Final, Generic, Literal
 
 from msgspec import Struct
 
@@ -16,9 +16,7 @@ from ..rules import Rules
 from ..shared.ledger import Shared
 from ..shared.records import RECHECK
 from ..shared.releases import tag_of
-from ..shared.stamps import Candidate, Mark, Marks
-
-T = TypeVar("T")
+from ..shared.stamps import Candidate, Mark, Marks, T
 
 BAKE_FAILURES = 3
 """Consecutive failed probes that end a trial after the host has become healthy."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
-from pyconsul_toolkit.rollout.shared.ledger import Shared
-from pyconsul_toolkit.rollout.shared.records import HostRecord
-from pyconsul_toolkit.rollout.shared.stamps import Inputs
-
+from ..shared.ledger import Shared
+from ..shared.records import HostRecord
+from ..shared.stamps import Inputs
 from .members import departed
 
 
@@ -58,7 +57,7 @@ class View:
             self._verified = None  # A restore can bring the index back.
         seen = (slot.claim for slot in shared.state.slots.values())
         self._first_seen = {key: self._first_seen.get(key, now) for key in seen}
-        members = trial.members.values() if (trial := shared.ledger.trial) else ()
+        members = trial.members.values() if (trial := shared.trial) else ()
         own = {member.session for member in members if member.host == self._name}
         self.predecessors = own & set(self.predecessors) if self._has_read else own
         self._has_read = True
@@ -79,7 +78,7 @@ class View:
     @property
     def _is_overridden(self) -> bool:
         """Whether an operator has ended the trial, so that no verdict is awaited."""
-        shared, trial = self.shared, self.shared.ledger.trial
+        shared, trial = self.shared, self.shared.trial
         is_forced = shared.has_release and not shared.state.halt and shared.state.proven
         has_ended = trial is None or trial.is_over
         return has_ended and (is_forced or shared.state.halt == "aborted")
@@ -98,10 +97,10 @@ class View:
 
     def without_dead(self, now: float, session: str) -> Shared:
         """Return the record without dead hosts; ``session`` is this host's."""
-        shared, trial = self.shared, self.shared.ledger.trial
+        shared, trial = self.shared, self.shared.trial
         if self.live is None:
             return shared
-        shared = shared.with_state(shared.state.without(self.overdue(now) - self.live))
+        shared = shared.without_slots(*self.overdue(now) - self.live)
         # A member that is only cut off has its verdict before it loses its slot.
         present = {*self.live, *shared.state.holders, session}
         for key, member in trial.members.items() if trial else ():

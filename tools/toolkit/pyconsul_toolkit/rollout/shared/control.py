@@ -122,9 +122,9 @@ class Control:
         try:
             await self._write(Shared.paused)
         except ApiError as error:
-            raise (
-                PauseDeniedError(403, error.text) if error.status == 403 else error
-            ) from None
+            if error.status == 403:
+                raise PauseDeniedError(403, error.text) from None
+            raise
         paused_at = (await self._read()).index
         try:
             await write()
@@ -160,9 +160,8 @@ class Control:
         def reverted(shared: Shared) -> Shared:
             shared = shared.forced(states, release, is_change=False)
             # A second revert would otherwise restore what this one has removed.
-            return (
-                shared if revert.command == "revert" else shared.with_ledger(latest=())
-            )
+            is_plain = revert.command == "revert"
+            return shared if is_plain else shared.with_ledger(latest=())
 
         await self._write(reverted)
         if lagging:
@@ -200,10 +199,8 @@ class Control:
             )
             found = differences(source, pairs, wanted)
             for each in await self._backend.compute(lambda found=found: [*found]):
-                key, value = (
-                    (each.datacenter, each.key),
-                    each.current and each.current.raw,
-                )
+                key = each.datacenter, each.key
+                value = each.current and each.current.raw
                 if is_exact or (key in removed and removed[key] == value):
                     overwritten = overwritten or each.key
         return marks, overwritten

@@ -568,11 +568,8 @@ class Shared(Struct, frozen=True):
         for version in failed:
             is_aborted = state.halt == "aborted"
             host, reason = state.failed_host, state.reason
-            shared = shared.failed(
-                Failure(
-                    version=version, host=host, reason=reason, is_aborted=is_aborted
-                )
-            )
+            failure = Failure(version=version, host=host, reason=reason)
+            shared = shared.failed(replace(failure, is_aborted=is_aborted))
         return shared.with_state(state)
 
     @property
@@ -622,13 +619,8 @@ def _bounded(ledger: Ledger) -> bytes:
             ledger = replace(ledger, failures=failures[1:])
         elif len(msgspec.json.encode(ledger.released)) > 2 * SOURCES_BYTES_MAX:
             # A host's own sources must remain, or it could never start.
-            ledger = replace(
-                ledger, released=_newer(ledger.released), is_truncated=True
-            )
+            newer = [*ledger.released.items()][len(ledger.released) // 8 + 1 :]
+            ledger = replace(ledger, released=dict(newer), is_truncated=True)
         else:
             break
     return encoded
-
-
-def _newer(released: Mapping[str, tuple[Mark, ...]]) -> dict[str, tuple[Mark, ...]]:
-    return dict(list(released.items())[len(released) // 8 + 1 :])

@@ -79,12 +79,9 @@ class Overview(Struct, frozen=True):
             return None
         # Keys stay failed while the hosts roll out a secret without them.
         for host in self.hosts if shared.ledger.failures else ():
-            if not (
-                host.has_backlog or (host.waits_for == "failure" and not self.trial)
-            ):
-                continue
-            if failure := self.failure_holding(host):
-                return failure
+            is_held = host.waits_for == "failure" and not self.trial
+            if (is_held or host.has_backlog) and (found := self.failure_holding(host)):
+                return found
         return None
 
     def failure_among(self, marks: Marks) -> Failure | None:
@@ -98,10 +95,7 @@ class Overview(Struct, frozen=True):
     def failure_holding(self, host: HostRecord) -> Failure | None:
         """Return the failure for which a host waits, unless a command has ended it."""
         shared, marks = self.shared, host.sources | host.next_sources
-        unproven, text = (
-            shared.ledger.unreleased(host.next_sources),
-            text_of(host.sources),
-        )
+        unproven = shared.ledger.unreleased(host.next_sources)
         # Only the host can tell whether a later version still has an aborted value.
         aborts = (
             failure
@@ -109,7 +103,7 @@ class Overview(Struct, frozen=True):
             if failure.is_aborted and host.waits_for == "failure"
             if not failure.changed.keys().isdisjoint(unproven)
         )
-        version = host.next_version or 0
+        version, text = host.next_version or 0, text_of(host.sources)
         return shared.failure_of(unproven, marks, version, text) or next(aborts, None)
 
     @property
@@ -137,11 +131,8 @@ class Overview(Struct, frozen=True):
 
     def label_of(self, version: int) -> str:
         """Return the name of a version of the keys with the hosts' other changes."""
-        unreleased = self.shared.ledger.unreleased
-        return _label(
-            version,
-            {each for h in self.hosts for each in unreleased(h.next_sources).items()},
-        )
+        changed = (self.shared.ledger.unreleased(h.next_sources) for h in self.hosts)
+        return _label(version, {each for marks in changed for each in marks.items()})
 
     @property
     def trial_label(self) -> str:
@@ -161,12 +152,8 @@ class Overview(Struct, frozen=True):
     @property
     def current(self) -> int:
         """The number of hosts that have started, and have no change to apply."""
-        behind = {
-            host.host
-            for host in self.hosts
-            if host.is_unconfirmed or not self.is_current(host)
-        }
-        return self.total - len(behind)
+        behind = (h for h in self.hosts if h.is_unconfirmed or not self.is_current(h))
+        return self.total - len({host.host for host in behind})
 
     @property
     def total(self) -> int:
@@ -206,14 +193,10 @@ class Overview(Struct, frozen=True):
 
         A host whose child is still starting with a change counts only in an outage.
         """
-        is_outage = self.is_outage
-        return sorted(
-            {
-                host.host
-                for host in self.hosts
-                if host.is_unavailable or (is_outage and host.health == "pending")
-            }
-        )
+        names = {host.host for host in self.hosts if host.is_unavailable}
+        if self.is_outage:
+            names.update(host.host for host in self.hosts if host.health == "pending")
+        return sorted(names)
 
     @property
     def is_outage(self) -> bool:
@@ -332,9 +315,7 @@ class Overview(Struct, frozen=True):
     def has_previous(self) -> bool:
         """Whether the last release can be undone, even if it has since failed."""
         latest = self.shared.ledger.latest
-        return bool(self.before_release) or not self.unreleased.keys().isdisjoint(
-            latest
-        )
+        return bool(self.before_release or self.unreleased.keys() & latest)
 
     @property
     def change(self) -> dict[str, Mark | None]:
@@ -408,9 +389,8 @@ class Overview(Struct, frozen=True):
         """Whether hosts are still to apply the version."""
         is_unfinished = any(host.status != "current" for host in self.hosts)
         has_change = self.state.number > 0 or bool(self._pending())
-        return bool(self.trial) or (
-            is_unfinished and has_change and self.halt != "aborted"
-        )
+        is_open = is_unfinished and has_change and self.halt != "aborted"
+        return is_open or bool(self.trial)
 
     @property
     def can_promote(self) -> bool:
@@ -526,11 +506,8 @@ def _label(version: int, changed: Iterable[tuple[str, Mark]]) -> str:
 def _unversioned(host: HostRecord) -> str:
     """Name the changes that a host's version numbers do not show."""
     names = sorted(name for name in host.next_sources if not _has_version(name))
-    return (
-        f"new {', '.join(names[:_NAMES_SHOWN])}"
-        if names and not host.is_starting
-        else ""
-    )
+    is_shown = names and not host.is_starting
+    return f"new {', '.join(names[:_NAMES_SHOWN])}" if is_shown else ""
 
 
 def _is_behind(mark: Mark, other: Mark) -> bool:

@@ -27,6 +27,7 @@ from pyconsul_client.records import KVPair
 from .groups import groups_of
 
 T = TypeVar("T")
+"""The data of a tool, which the protocol never looks at."""
 
 TEMPLATES = "templates"
 SECRET = "secret:"
@@ -177,12 +178,8 @@ class Memory(Struct):
 
     def restore(self, stored: Memory) -> None:
         """Take over a cache's memory. The protocol keeps using ``numbers``."""
-        self.key, self.accepted, self.version = (
-            stored.key,
-            stored.accepted,
-            stored.version,
-        )
-        self.is_on_trial, self.live = stored.is_on_trial, stored.live
+        self.key, self.accepted, self.live = stored.key, stored.accepted, stored.live
+        self.version, self.is_on_trial = stored.version, stored.is_on_trial
         self.numbers.update(stored.numbers | self.numbers)
 
     def digest(self, content: object) -> str:

@@ -16,14 +16,13 @@ from pyconsul_client.lock_keys import CONSISTENT
 from pyconsul_client.records import KVPair
 
 from .keys import ClientBackend, read_source
-from .overview import Overview, explanation_of
+from .overview import Overview, explanation_of, name_list
 from .stamps import KeySource, Mark, key_source
 from .verdict import Verdict, judge
 
 POLL_S = 0.25
 POLL_PER_HOST_S = 0.002
 """Each poll reads the record of every host, so a large fleet is polled less often."""
-NAMES_SHOWN = 5
 
 Values = Mapping[str, bytes | None]
 """The value of each key, or ``None`` if the key does not exist."""
@@ -125,9 +124,8 @@ class _Watch:
     def summary(self) -> str:
         """The progress, with the hosts that do not run the change."""
         names = self.verdict.lagging if self.verdict else []
-        more = f" and {len(names) - NAMES_SHOWN} more" if names[NAMES_SHOWN:] else ""
-        listed = f" Not updated: {', '.join(names[:NAMES_SHOWN])}{more}."
-        return f"{self._progress}.{listed if names else ''}"
+        listed = f" Not updated: {name_list(names)}." if names else ""
+        return f"{self._progress}.{listed}"
 
     @property
     def _progress(self) -> str:
