@@ -410,7 +410,8 @@ class Serf:
         if done is not None:
             done(output.error)
             return
-        if not output.error:
+        # A join that ends during a leave would override the leave intent.
+        if not output.error and self._table.is_staying:
             self._broadcast_join()
         self._outputs.append(output)
 
