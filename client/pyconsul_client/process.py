@@ -159,6 +159,23 @@ class Child:
         feed = subprocess.PIPE if stdin else subprocess.DEVNULL
         return cls(argv, env=env, cwd=cwd, stdin=None if inherit_stdin else feed)
 
+    @classmethod
+    def adopt(cls, pid: int, stdout: int, status: int | None) -> Child:
+        """Return a child that this process has started before it replaced its program.
+
+        ``stdout`` and ``status`` are what the child's properties were at that time.
+        """
+        child = cls.__new__(cls)
+        child._popen = processes.adopt(pid, os.fdopen(stdout, "rb", 0), status)
+        child._has_group = True
+        return child
+
+    @property
+    def stdout(self) -> int:
+        """The descriptor of the pipe from which ``read`` reads."""
+        assert self._popen.stdout is not None
+        return self._popen.stdout.fileno()
+
     def _pipes(self) -> list[IO[bytes]]:
         process = self._popen
         return [

@@ -18,6 +18,11 @@ parser.add_argument(
     "--no-build", action="store_true", help="use the existing builds in dist"
 )
 parser.add_argument(
+    "--only",
+    metavar="FILE",
+    help="run one file that uses only the shared cluster, and build nothing else",
+)
+parser.add_argument(
     "--networks",
     type=int,
     default=4,
@@ -31,17 +36,18 @@ if reason := obstacle():
     sys.exit(0 if options.short else 1)
 
 # The namespaces have no network, so everything is built first.
-for variant in ["basic"] if options.short else ["basic", "full"]:
+is_whole = not (options.short or options.only)
+for variant in ["basic"] * (not options.only) + ["full"] * (not options.short):
     is_built = (images.ROOT / images.tree(variant)).exists()
     if not (is_built and (options.short or options.no_build)):
         images.build_tree(variant=variant)
 os.environ[DEBIAN] = str(images.debian_root(is_short=options.short))
-if not options.short:
+if is_whole:
     images.previous_package()
     for version in images.ROLLBACK_VERSIONS:
         images.package_of(version)
     arguments.append("--scale=full")
-if not options.short and options.networks > 1:
+if is_whole and options.networks > 1:
     script = str(images.ROOT / "tests/hosts/worker.sh")
     worker = shlex.join(["unshare", "--net", "sh", script, sys.executable])
     # A file can leave the shared cluster with other servers than earlier files expect.
@@ -49,7 +55,7 @@ if not options.short and options.networks > 1:
     # This plugin would connect from each worker's network to the main process.
     arguments += ["-p", "no:rerunfailures"]
     arguments.append(f"--tx={options.networks}*popen//python={worker}")
-pattern = "check_one_host.py" if options.short else "check_*.py"
+pattern = "check_one_host.py" if options.short else options.only or "check_*.py"
 files = sorted((images.ROOT / "tests/hosts").glob(pattern))
 pytest = [sys.executable, "-m", "pytest", "-v", "--timeout=900"]
 sys.exit(run_isolated([*pytest, *arguments, *files]))

@@ -57,7 +57,11 @@ def tree(variant):
 
 def package(output, checkout=ROOT, variant="basic"):
     """Pack the tree that a checkout has built as an uncompressed .deb."""
-    _run(sys.executable, "-c", _PACK, output, tree(variant), cwd=checkout)
+    return pack(tree(variant), output, checkout)
+
+
+def pack(built, output, checkout=ROOT):
+    _run(sys.executable, "-c", _PACK, output, built, cwd=checkout)
     return next(output.glob("*.deb"))
 
 

@@ -187,6 +187,7 @@ INNER = {
         "dataplane": "mesh cluster",
         "takeover": "cluster",
         "api": "secrets logs local mesh checks cluster metrics",
+        "restart": ALL,
         ".": ALL,  # start, reload and stop
     },
 }

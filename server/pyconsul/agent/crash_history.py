@@ -25,14 +25,23 @@ class CrashHistory:
         self._clock = clock
         self._restarts: list[int] = []
 
+    def load(self) -> bool:
+        """Read the earlier restarts; return whether the file exists."""
+        with contextlib.suppress(OSError):
+            if self._path is not None:
+                words = self._path.read_bytes().split()[1 - _KEPT :]
+                self._restarts = [
+                    int(word) for word in words if word.isdigit() and len(word) < 20
+                ]
+                return True
+        return False
+
     def record_start(self) -> None:
         """Record this start. The caller must hold the lock of the data directory."""
         if self._path is None:
             return
-        with contextlib.suppress(OSError):
-            words = self._path.read_bytes().split()[1 - _KEPT :]
-            earlier = [int(word) for word in words if word.isdigit() and len(word) < 20]
-            self._restarts = [*earlier, int(self._clock())]
+        if self.load():
+            self._restarts.append(int(self._clock()))
         with contextlib.suppress(OSError):
             self._path.touch(0o600)
             self._path.write_bytes(b"".join(b"%d\n" % at for at in self._restarts))

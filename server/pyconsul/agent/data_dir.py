@@ -30,12 +30,16 @@ _RETRY_S = 0.1
 
 
 async def lock_data_dir(
-    folder: str, closing: contextlib.AsyncExitStack, wait_s: float | None = None
+    folder: str,
+    closing: contextlib.AsyncExitStack,
+    wait_s: float | None = None,
+    on_locked: Callable[[int], None] = lambda descriptor: None,
 ) -> Callable[[], None]:
     """Lock a data directory until the exit stack ``closing`` exits.
 
     Raises ``StartError`` if another agent uses the directory. The result deletes the
     lock file if this call created it, for a start that must change nothing.
+    ``on_locked`` gets the descriptor, with which another process can share the lock.
     """
     if not folder:
         return lambda: None
@@ -64,6 +68,7 @@ async def lock_data_dir(
     with contextlib.suppress(OSError):
         pwrite(file, pid, 0)
         os.ftruncate(file, len(pid))
+    on_locked(file)
     return lambda: None if existed else os.unlink(path)
 
 

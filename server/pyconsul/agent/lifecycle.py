@@ -25,6 +25,8 @@ from pyconsul.agent.data_dir import lock_data_dir, read_node_id
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.preflight import validate_config
+from pyconsul.agent.restart.program import Program
+from pyconsul.agent.restart.successor import Successor
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.futures import open_in_thread
 from pyconsul.lib.garbage import collection_paused
@@ -92,7 +94,8 @@ class Lifecycle:
     """Builds and runs one agent, from startup to shutdown.
 
     If ``signals`` is true, the agent handles the process's signals and must run in the
-    main thread.
+    main thread. With a ``program``, it can restart in place, and with a ``successor``,
+    it starts by taking over.
     """
 
     def __init__(
@@ -103,7 +106,12 @@ class Lifecycle:
         *,
         signals: bool = True,
         clock: SystemClock | None = None,
+        program: Program | None = None,
+        successor: Successor | None = None,
     ) -> None:
+        self._program = program
+        self._successor = successor
+        self._lock = -1
         self._clock = clock
         self._config = config
         self._handles_signals = signals
@@ -136,12 +144,18 @@ class Lifecycle:
             except OSError as error:
                 raise StartError(format_os_error(error)) from error
             if parts is not None:
-                log.info("Started pyconsul: version=%s", __version__)
-                log.info("Consul agent running!")
+                self._log_start()
                 await parts.run()
                 self._systemd.stopping()
         log.info("Exit code: code=%d", self._shutdown.status)
         return self._shutdown.status
+
+    def _log_start(self) -> None:
+        if self._successor is not None and self._successor.is_bridge:
+            log.info("Serving until the main process has loaded: pid=%d", os.getpid())
+            return
+        log.info("Started pyconsul: version=%s", __version__)
+        log.info("Restart complete" if self._successor else "Consul agent running!")
 
     def _status_line(self) -> str:
         return self._parts.status_line() if self._parts else "starting"
@@ -162,7 +176,7 @@ class Lifecycle:
         """
         loop = asyncio.get_running_loop()
         starting = loop.create_task(self._start(closing))
-        if self._handles_signals:
+        if self._handles_signals and self._successor is None:
             self._install_signal_handlers(starting)
         try:
             await asyncio.wait([starting])
@@ -170,6 +184,10 @@ class Lifecycle:
             # Cancelling this task must also cancel the startup task.
             starting.cancel()
             await asyncio.wait([starting])
+        if self._successor is not None and _has_started(starting):
+            # Only now can a stop leave the cluster, so the signals have been held.
+            self._install_signal_handlers(starting)
+            self._successor.held.repeat()
         return None if starting.cancelled() else starting.result()
 
     async def _start(self, closing: contextlib.AsyncExitStack) -> Components:
@@ -178,12 +196,16 @@ class Lifecycle:
         watches = validate_config(config, warning_texts)
         for warning in warning_texts:
             log.warning("%s", warning)
+        if self._successor is not None:
+            return await self._take_over(self._successor, watches, closing)
         # These two modules import the server, which most client agents do not need.
         if _has_raft_directory(config.data_dir):
             from pyconsul.agent.cluster.log_rules import mark_unversioned_log
 
             mark_unversioned_log(config.data_dir)
-        undo_lock = await lock_data_dir(config.data_dir, closing)
+        undo_lock = await lock_data_dir(
+            config.data_dir, closing, on_locked=self._keep_lock
+        )
         if not (config.server and _has_raft_directory(config.data_dir)):
             return await self._start_parts(watches, closing)
         from pyconsul.agent.takeover.importer import Importer
@@ -200,15 +222,29 @@ class Lifecycle:
         finally:
             await _finish_in_thread(importer.close)
 
+    def _keep_lock(self, descriptor: int) -> None:
+        self._lock = descriptor
+
     async def _start_parts(
         self,
         watches: Sequence[WatchPlan],
         closing: contextlib.AsyncExitStack,
         commit_import: Callable[[], None] | None = None,
     ) -> Components:
-        config = self._config
         self._crashes.record_start()
         closing.push(self._record_exit)
+        parts = await self._create_parts()
+        # Creating the parts has checked the TLS files and the rest of the settings.
+        if commit_import is not None:
+            await _finish_in_thread(commit_import)
+        await parts.start(watches, closing)
+        if pid_file := self._config.pid_file:
+            _write_pid(pid_file, os.getpid())
+            closing.callback(_remove, pid_file)
+        return parts
+
+    async def _create_parts(self) -> Components:
+        config = self._config
         auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
             from pyconsul.agent.cluster.auto_config import fetch_auto_config
@@ -224,14 +260,47 @@ class Lifecycle:
                 self._shutdown,
                 self._clock,
                 self._crashes.recent,
+                self._program,
+                self._successor and self._successor.offer,
             )
-        # Creating the parts has checked the TLS files and the rest of the settings.
-        if commit_import is not None:
-            await _finish_in_thread(commit_import)
-        await parts.start(watches, closing)
-        if config.pid_file:
-            _write_pid(config.pid_file)
-            closing.callback(_remove, config.pid_file)
+        if parts.restarter is not None:
+            parts.restarter.lock = self._lock
+        return parts
+
+    async def _take_over(
+        self,
+        successor: Successor,
+        watches: Sequence[WatchPlan],
+        closing: contextlib.AsyncExitStack,
+    ) -> Components:
+        """Start in place of a running agent, which shares its lock of ``data_dir``."""
+        offer, pid_file = successor.offer, self._config.pid_file
+        self._lock = offer.lock
+        closing.callback(os.close, offer.lock)
+        self._crashes.load()
+        parts = await successor.prepare(self._create_parts())
+        restarter = parts.restarter
+        assert restarter is not None
+        await successor.prepare(
+            restarter.parts.prepare(offer, is_bridge=successor.is_bridge)
+        )
+        if pid_file:
+            _write_pid(pid_file, successor.main_pid)
+        state = await successor.receive_state()
+
+        def commit() -> None:
+            successor.commit(state)
+            closing.push(self._record_exit)
+            if pid_file:
+                closing.callback(_remove, pid_file)
+            restarter.continue_from(state.restart, is_bridge=successor.is_bridge)
+
+        await parts.take_over(watches, closing, offer, state, commit)
+        if successor.is_bridge:
+            restarter.hand_back(successor.channel, lambda: self._shutdown.now(1))
+        elif state.must_reload:
+            with restarter.parts.keeping_tokens():
+                parts.reload_and_log()
         return parts
 
     def _install_signal_handlers(self, starting: asyncio.Task[Components]) -> None:
@@ -321,10 +390,10 @@ def _has_started(starting: asyncio.Task[Components]) -> bool:
     return starting.exception() is None
 
 
-def _write_pid(path: str) -> None:
+def _write_pid(path: str, pid: int) -> None:
     try:
         with open(path, "w", encoding="ascii") as file:
-            file.write(f"{os.getpid()}\n")
+            file.write(f"{pid}\n")
     except OSError as error:
         text = f"Could not open pid file: {format_os_error(error)}"
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):

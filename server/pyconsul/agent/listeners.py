@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -33,6 +33,7 @@ from pyconsul.http.wire.server import HttpServer
 from pyconsul.types.durations import SECOND
 from pyconsul.types.messages import Caller
 from pyconsul.ui import routes as ui
+from pyconsul_support.system.listen import Listener, ListeningSockets
 
 if TYPE_CHECKING:
     from pyconsul.advice.recorder import Recorder
@@ -53,6 +54,7 @@ class Listeners:
         tokens: AgentTokens,
         tls: AgentTls,
         resolver: Resolver,
+        sockets: ListeningSockets | None = None,
     ) -> None:
         self._config = config
         self._tls = tls
@@ -65,6 +67,7 @@ class Listeners:
         if config.enable_debug or config.dev_mode:
             debug.add_routes(routes, agent, redact_arguments(sys.orig_argv))
         self.http = HttpServer(caller, routes, options, resolver)
+        self.http.sockets = sockets = sockets or ListeningSockets()
         self.http.app.has_lease = delegate.can_serve_cached
         self.http.app.contact_ms = delegate.cached_contact_ms
         self.http.app.agent_cache.views = delegate.views
@@ -84,6 +87,7 @@ class Listeners:
             server = DnsServer(
                 caller, self._dns_options(config), tokens=resolver, views=delegate.views
             )
+            server.sockets = sockets
             collectors.add_dns(server, config.node_name)
             self._dns.append(server)
         # Cached responses are valid only while leadership is unchanged.
@@ -96,6 +100,14 @@ class Listeners:
     def grpc_dns(self) -> DnsServer:
         """The DNS server that answers the queries on a server's gRPC ports."""
         return self._dns[0]
+
+    @property
+    def dns(self) -> dict[Listener, DnsServer]:
+        """The DNS servers that have a port."""
+        return {
+            Listener("dns", address.strip("[]"), self._config.ports.dns): server
+            for address, server in zip(self._dns_addrs, self._dns, strict=False)
+        }
 
     def set_log_level(self, level: int) -> None:
         """Log each HTTP request if ``level`` includes debug messages."""
@@ -130,6 +142,28 @@ class Listeners:
         if self.http.audit is not None:
             closing.push_async_callback(self.http.audit.close)
             await self.http.audit.open()
+
+    def reserve(self) -> None:
+        """Bind all addresses without serving them; raises ``StartError``."""
+        config = self._config
+        for key, server in self.dns.items():
+            with explain_bind_errors("udp", key.host, key.port):
+                for sock in server.bind(key.host, key.port):
+                    sock.close()
+        for role, addresses, port in (
+            ("http", config.http_addrs, config.ports.http),
+            ("https", config.https_addrs, config.ports.https),
+        ):
+            for address in addresses if port > 0 else ():
+                key = Listener(role, address.strip("[]"), port)
+                is_unix = role == "http" and address.startswith("unix://")
+                if is_unix:
+                    key = Listener("unix", address.removeprefix("unix://"), 0)
+                with explain_bind_errors("unix" if is_unix else "tcp", key.host, port):
+                    self.http.bind(key).close()
+                if is_unix:
+                    settings: dict[str, Any] = config.raw.get("unix_sockets") or {}
+                    set_socket_permissions(key.host, settings)
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
         """Open the DNS, HTTP and HTTPS listeners; raises ``StartError``.

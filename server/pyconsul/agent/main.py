@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,17 +33,35 @@ from pyconsul_support.system.terminal import hint
 
 if TYPE_CHECKING:
     from pyconsul.agent.lifecycle import LoadConfig
+    from pyconsul.agent.restart.program import Program
+    from pyconsul.agent.restart.successor import Successor
 
 
 def agent_main(flags: ParsedFlags) -> int:
     """Run an agent until it is stopped; return the exit status."""
+    from pyconsul.agent.restart.program import VARIABLE, Program
+    from pyconsul.agent.restart.successor import Successor
+
+    handover = os.environ.pop(VARIABLE, "")
+    bridge_format = flags.options.get("handover_format", "")
+    if bridge_format and not handover:
+        return _fail("==> -handover-format is only for 'pyconsul restart'; remove it")
+    program = Program()
+    successor = Successor(program, handover, bridge_format) if handover else None
+    status = _start(flags, program, successor)
+    if successor is not None:
+        successor.report_exit(status)
+    return status
+
+
+def _start(flags: ParsedFlags, program: Program, successor: Successor | None) -> int:
     if flags.operands:
         return _fail(f"==> Unexpected extra arguments: [{' '.join(flags.operands)}]")
     host = host_facts()
     try:
         config = build(flags, host)
     except ConfigError as error:
-        status = _fail(f"==> {error}")
+        status = _fail_start(str(error), successor)
         if "data_dir cannot be empty" in str(error):
             hint(
                 "Use 'pyconsul agent -dev' to try it in memory, or "
@@ -60,7 +79,13 @@ def agent_main(flags: ParsedFlags) -> int:
         )
         config = replace(config, data_dir=default, warnings=(*config.warnings, warning))
         flags.scalars["data_dir"] = default
-    return _run(config, lambda auto_config: build(flags, host, auto_config), default)
+    return _run(
+        config,
+        lambda auto_config: build(flags, host, auto_config),
+        default,
+        program,
+        successor,
+    )
 
 
 GC_THRESHOLDS = (4000, 1, 6000)
@@ -99,7 +124,13 @@ def raise_open_files_limit() -> None:
     platform_host.raise_open_files_limit(OPEN_FILES)
 
 
-def _run(config: AgentConfig, load_config: LoadConfig, default_data_dir: str) -> int:
+def _run(
+    config: AgentConfig,
+    load_config: LoadConfig,
+    default_data_dir: str,
+    program: Program,
+    successor: Successor | None,
+) -> int:
     from pyconsul.agent.lifecycle import Lifecycle, node_id
     from pyconsul.agent.logs.output import open_logs
     from pyconsul.agent.preflight import validate_platform
@@ -107,28 +138,34 @@ def _run(config: AgentConfig, load_config: LoadConfig, default_data_dir: str) ->
     from pyconsul_support.runtime.log_handlers import StandardStream
 
     try:
+        if successor is not None:
+            config = successor.greet(config)
         validate_platform(config)  # Before any file is created.
         AgentTls(config)
         config = replace(config, node_id=node_id(config))
     except ConsulError as error:
-        return _fail(f"==> {error}")
+        return _fail_start(str(error), successor)
     if default_data_dir:
         record_choice(default_data_dir, config.data_dir)
     stdout = StandardStream(1)
-    if not config.log_json:
+    if not (config.log_json or successor):
         stdout.write(banner(config))
     try:
         output = open_logs(config, stdout)
     except OSError as error:
-        return _fail(f"==> Could not open log file: {format_os_error(error)}")
+        return _fail_start(
+            f"Could not open log file: {format_os_error(error)}", successor
+        )
     except ValueError as error:
-        return _fail(f"==> {error}")
+        return _fail_start(str(error), successor)
 
     if config.server:
         raise_open_files_limit()
 
     async def serve() -> int:
-        life = Lifecycle(config, output, load_config)
+        life = Lifecycle(
+            config, output, load_config, program=program, successor=successor
+        )
         # Everything built so far lives as long as the process. Imports leave almost no
         # garbage, so collecting first would only add 20 ms to startup.
         gc.freeze()
@@ -141,7 +178,7 @@ def _run(config: AgentConfig, load_config: LoadConfig, default_data_dir: str) ->
             return runner.run(serve())
     except ConsulError as error:
         logging.getLogger("agent").error('Error starting agent: error="%s"', error)
-        return _fail(f"==> Error starting agent: {error}")
+        return _fail_start(f"Error starting agent: {error}", successor)
     except KeyboardInterrupt:
         return 1
     finally:
@@ -243,6 +280,13 @@ def lenient_host_facts() -> HostFacts:
         lambda: ["::1"],
         facts.interfaces,
     )
+
+
+def _fail_start(reason: str, successor: Successor | None) -> int:
+    status = _fail(f"==> {reason}")
+    if successor is not None:
+        successor.report_failure(reason)
+    return status
 
 
 def _fail(text: str) -> int:

@@ -41,6 +41,17 @@ class ReceivedTls(msgspec.Struct, frozen=True):
     """Whether the servers require agents to verify server host names."""
 
 
+class CertificateState(msgspec.Struct, kw_only=True):
+    """An agent's certificate and its renewal, for a restart in place."""
+
+    settings: str
+    """The configuration from which the certificate was requested."""
+    received: ReceivedTls
+    due: int
+    expires_at: int
+    root: str
+
+
 def tls_files(config: AgentConfig, listener: str = "") -> TlsFiles:
     """Return the TLS files and options configured for a listener, such as ``https``.
 

@@ -135,6 +135,16 @@ class AgentClient:
         options = self._options
         return options.socket_path or join_host_port(options.host, options.port)
 
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the address is an HTTPS port."""
+        return self._options.tls
+
+    def use_port(self, port: int) -> None:
+        """Send further requests to another port of the same host."""
+        self._options.port = port
+        self._pool = ConnectionPool()
+
     def get(
         self,
         path: str,

@@ -169,6 +169,7 @@ _MODULES = {
         "leave": "Leaves the cluster gracefully and stops the agent",
         "members": "Lists the members of the cluster",
         "reload": "Reloads the agent's configuration",
+        "restart": "Restarts or upgrades a client agent without closing its ports",
     },
     ".commands.migrate.command": {
         "migrate check": "Reports what a migration would not carry over"

@@ -1,4 +1,4 @@
-"""The agent on which ``leave``, ``reload`` and ``maint`` act.
+"""The agent on which ``leave``, ``reload``, ``restart`` and ``maint`` act.
 
 Unlike other commands, these affect the agent that receives the request, so an address
 that is right for administering the cluster can be wrong for them.
@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
-from pyconsul.cli.agent_client import AgentClient, Record
+from pyconsul.cli.agent_client import AgentClient, AgentResponse, Record
 from pyconsul.cli.errors import CommandError
 from pyconsul_client.commandline import DIRECTORY, Flag, Flags
 from pyconsul_support.formats.host_port import join_host_port
@@ -79,13 +79,13 @@ class TargetAgent:
         *,
         failing: str,
         tokens: Iterable[str] = _RECOVERY,
-    ) -> None:
+    ) -> AgentResponse:
         """Send the command's request."""
         # Existing scripts get the same output as from Consul, also on stderr.
         if sys.stderr.isatty() or self._directory or self._is_arbitrary_server:
             self._node = self._describe()  # An agent that has left cannot be queried.
         try:
-            self.client(tokens).put(path, query, failing=failing)
+            return self.client(tokens).put(path, query, failing=failing)
         except CommandError as error:
             if not (remedy := self._remedy(error, next(iter(tokens)))):
                 raise

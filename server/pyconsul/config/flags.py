@@ -32,7 +32,9 @@ def _meta(text: str) -> tuple[str, str]:
 _META = Kind("value", _meta)
 _FORMAT = Kind("value", zero="", offers=("hcl", "json"))
 _LEVEL = Kind("value", zero="", offers=("trace", "debug", "info", "warn", "error"))
-_OPTIONS = frozenset(("config_format", "default_data_dir", "dev", "quiet"))
+_OPTIONS = frozenset(
+    ("config_format", "default_data_dir", "dev", "handover_format", "quiet")
+)
 """Flags that control parsing or output and set no configuration key."""
 
 
@@ -140,6 +142,7 @@ AGENT_FLAGS = _by_name(
         "'hcl' or 'json'.",
         _FORMAT,
     ),
+    Setting("handover-format", "Used internally by `pyconsul restart`."),
     Setting("data-dir", "Path to a data directory to store agent state.", DIRECTORY),
     Setting("datacenter", "Datacenter of the agent."),
     Setting(

@@ -15,6 +15,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Coroutine
+from functools import partial
 from random import Random, SystemRandom
 from typing import Any, TypeVar
 
@@ -26,6 +27,7 @@ from pyconsul.calls.query_cache import QueryCache
 from pyconsul.calls.views.reads import ViewReads
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Answer, FormatError, Packing, Query
+from pyconsul.dns.handover import DnsState, TcpInput, reply_address
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.orders import Orders, orders_of
 from pyconsul.dns.recursor import Recursor
@@ -33,12 +35,19 @@ from pyconsul.dns.request_log import log_request
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.result import Resolved
 from pyconsul.dns.udp import ReplyAddress, client, exchange
+from pyconsul.lib.tasks import Timer
 from pyconsul.types.errors import BadRequestError, TooManyRequestsError
 from pyconsul.types.messages import Caller
 from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
 from pyconsul_support.platform.sockets import bind_listener
-from pyconsul_support.system.listen import listen_arguments, peer_address
+from pyconsul_support.system.listen import (
+    BACKLOG,
+    Listener,
+    ListeningSockets,
+    peer_address,
+    tcp_listener,
+)
 
 log = logging.getLogger("pyconsul.dns")
 T = TypeVar("T")
@@ -68,6 +77,12 @@ clients retry.
 TCP_CONNECTIONS_MAX = Limit(256, "dns_tcp")
 """Open DNS connections over TCP. Additional connections are closed."""
 TCP_IDLE_S = 20.0
+COLD_S = 3.0
+"""Seconds after a restart in place during which ``COLD_PENDING`` applies."""
+COLD_PENDING = 256
+"""The queries in progress at which the others wait in the socket's buffer, until the
+first responses have filled the cache.
+"""
 
 
 class _CacheEntry(CacheEntry):
@@ -161,6 +176,13 @@ class DnsServer:
         self._tcp: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self.tcp_connections = 0
+        self.sockets = ListeningSockets()
+        """The source of the listening sockets, which must keep them for a pause."""
+        self._listener = Listener("dns", "", 0)
+        self._unanswered: dict[asyncio.Task[None], tuple[bytes, ReplyAddress]] = {}
+        self._sessions: dict[asyncio.StreamWriter, TcpInput] = {}
+        self._cold_until = 0.0
+        self._cold_pause = Timer()
         self._closed = False
 
     def reconfigure(self, options: DnsOptions) -> None:
@@ -202,30 +224,105 @@ class DnsServer:
         assert self._socket is not None
         return self._socket.getsockname()[1]
 
+    def bind(self, host: str, port: int) -> tuple[socket.socket, socket.socket]:
+        """Return the UDP and TCP sockets; raises ``OSError`` when the port is taken."""
+        udp = self.sockets.open(
+            Listener("dns-udp", host, port), lambda: _udp_listener(host, port)
+        )
+        try:
+            bound = udp.getsockname()[1]
+            self._listener = Listener("dns", host, bound)
+            return udp, self._tcp_listener()
+        except BaseException:
+            udp.close()
+            raise
+
+    def _tcp_listener(self) -> socket.socket:
+        key = self._listener
+        return self.sockets.open(key, lambda: tcp_listener(key.host, key.port))
+
     async def start(self, host: str, port: int) -> None:
         """Listen on ``host``; raises ``OSError`` when the port is taken."""
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        udp = socket.socket(family, socket.SOCK_DGRAM)
+        udp, tcp = self.bind(host, port)
         try:
-            udp.setblocking(False)
-            # Linux reduces a size above its maximum, but other systems reject it.
-            with contextlib.suppress(OSError):
-                udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-            bind_listener(udp, (host, port))
-            bound = udp.getsockname()[1]
-            self._tcp = await asyncio.start_server(
-                self._serve_tcp, **listen_arguments(host, bound)
-            )
+            await self._accept(tcp)
         except BaseException:
             udp.close()
             raise
         self._socket = udp
         self._receive, self._send_back = exchange(udp, host)
-        asyncio.get_running_loop().add_reader(udp.fileno(), self._read_burst)
+        self._read_udp()
+
+    async def _accept(self, listener: socket.socket) -> None:
+        self._tcp = await asyncio.get_running_loop().create_server(
+            self._tcp_protocol, sock=listener, backlog=BACKLOG
+        )
+
+    def _tcp_protocol(self, unanswered: bytes = b"") -> asyncio.Protocol:
+        reader = TcpInput()
+        reader.feed_data(unanswered)
+        return asyncio.StreamReaderProtocol(
+            reader, lambda _, writer: self._serve_tcp(reader, writer)
+        )
+
+    def _read_udp(self) -> None:
+        if self._socket is None or self._closed:
+            return
+        loop = asyncio.get_running_loop()
+        is_cold = time.monotonic() < self._cold_until
+        if is_cold and len(self._unanswered) >= COLD_PENDING:
+            loop.remove_reader(self._socket.fileno())
+            self._cold_pause.start(0.01, self._read_udp)
+        else:
+            loop.add_reader(self._socket.fileno(), self._read_burst)
+
+    # -- restarts
+
+    def pause(self) -> None:
+        """Leave new TCP connections in the backlog."""
+        if self._tcp is not None:
+            self._tcp.close()
+            self._tcp = None
+
+    async def resume(self) -> None:
+        """Undo ``pause``."""
+        if self._tcp is None:
+            await self._accept(self._tcp_listener())
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a part of a response over TCP has not been sent."""
+        return any(each.transport.get_write_buffer_size() for each in self._sessions)
+
+    def state(self) -> DnsState:
+        """Return the queries in progress and the connections, for another process."""
+        return DnsState(
+            queries=[
+                query for task, query in self._unanswered.items() if not task.done()
+            ],
+            connections=[
+                (writer.get_extra_info("socket").fileno(), bytes(reader.unanswered))
+                for writer, reader in self._sessions.items()
+                if not writer.is_closing()
+            ],
+        )
+
+    async def adopt(self, state: DnsState) -> None:
+        """Continue with the queries and connections of another process."""
+        self._cold_until = time.monotonic() + COLD_S
+        for data, where in state.queries:
+            self._answer_udp(data, reply_address(where))
+        for number, unanswered in state.connections:
+            with contextlib.suppress(OSError):  # The client has gone.
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    partial(self._tcp_protocol, unanswered),
+                    socket.socket(fileno=number),
+                )
 
     async def stop(self) -> None:
         """Close the listeners and cancel the queries in progress."""
         self._closed = True
+        self._cold_pause.cancel()
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
@@ -280,6 +377,8 @@ class DnsServer:
                 send(reply, where)
             except OSError:
                 continue  # UDP is lossy anyway; the client retries
+        if now < self._cold_until:
+            self._read_udp()
         if cache_hits and self.measure is not None:
             # Time the whole burst: reading the clock costs as much as one response.
             each = (time.perf_counter() - began) / received
@@ -294,13 +393,18 @@ class DnsServer:
             return
         if PENDING_MAX.is_full(len(self._tasks)):
             return
-        self._spawn(self._resolve_udp(data, query, where))
+        task = self._spawn(self._resolve_udp(data, query, where))
+        self._unanswered[task] = data, where
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._forget)
         return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        self._unanswered.pop(task, None)
 
     async def _resolve_udp(
         self, data: bytes, query: Query, where: ReplyAddress
@@ -353,9 +457,7 @@ class DnsServer:
             return codec.error_reply(query, codec.SERVFAIL, recursion=True)
         return reply
 
-    async def _serve_tcp(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _serve_tcp(self, reader: TcpInput, writer: asyncio.StreamWriter) -> None:
         if TCP_CONNECTIONS_MAX.is_full(self.tcp_connections):
             writer.close()
             return
@@ -364,17 +466,19 @@ class DnsServer:
         assert task is not None
         self._tasks.add(task)
         self.tcp_connections += 1
+        self._sessions[writer] = reader
         try:
             await self._tcp_session(reader, writer)
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             return
         finally:
             self.tcp_connections -= 1
+            del self._sessions[writer]
             self._tasks.discard(task)
             writer.close()
 
     async def _tcp_session(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, reader: TcpInput, writer: asyncio.StreamWriter
     ) -> None:
         peer = peer_address(writer.get_extra_info("peername"))
         while True:
@@ -392,4 +496,20 @@ class DnsServer:
             else:
                 reply = await self._reply(data, query, peer, True, self._resolver)
             writer.write(struct.pack("!H", len(reply)) + reply)
+            del reader.unanswered[: 2 + size]
             await asyncio.wait_for(writer.drain(), TCP_IDLE_S)
+
+
+def _udp_listener(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    udp = socket.socket(family, socket.SOCK_DGRAM)
+    try:
+        udp.setblocking(False)
+        # Linux reduces a size above its maximum, but other systems reject it.
+        with contextlib.suppress(OSError):
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+        bind_listener(udp, (host, port))
+    except BaseException:
+        udp.close()
+        raise
+    return udp

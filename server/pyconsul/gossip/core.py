@@ -333,6 +333,10 @@ class Memberlist:
         """
         return self._exchange(address, node_name, True, now)
 
+    def local_state(self) -> bytes:
+        """Return this node's view of the pool, as a message for ``receive_stream``."""
+        return self._merger.local_message(False)
+
     def update_meta(self, now: float) -> None:
         """Broadcast the delegate's new ``node_meta``, unless this node is leaving.
 

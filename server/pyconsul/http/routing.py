@@ -97,6 +97,7 @@ class Response(msgspec.Struct, eq=False):
     - ``stream`` is a function that writes the body in place of ``body``. It is called
       with a ``StreamSink`` after the headers are sent. If clients share the response,
       it is called once for each client.
+    - ``is_endless`` means that ``stream`` continues until the client disconnects.
     """
 
     status: int = 200
@@ -107,6 +108,7 @@ class Response(msgspec.Struct, eq=False):
     stream: Callable[[StreamSink], None] | None = None
     max_contact_ms: int = -1
     gzipped: bool = False
+    is_endless: bool = False
 
     def __repr__(self) -> str:
         return f"<Response {self.status}>"  # The body can contain secrets.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from subprocess import Popen
-    from typing import Any, NoReturn
+    from typing import IO, Any, NoReturn
 
     Process = Popen[bytes]
 
@@ -73,6 +73,46 @@ def popen(
         child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
         _reaped.pop(child.pid, None)
         return child
+
+
+class _Adopted:
+    """The part of ``Popen`` that this module uses, for a child that exists already."""
+
+    stdin = stderr = None
+
+    def __init__(self, pid: int, stdout: IO[bytes], status: int | None) -> None:
+        self.pid, self.stdout, self.returncode = pid, stdout, status
+        if status is not None:
+            reap(pid)
+
+    def poll(self) -> int | None:
+        if self.returncode is None and (ended := reap(self.pid)):
+            self.returncode = ended[1]
+        return self.returncode
+
+    def wait(self) -> None:
+        with suppress(ChildProcessError):
+            os.waitpid(self.pid, 0)
+
+
+def adopt(pid: int, stdout: IO[bytes], status: int | None) -> Popen[bytes]:
+    """Return a child that this process has started before it called ``become``.
+
+    ``status`` is the result of ``peek_status`` at that time.
+    """
+    from typing import cast
+
+    return cast("Popen[bytes]", _Adopted(pid, stdout, status))
+
+
+def own_children() -> list[int]:
+    """Return the children of this process, if the system lists them."""
+    found: list[int] = []
+    with suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            with open(f"/proc/self/task/{thread}/children", "rb") as file:
+                found += map(int, file.read().split())
+    return found
 
 
 def start_watchdog(pid: int, grace_s: float, *, whole_tree: bool = False) -> Process:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import select
 import socket
 import struct
@@ -38,6 +39,7 @@ _IP_PKTINFO = 8  # <bits/in.h>; Python 3.11 has no name for it
 _V4 = struct.Struct("=i4s4s")
 _V6 = struct.Struct("=16sI")
 _CONTROL_BYTES = 128
+_DESCRIPTORS_MAX = 200  # Linux passes at most 253 in one message.
 _TCPI_BACKOFF = 4  # the offset in <linux/tcp.h>
 _TCPI_MIN_RTT = slice(148, 152)  # microseconds, since Linux 4.6
 
@@ -59,6 +61,33 @@ def unix_socket(kind: int = socket.SOCK_STREAM) -> socket.socket:
         raise OSError(NO_UNIX_SOCKETS)
     else:
         return socket.socket(socket.AF_UNIX, kind)
+
+
+def send_descriptors(connection: socket.socket, numbers: list[int]) -> None:
+    """Send copies of descriptors over a Unix socket. Raises ``OSError`` on Windows."""
+    if sys.platform == "win32":
+        raise OSError(NO_UNIX_SOCKETS)
+    else:
+        for at in range(0, len(numbers), _DESCRIPTORS_MAX):
+            socket.send_fds(connection, [b"."], numbers[at : at + _DESCRIPTORS_MAX])
+
+
+def receive_descriptors(connection: socket.socket, count: int) -> list[int]:
+    """Receive what ``send_descriptors`` has sent; no child inherits them."""
+    if sys.platform == "win32":
+        raise OSError(NO_UNIX_SOCKETS)
+    else:
+        numbers: list[int] = []
+        while len(numbers) < count:
+            data, batch, flags, _ = socket.recv_fds(connection, 1, _DESCRIPTORS_MAX)
+            if not data:
+                raise ConnectionResetError
+            if flags & socket.MSG_CTRUNC:
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            numbers += batch
+        for number in numbers:
+            os.set_inheritable(number, False)
+        return numbers
 
 
 def is_backing_off(connection: socket.socket | None) -> bool:

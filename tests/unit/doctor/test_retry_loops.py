@@ -19,6 +19,8 @@ _HELPER = "It only computes a delay for a loop that reports."
 _REQUEST = "It retries within one request, whose caller gets the error."
 _RECOVERY = "It ends with the election, and Raft reports an unreachable peer."
 EXEMPT = {
+    "agent/restart/restarter.py:_bridge": "The restart's status has the error.",
+    "agent/restart/restarter.py:_hand_over": "The restart fails with the reason.",
     "agent/api/remote_exec.py:call": "It copies the output of one job.",
     "agent/cluster/older_recovery.py:ask": _RECOVERY,
     "agent/cluster/older_recovery.py:match_peers": _RECOVERY,

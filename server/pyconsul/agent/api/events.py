@@ -80,6 +80,10 @@ class EventLog:
         for callback in list(self.on_change):
             callback()
 
+    def entries(self) -> list[tuple[UserEvent, bool]]:
+        """Return the events, oldest first, each with whether it was missed."""
+        return list(self._ring)
+
     def list_events(
         self, name: str = "", *, with_missed: bool = False
     ) -> list[UserEvent]:

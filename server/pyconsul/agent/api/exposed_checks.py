@@ -95,6 +95,15 @@ class ExposedChecks:
         self._ports[service_id] = now
         return tuple(Exposed(port, *path) for path, port in now.items())
 
+    def restore(self, check_id: str, host: str, port: int) -> None:
+        """Keep the route that a check had before a restart in place."""
+        check, definition = self._local.check(check_id), self._definitions[check_id]
+        with contextlib.suppress(ValueError):
+            if check and port in self._all and (target := _check_target(definition)):
+                self._ports.setdefault(check.service_id, {})[target[1]] = port
+                self.addresses[check_id] = host, port
+                self._set_exposed_port(check_id, port)
+
     def hide(self, service_id: str) -> None:
         """Stop routing a service's checks through its proxy."""
         if self._ports.pop(service_id, None) is not None:

@@ -68,6 +68,8 @@ class Process:
     leave: Callable[[], Coroutine[Any, Any, object]]
     pools: Pools
     log: LogOutput
+    restart: Callable[[], asyncio.Future[Any]] | None = None
+    restart_status: Callable[[], object] = dict
 
 
 class FullAgent(Agent):
@@ -426,6 +428,15 @@ class FullAgent(Agent):
         for pool in member_pools:
             pool.force_leave(node, prune)
         return _done()
+
+    def restart(self) -> asyncio.Future[Any]:
+        """Begin a restart in place, and return its status once it can take place."""
+        assert self._process.restart is not None
+        return self._process.restart()
+
+    def restart_status(self) -> object:
+        """Return the status of the latest restart in place."""
+        return self._process.restart_status()
 
     def reload(self, token: str) -> Done:
         """Reload the agent configuration; raise an error if the new one is invalid."""

@@ -12,6 +12,9 @@ A sender that accounts for every node locks ``ack`` with a second session. It do
 before the node writes the key to keep it from starting, or afterwards to prevent a
 repetition.
 
+A job outlasts a restart in place, because its command stays a child of the main
+process. The bridge only acknowledges jobs and writes their heartbeats.
+
 Remote execution requires ``disable_remote_exec = false``. The protocol matches the
 observed behaviour of Consul 1.10.11.
 """
@@ -25,8 +28,8 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -36,7 +39,7 @@ from pyconsul.types.messages import Caller, KeyRequest, KVSRequest
 from pyconsul.types.records import DirEntry, UserEvent
 from pyconsul_client.process import Child, StartError
 from pyconsul_support.limits import Limit
-from pyconsul_support.platform import permissions, shell
+from pyconsul_support.platform import child_io, permissions, shell
 
 EVENT = "_rexec"
 CHUNK = 4096
@@ -62,6 +65,7 @@ KILLED = -1
 _ACK_SEEN = b"seen"
 """The value of an ``ack`` key that the sender took over after this node wrote it."""
 
+T = TypeVar("T")
 Commands = Sequence[Sequence[str]]
 
 log = logging.getLogger("agent")
@@ -96,6 +100,25 @@ class Job(msgspec.Struct, frozen=True, rename="pascal"):
         return None
 
 
+class JobState(msgspec.Struct, kw_only=True):
+    """A job that this node has acknowledged, and how far it has come."""
+
+    announcement: RemoteExecEvent
+    job: Job
+    chunks: int = 0
+    """The number of output keys that have been written."""
+    buffered: bytes = b""
+    """The output that has been read but not written."""
+    pid: int = 0
+    """The command's process, or 0 if it has not started."""
+    pipe: int = -1
+    """The descriptor from which the output is read."""
+    status: int | None = None
+    """The command's exit status, if it had ended at the handover."""
+    script: str = ""
+    """The temporary file to delete."""
+
+
 class _AbandonedError(Exception):
     """A ``consul exec`` job must stop because its results cannot be written.
 
@@ -121,6 +144,13 @@ class RemoteExec:
         self._node = node
         self._kv = _RetryingCaller(caller, token)
         self._tasks: dict[RemoteExecEvent, asyncio.Task[None]] = {}
+        self.runs_commands = True
+        """False in a bridge, which leaves the commands to the main process."""
+        self._acknowledged: dict[RemoteExecEvent, tuple[JobState, Child | None]] = {}
+        self._waiting: set[RemoteExecEvent] = set()
+        """The jobs that are between two steps, where another process can continue."""
+        self._is_running = asyncio.Event()
+        self._is_running.set()
 
     @property
     def running(self) -> int:
@@ -138,37 +168,90 @@ class RemoteExec:
             log.error("too many remote exec jobs, ignoring one: limit=%d", MAX_JOBS)
             return
         if announcement not in self._tasks:
-            self._start(announcement)
+            self._start(announcement, None)
 
     def stop(self) -> None:
         """Cancel all jobs. Commands continue, because one might restart the agent."""
         for task in list(self._tasks.values()):
             task.cancel()
 
-    def _start(self, announcement: RemoteExecEvent) -> None:
-        work = self._handle(announcement)
+    def set_paused(self, is_paused: bool) -> None:
+        """Make the jobs stop after their current step, or let them continue."""
+        if is_paused:
+            self._is_running.clear()
+        else:
+            self._is_running.set()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job is in the middle of a step, such as a write."""
+        return len(self._waiting) < len(self._tasks)
+
+    def states(self) -> list[JobState]:
+        """Return the jobs for ``restore`` in another process. None must be busy."""
+        for state, child in self._acknowledged.values():
+            if child is not None:
+                state.status = child.status
+        return [state for state, _ in self._acknowledged.values()]
+
+    def restore(self, states: Iterable[JobState]) -> None:
+        """Continue the jobs of another process."""
+        for state in states:
+            # A repeated event can have started a task, which would find the ``ack``.
+            if (repeated := self._tasks.get(state.announcement)) is not None:
+                repeated.cancel()
+            self._start(state.announcement, state)
+
+    async def wait(
+        self, state: JobState, child: Child, work: Callable[[], Awaitable[T]]
+    ) -> T:
+        """Wait for a job's command in a way that another process can repeat."""
+        with self._between_steps(state, child):
+            await self._is_running.wait()
+            return await work()
+
+    @contextlib.contextmanager
+    def _between_steps(self, state: JobState, child: Child | None) -> Generator[None]:
+        self._acknowledged[state.announcement] = state, child
+        self._waiting.add(state.announcement)
+        try:
+            yield
+        finally:
+            self._waiting.discard(state.announcement)
+
+    def _start(self, announcement: RemoteExecEvent, state: JobState | None) -> None:
+        work = self._handle(announcement, state)
         task = asyncio.get_running_loop().create_task(work, name="remote-exec")
         self._tasks[announcement] = task
 
         def ended(done: asyncio.Task[None]) -> None:
-            del self._tasks[announcement]
+            if self._tasks.get(announcement) is done:
+                del self._tasks[announcement]
+                self._acknowledged.pop(announcement, None)
             if not done.cancelled() and (error := done.exception()) is not None:
                 log.error("remote exec failed", exc_info=error)
 
         task.add_done_callback(ended)
 
-    async def _handle(self, announcement: RemoteExecEvent) -> None:
+    async def _handle(
+        self, announcement: RemoteExecEvent, state: JobState | None
+    ) -> None:
         base = f"{announcement.prefix}/{announcement.session}".removeprefix("/")
+        prefix = f"{base}/{self._node}/"
         try:
-            job = await self._read(f"{base}/job")
-            ack = f"{base}/{self._node}/ack"
-            if job is None or await self._was_started(ack):
-                return
-            results = _ResultWriter(
-                self._kv, f"{base}/{self._node}/", announcement.session
-            )
-            await self._acknowledge(ack, results)
-            code = await self._run(job, results, announcement.session)
+            if state is None:
+                job = await self._read(f"{base}/job")
+                if job is None or await self._was_started(f"{prefix}ack"):
+                    return
+                state = JobState(announcement=announcement, job=job)
+                results = _ResultWriter(self._kv, prefix, state)
+                await self._acknowledge(f"{prefix}ack", results)
+            else:
+                results = _ResultWriter(self._kv, prefix, state)
+            self._acknowledged[announcement] = state, None
+            if not self.runs_commands:
+                await self._keep_alive(state, results)
+            code = await self._run(state, results)
             await results.write("exit", str(code).encode())
         except ConsulError as error:
             log.error("failed to get remote exec job: error=%s", error)
@@ -186,7 +269,28 @@ class RemoteExec:
             if row is None or row.record.value != _ACK_SEEN:
                 raise
 
-    async def _run(self, job: Job, results: _ResultWriter, session: str) -> int:
+    async def _keep_alive(self, state: JobState, results: _ResultWriter) -> NoReturn:
+        """Write a job's heartbeats until the main process continues it."""
+        try:
+            # The main process stops the command if its own write also fails.
+            with contextlib.suppress(_AbandonedError):
+                while True:
+                    await results.flush()
+                    with self._between_steps(state, None):
+                        await asyncio.sleep(_heartbeat_s(state.job) / 2)
+                        await self._is_running.wait()
+            with self._between_steps(state, None):
+                while True:
+                    await asyncio.Event().wait()
+        finally:
+            if state.pid:  # The agent stops, but the command continues.
+                with os.fdopen(state.pipe, "rb", 0) as pipe:
+                    child_io.discard_until_eof(pipe)
+
+    async def _run(self, state: JobState, results: _ResultWriter) -> int:
+        job, session = state.job, state.announcement.session
+        if state.pid:
+            return await _execute(job, results, self)
         allowed = job.restricted_to(self.commands())
         if allowed is None:
             reason = "the command is not in this agent's remote_exec_commands"
@@ -203,7 +307,7 @@ class RemoteExec:
             await results.output(f"Failed to start: {reason}.\n".encode())
             return NOT_STARTED
         log.info("remote exec: session=%s", session)
-        return await _execute(allowed, results, lambda: self.is_leaving)
+        return await _execute(allowed, results, self)
 
     async def _read(self, key: str) -> Job | None:
         """Read a job from the KV store; return ``None`` if it does not exist.
@@ -263,11 +367,11 @@ class _RetryingCaller:
 class _ResultWriter:
     """Writes this node's results for one job to the KV store."""
 
-    def __init__(self, kv: _RetryingCaller, base: str, session: str) -> None:
+    def __init__(self, kv: _RetryingCaller, base: str, state: JobState) -> None:
         self._kv = kv
         self._prefix = base
-        self._session = session
-        self._chunks = 0
+        self._session = state.announcement.session
+        self.state = state
 
     async def write(self, name: str, value: bytes) -> None:
         """Write a result key, locked by the job's session.
@@ -289,44 +393,61 @@ class _ResultWriter:
 
     async def output(self, data: bytes) -> None:
         """Write the next chunk of output; an empty chunk is a heartbeat."""
-        number, self._chunks = self._chunks, self._chunks + 1
+        number = self.state.chunks
+        self.state.chunks += 1
         await self.write(f"out/{number:05x}", data)
 
+    async def flush(self) -> None:
+        """Write the buffered output, or else a heartbeat."""
+        data, self.state.buffered = self.state.buffered, b""
+        await self.output(data)
 
-async def _execute(
-    job: Job, results: _ResultWriter, is_leaving: Callable[[], bool]
-) -> int:
-    """Run the command of a ``consul exec`` job and return its exit status.
 
-    ``results`` writes the command's output to the KV store.
-    """
-    script = ""
+def _heartbeat_s(job: Job) -> float:
+    return max(job.wait / 1e9, MIN_WAIT_S)
+
+
+async def _execute(job: Job, results: _ResultWriter, jobs: RemoteExec) -> int:
+    """Run or continue a job's command, and return its exit status."""
+    state = results.state
     try:
-        if job.script:
-            script = await asyncio.to_thread(_save, job.script)
-            argv = shell.script_argv(script)
-        elif job.args:
-            argv = job.args
+        is_adopted = bool(state.pid)
+        if is_adopted:
+            child = Child.adopt(state.pid, state.pipe, state.status)
         else:
-            argv = shell.user_argv(job.command)
-        child = Child(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            child = await _spawn(job, state)
         try:
-            await _stream(child, max(job.wait / 1e9, MIN_WAIT_S), results)
-            return max(await child.wait(), KILLED)
+            if is_adopted:
+                await results.flush()
+            await _stream(child, results, jobs)
+            return max(await jobs.wait(state, child, child.wait), KILLED)
         except _AbandonedError:
-            if not is_leaving():
+            if not jobs.is_leaving:
                 await child.stop(grace=GRACE_S)
             raise
         finally:
-            # Closing the pipe would kill the remaining processes at their next write.
+            # Closing the pipe would kill the other processes at their next write.
             child.detach()
     except (OSError, StartError) as error:
         log.error("failed to start remote exec: error=%s", error)
         return NOT_STARTED
     finally:
-        if script:
+        if state.script:
             with contextlib.suppress(OSError):
-                os.unlink(script)
+                os.unlink(state.script)
+
+
+async def _spawn(job: Job, state: JobState) -> Child:
+    if job.script:
+        state.script = await asyncio.to_thread(_save, job.script)
+        argv = shell.script_argv(state.script)
+    elif job.args:
+        argv = job.args
+    else:
+        argv = shell.user_argv(job.command)
+    child = Child(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    state.pid, state.pipe = child.pid, child.stdout
+    return child
 
 
 def _save(script: bytes) -> str:
@@ -337,27 +458,25 @@ def _save(script: bytes) -> str:
     return path
 
 
-async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
+async def _stream(child: Child, results: _ResultWriter, jobs: RemoteExec) -> None:
     """Copy the output of the process ``child`` to the KV store through ``results``.
 
-    An empty chunk is written as a heartbeat after ``wait`` seconds without output.
+    An empty chunk is written as a heartbeat after the job's ``wait`` without output.
     Copying stops when the output ends, or when the process has exited and no more
     output arrives.
     """
+    state = results.state
     exited = asyncio.ensure_future(child.wait())
-    buffered = b""
     try:
         while True:
-            within = QUIET_S if buffered else wait
-            data = await _read(child, exited, CHUNK - len(buffered), within)
+            data = await jobs.wait(state, child, lambda: _read(child, exited, state))
+            buffered = state.buffered
             if data is None and exited.done() and not buffered:
                 # A descendant process holds the pipe open; do not wait for it.
                 return
-            buffered += data or b""
             # If there is no output, the empty chunk serves as a heartbeat.
             if data is None or len(buffered) >= CHUNK or (not data and buffered):
-                await results.output(buffered)
-                buffered = b""
+                await results.flush()
             if data == b"":
                 return
     finally:
@@ -365,15 +484,22 @@ async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
 
 
 async def _read(
-    child: Child, exited: asyncio.Future[int], size: int, within: float
+    child: Child, exited: asyncio.Future[int], state: JobState
 ) -> bytes | None:
-    """Read up to ``size`` bytes of a command's output; return ``None`` on timeout.
+    """Buffer and return more of a command's output; return ``None`` on timeout.
 
-    The timeout is ``within`` seconds. After the command has exited, the timeout is
-    limited to ``QUIET_S`` seconds, because a descendant process might keep the output
-    pipe open.
+    After the command has exited, the timeout is limited to ``QUIET_S`` seconds, because
+    a descendant process might keep the output pipe open.
     """
-    reading = asyncio.ensure_future(child.read(size))
+
+    async def read() -> bytes:
+        # A handover can follow any ``await``, so the bytes are buffered without one.
+        data = await child.read(CHUNK - len(state.buffered))
+        state.buffered += data
+        return data
+
+    within = QUIET_S if state.buffered else _heartbeat_s(state.job)
+    reading = asyncio.ensure_future(read())
     try:
         if not exited.done():
             await asyncio.wait(

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from random import Random
 from typing import Protocol
 
-from pyconsul.agent.checks.status import Notify, Thresholds
+from pyconsul.agent.checks.status import CheckState, Notify, Thresholds
 from pyconsul.lib.tasks import Timer
 from pyconsul_support.limits import Limit
 
@@ -107,13 +107,51 @@ class TimedRunner:
         self._timer = Timer()
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
+        self._due = 0.0
+        self._interrupted: asyncio.Task[None] | None = None
         self._reported = ""
         self.is_running_early = False
         """Whether the running probe is the one that ``run_early`` started."""
 
     def start(self) -> None:
         """Schedule the first probe after a random fraction of the interval."""
-        self._timer.start(self._random.random() * self._interval, self._on_due)
+        self._schedule(self._random.random() * self._interval)
+
+    def _schedule(self, delay_s: float) -> None:
+        self._due = asyncio.get_running_loop().time() + delay_s
+        self._timer.start(delay_s, self._on_due)
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether a probe runs, or an interrupted one has not ended yet."""
+        return any(task and not task.done() for task in (self._task, self._interrupted))
+
+    def pause(self) -> None:
+        """Start no probe until ``resume``, which also repeats an interrupted one."""
+        self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+            self._interrupted, self._task = self._task, None
+            self.is_running_early = False
+
+    def resume(self) -> None:
+        """Undo ``pause``."""
+        if self._task is None:
+            self._schedule(self._due_s())
+
+    def _due_s(self) -> float:
+        return max(self._due - asyncio.get_running_loop().time(), 0)
+
+    def save(self, state: CheckState) -> None:
+        """Add the schedule and the thresholds' counts to ``state``."""
+        state.due_s, state.counts = self._due_s(), self._thresholds.counts
+
+    def load(self, state: CheckState) -> None:
+        """Continue where the check's runner in another process has stopped."""
+        self._reported = state.status
+        if state.counts is not None and state.due_s is not None:
+            self._thresholds.counts = state.counts
+            self._schedule(min(state.due_s, self._interval))
 
     def _on_due(self) -> None:
         if self._task is None:
@@ -174,7 +212,7 @@ class TimedRunner:
             self.report(status, output, at_once=at_once)
         # Reporting the result might have stopped this check.
         if not self._stopped and not self._timer.is_pending:
-            self._timer.start(0 if was_early else self._interval, self._on_due)
+            self._schedule(0 if was_early else self._interval)
 
     async def probe(self) -> tuple[str, str, bool]:
         """Run the probe once, with its timeout.

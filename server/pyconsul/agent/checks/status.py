@@ -10,6 +10,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
+
+
+class CheckState(msgspec.Struct, kw_only=True):
+    """What a restart in place keeps of a check, in addition to ``data_dir``."""
+
+    status: str
+    output: str
+    critical_s: float = 0.0
+    """The seconds for which the check has been critical."""
+    due_s: float | None = None
+    """The seconds until the next probe or the end of the TTL, if either is pending."""
+    counts: tuple[int, int] | None = None
+    """The consecutive successes and failures."""
+    settings: str = ""
+    """The tags and weights in the latest result, whose output might be discarded."""
+    exposed_at: tuple[str, int] | None = None
+    """The address at which a sidecar exposes the check."""
+
 
 class Thresholds:
     """Counts consecutive check results to decide when the status changes."""
@@ -27,6 +46,15 @@ class Thresholds:
         self._warning = failures_before_warning or failures_before_critical
         self._successes = self._passing
         self._failures = self.critical
+
+    @property
+    def counts(self) -> tuple[int, int]:
+        """The consecutive successes and failures."""
+        return self._successes, self._failures
+
+    @counts.setter
+    def counts(self, counts: tuple[int, int]) -> None:
+        self._successes, self._failures = counts
 
     def record(self, status: str) -> str | None:
         """Record a probe result and return the check status to report.

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from pyconsul.agent.checks.status import Notify
+import asyncio
+
+from pyconsul.agent.checks.status import CheckState, Notify
 from pyconsul.lib.tasks import Timer
 
 EXPIRED = "TTL expired"
+AFTER_PAUSE_S = 2.0
+"""The least time that remains after a pause, to read the update that has waited."""
 
 
 class TtlRunner:
@@ -17,6 +21,8 @@ class TtlRunner:
         self._output_max = output_max
         self._last_output = ""
         self._timer = Timer()
+        self._due = 0.0
+        self._paused_with_s: float | None = None
 
     def start(self, remaining: float | None = None) -> None:
         """Restart the TTL timer so that the check expires in ``remaining`` seconds.
@@ -24,7 +30,34 @@ class TtlRunner:
         If ``remaining`` is ``None``, the full TTL is used.
         """
         delay = self.ttl if remaining is None else remaining
+        self._due = asyncio.get_running_loop().time() + delay
+        self._paused_with_s = None
         self._timer.start(delay, self._expire)
+
+    def _left_s(self) -> float | None:
+        if not self._timer.is_pending:
+            return self._paused_with_s
+        return self._due - asyncio.get_running_loop().time()
+
+    def pause(self) -> None:
+        """Stop the TTL from running out, because the agent reads no updates."""
+        self._paused_with_s = self._left_s()
+        self._timer.cancel()
+
+    def resume(self) -> None:
+        """Undo ``pause``."""
+        if (left_s := self._paused_with_s) is not None:
+            self.start(min(max(left_s, AFTER_PAUSE_S), self.ttl))
+
+    def save(self, state: CheckState) -> None:
+        """Add the rest of the TTL to ``state``."""
+        state.due_s = self._left_s()
+
+    def load(self, state: CheckState) -> None:
+        """Continue where the check's runner in another process has stopped."""
+        self._timer.cancel()
+        self._last_output, self._paused_with_s = state.output, state.due_s
+        self.resume()
 
     def restore(self, status: str, output: str, remaining: float) -> None:
         """Report a result from before the agent's restart, for the rest of its TTL."""

@@ -9,11 +9,13 @@ the server in the same way for every request.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -21,7 +23,7 @@ from msgspec.structs import replace
 from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.cluster.pools import retry_delay_s
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
-from pyconsul.agent.tls_files import AgentTls, ReceivedTls
+from pyconsul.agent.tls_files import AgentTls, CertificateState, ReceivedTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 from pyconsul.lib.operations import RETRYABLE, Operation
@@ -138,8 +140,35 @@ class AutoEncryptClient:
         none.
         """
 
+    def _settings(self) -> str:
+        raw = self._config.raw
+        auto_config: dict[str, Any] = raw.get("auto_config", {})
+        names = [auto_config.get(key) for key in ("dns_sans", "ip_sans")]
+        return json.dumps([raw.get("auto_encrypt"), *names], sort_keys=True)
+
+    def state(self) -> CertificateState:
+        """Return what ``restore`` needs in another process."""
+        return CertificateState(
+            settings=self._settings(),
+            received=self._tls.given,
+            due=self.due,
+            expires_at=self.expires_at,
+            root=self._root,
+        )
+
+    def restore(self, state: CertificateState) -> None:
+        """Use another process's certificate, unless its settings have changed."""
+        if state.settings == self._settings():
+            self._tls.apply_received(state.received)
+            self.due, self.expires_at = state.due, state.expires_at
+            self._root = state.root
+            left_s = (self.due - time.time_ns()) / SECOND
+            self._due_on_loop = asyncio.get_running_loop().time() + left_s
+
     async def fetch_initial(self) -> None:
         """Obtain the first certificate, retrying until a server signs it."""
+        if self.expires_at:
+            return
 
         async def fetch() -> None:
             await self._get(await self._first_servers())

@@ -33,6 +33,7 @@ from pyconsul.lib.operations import Operation, OperationGroup
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
+from pyconsul.net.gossip.sockets import SocketTransport
 from pyconsul.serf.consul import UNSYNCED_TAG, ServerInfo, runs_consul, server_info
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.serf.outputs import QueryEvent
@@ -40,6 +41,7 @@ from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, TooLargeError
 from pyconsul_client.backoff import backoff_delay
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.system.listen import ListeningSockets
 
 if TYPE_CHECKING:
     from pyconsul.agent.cluster.wan_gateways import WanGateways
@@ -73,8 +75,10 @@ class Pools:
         on_lan: OnEvent,
         on_wan: OnEvent,
         gateways: WanGateways | None = None,
+        sockets: ListeningSockets | None = None,
     ) -> None:
         self._config = config
+        self._sockets = sockets
         self.next_config = config
         """The last loaded configuration, including settings that need a restart."""
         self.gateways = gateways
@@ -147,7 +151,8 @@ class Pools:
             elif news := self.segments.filter_event(pool, event):
                 self._on_lan(news)
 
-        pool = GossipPool(options, on_event)
+        where = options.bind_host, options.port, options.pool_name
+        pool = GossipPool(options, on_event, SocketTransport(*where, self._sockets))
         return pool
 
     def all(self) -> list[GossipPool]:
@@ -221,6 +226,10 @@ class Pools:
                 text = 'Join cluster failed, will retry: cluster=%s error="%s"'
                 log.warning(text, where, error)
                 self._not_joined[where] = addresses
+
+    def postpone_first_joins(self) -> None:
+        """Leave the ``start_join`` addresses to ``keep_joining``."""
+        self._not_joined["LAN"] = self._config.start_join
 
     async def keep_joining(self, joined: Callable[[], None]) -> None:
         """Join the ``retry_join`` and ``retry_join_wan`` addresses, retrying on

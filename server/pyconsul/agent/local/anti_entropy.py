@@ -117,6 +117,11 @@ class AntiEntropy:
             reveals="node service",
         )
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a change is on its way to the catalog."""
+        return self._pusher.has_calls
+
     def trigger(self) -> None:
         """Schedule a sync of the changed local services and checks to the catalog."""
         self._wakeup.set()
@@ -372,6 +377,11 @@ class Pusher:
         self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
         """Identifies the ``run_exclusive`` call that currently has exclusive access."""
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether calls are in flight."""
+        return bool(self._calls)
 
     @property
     def is_busy(self) -> bool:

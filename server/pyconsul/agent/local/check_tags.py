@@ -101,6 +101,13 @@ class CheckTags:
         if not checks:
             del self._services[service_id]
 
+    def settings(self, check_id: str) -> str:
+        """Return an output with which ``record`` repeats a check's latest changes."""
+        if (service_id := self._service_ids.get(check_id)) is None:
+            return ""
+        settings = self._services[service_id].checks[check_id].settings
+        return " ".join(f"set-{name}={text}" for name, text in settings.items())
+
     def record(self, check_id: str, status: str, output: str) -> tuple[str, bool]:
         """Apply a check's result; return its output and whether the service changed.
 

@@ -157,6 +157,11 @@ class Persistence:
         """Whether the agent has a ``data_dir``."""
         return bool(self._root)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a change has not reached its file yet."""
+        return bool(self._writing)
+
     async def stage(
         self, records: Sequence[StoredService | StoredCheck]
     ) -> list[StagedFile]:

@@ -375,6 +375,11 @@ class LocalState:
             if not entry.deleted and entry.critical_since is not None:
                 yield entry.check, now - entry.critical_since
 
+    def set_critical_since(self, check_id: str, since: float) -> None:
+        """Correct the time at which a critical check has become critical."""
+        if (entry := self._checks.get(check_id)) and entry.critical_since is not None:
+            entry.critical_since = since
+
     def _changed(self) -> None:
         self.version += 1
         self._notify()

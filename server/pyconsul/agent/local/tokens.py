@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from secrets import token_hex
 from typing import Final, cast
+
+import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Level, Rule
@@ -24,6 +26,7 @@ from pyconsul.types.errors import (
     StartError,
     format_os_error,
 )
+from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.atomic_files import replace_file
 
 log = logging.getLogger("agent")
@@ -44,6 +47,16 @@ _KINDS: Final = {
 }
 """Maps the token names in the API to the internal token types."""
 _STORED_AS: Final = {"agent_recovery": "agent_master"}
+
+
+@hide_secrets
+class SetToken(msgspec.Struct, frozen=True):
+    """A token that was set through the API, for a restart in place."""
+
+    kind: str
+    secret: SecretStr
+    configured: SecretStr
+    """The token of this type in the configuration, which ``secret`` has replaced."""
 
 
 class AgentTokens:
@@ -72,6 +85,7 @@ class AgentTokens:
         self._recovery = Authorizer(recovery_rules, default_allow=False)
         self._set: dict[str, str] = {}
         self._secrets: dict[str, str] = {}
+        self._given: Mapping[str, str] = {}
         if self._file is not None:
             self._set = _read(self._file)
         self.apply_config(config.acl_tokens)
@@ -99,6 +113,7 @@ class AgentTokens:
         A token that was set through the API and persisted overrides the configured
         token.
         """
+        self._given = given
         if self._file is None:
             self._set.clear()
         for kind in self._set.keys() & given.keys():
@@ -132,6 +147,22 @@ class AgentTokens:
                 ) from error
         self._set = changed
         self._use({**self._secrets, name: secret})
+
+    def set_through_api(self) -> list[SetToken]:
+        """Return the tokens that differ from the configuration."""
+        return [
+            SetToken(kind, secret, self._given.get(kind, ""))
+            for kind, secret in self._set.items()
+        ]
+
+    def restore(self, tokens: Iterable[SetToken]) -> None:
+        """Use another process's tokens, except unsaved ones that were reconfigured."""
+        self._set = {
+            token.kind: token.secret
+            for token in tokens
+            if self._file or token.configured == self._given.get(token.kind, "")
+        }
+        self._use({**self._given, **self._set, INTERNAL: self._internal})
 
     def _use(self, secrets: dict[str, str]) -> None:
         if secrets == self._secrets:

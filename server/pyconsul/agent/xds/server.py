@@ -30,6 +30,7 @@ from pyconsul.mesh.envoy.inputs import InputKey, Settings
 from pyconsul.net.rpc.streaming.grpc_listener import GrpcListener
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
+from pyconsul_support.system.listen import Listener, ListeningSockets
 
 if TYPE_CHECKING:
     from pyconsul.agent.dataplane.backend import Backend
@@ -101,6 +102,27 @@ class XdsServer:
         self._listener = GrpcListener(config.limits.grpc_max_conns_per_client)
         self._sources: DataSources | None = None
         self._thread: _Thread | None = None
+        self.sockets = ListeningSockets()
+        """The source of the listening sockets."""
+
+    def reserve(self) -> None:
+        """Bind a client agent's ports without serving them; raises ``StartError``."""
+        config = self._config
+        for port, addresses in (
+            (config.ports.grpc, config.grpc_addrs),
+            (config.ports.grpc_tls, config.grpc_tls_addrs),
+        ):
+            for address in addresses if port > 0 and is_installed() else ():
+                host = address.strip("[]")
+                with explain_bind_errors("tcp", host, port):
+                    self._bind(host, port).close()
+
+    def _bind(self, host: str, port: int) -> socket.socket:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return self.sockets.open(
+            Listener("grpc", host, port),
+            lambda: socket.create_server((host, port), family=family, backlog=_BACKLOG),
+        )
 
     def start(self) -> None:
         """Open the configured gRPC ports; raises ``StartError``."""
@@ -151,8 +173,7 @@ class XdsServer:
     def _listen(
         self, host: str, port: int, tls_mode: TlsMode | None, peers: PeerAcceptor | None
     ) -> None:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        sock = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        sock = self._bind(host, port)
         sock.setblocking(False)
         serve = partial(self._adopt, tls_mode)
         if peers is not None:

@@ -1,12 +1,13 @@
 """Cluster membership commands: ``members``, ``join``, ``leave``, ``force-leave``.
 
-This module also contains ``reload`` and ``keygen``.
+This module also contains ``reload``, ``restart`` and ``keygen``.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Set
 from typing import cast
 
@@ -24,6 +25,11 @@ _STATUSES = ("none", "alive", "leaving", "left", "failed")
 _ANY_STATUS = ".*"
 _TYPES = {"consul": "server", "node": "client"}
 _KEY_BYTES = 32
+_RESTART = "/v1/agent/restart"
+_RESTARTING = "Error restarting"
+_RESTART_S = 180.0
+_UNREACHABLE_S = 10.0
+_POLL_S = 0.1
 
 
 def _matching(pattern: str) -> Set[str]:
@@ -215,6 +221,66 @@ def _reload(flags: Flags) -> int:
     line("Configuration reload triggered")
     agent.report_node()
     return 0
+
+
+@command(
+    "Usage: pyconsul restart [options]\n\n"
+    "  Replaces a client agent with the installed program and the current\n"
+    "  configuration files, and waits until the new program serves. The agent stays\n"
+    "  in the cluster, and its ports stay open. If the new program cannot start, the\n"
+    "  old one keeps serving, and this command fails with the reason.",
+    CONFIG_DIR,
+)
+def _restart(flags: Flags) -> int:
+    if flags.operands:
+        raise WrongUsageError("This command takes no arguments.")
+    agent = TargetAgent(flags)
+    agent.reject_arbitrary_server(_RESTARTING)
+    try:
+        begun = agent.put(_RESTART, {}, failing=_RESTARTING).record() or {}
+    except CommandError as error:
+        if error.status != 404:
+            raise
+        raise CommandError(
+            f"{_RESTARTING}: the running agent is Consul or older than pyconsul 0.10, "
+            "so it cannot restart in place. Stop and start it."
+        ) from None
+    ended = _wait_for_restart(agent.client(), begun)
+    if ended.get("ID") != begun.get("ID"):
+        raise CommandError(
+            f"{_RESTARTING}: the agent was started in another way; see its log"
+        )
+    if ended.get("Status") != "complete":
+        raise CommandError(
+            f"{_RESTARTING}: {ended.get('Error')}\nThe agent keeps serving."
+        )
+    line(f"Agent restarted: {ended.get('PreviousVersion')} -> {ended.get('Version')}")
+    agent.report_node()
+    return 0
+
+
+def _wait_for_restart(client: AgentClient, begun: Record) -> Record:
+    """Return the agent's status of restarts once this one is no longer running."""
+    ports = cast("dict[str, int]", begun.get("Ports") or {})
+    moved_to = ports.get("HTTPS" if client.uses_tls else "HTTP", 0)
+    began = answered = time.monotonic()
+    while time.monotonic() < began + _RESTART_S:
+        try:
+            status = client.get(_RESTART, failing=_RESTARTING).record() or {}
+        except CommandError as error:
+            if error.is_connection_refused and moved_to > 0:
+                client.use_port(moved_to)
+            if time.monotonic() > answered + _UNREACHABLE_S:
+                raise CommandError(
+                    f"{error.message}\nThe result is unknown. The agent has stopped, "
+                    "or its new settings need another address or token; see its log."
+                ) from None
+        else:
+            if status.get("Status") != "running" or status.get("ID") != begun.get("ID"):
+                return status
+            answered = time.monotonic()
+        time.sleep(_POLL_S)
+    raise CommandError(f"{_RESTARTING}: it has not finished; see the agent's log")
 
 
 @command(

@@ -16,7 +16,7 @@ from pyconsul.http.admission import admit_body
 from pyconsul.http.app import STATUS_LINES
 from pyconsul.http.response_cache import MAX_REQUEST, TIMED_HITS
 from pyconsul.http.routing import TEXT, Request, Response
-from pyconsul.http.wire.context import ServerContext
+from pyconsul.http.wire.context import FIRST_REQUEST_S, ServerContext
 from pyconsul.http.wire.exchange import Exchange
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.request_parser import (
@@ -63,8 +63,10 @@ class Connection(Exchange, asyncio.Protocol):
         "_final",
         "_flights",
         "_half_closed",
+        "_idle_until",
         "_is_batched",
         "_is_http10",
+        "_is_last",
         "_is_tls",
         "_keep_alive",
         "_parser",
@@ -98,6 +100,8 @@ class Connection(Exchange, asyncio.Protocol):
         self._reading = True
         self._close_after = False
         self._final = False
+        self._is_last = False  # a restart closes the connection after its response
+        self._idle_until = 0.0
 
     # --- asyncio's callbacks
 
@@ -105,6 +109,9 @@ class Connection(Exchange, asyncio.Protocol):
         """Register the connection, or send status 429 if the client has too many."""
         self.transport = cast("asyncio.Transport", transport)
         self._is_tls = transport.get_extra_info("ssl_object") is not None
+        if self.server.ends_tls_connections:
+            self.expect_restart(True)
+            self._idle_until = self.server.loop.time() + FIRST_REQUEST_S
         if addresses := self.server.admit(self, transport):
             self._remote, self.peer = addresses
         else:
@@ -190,7 +197,7 @@ class Connection(Exchange, asyncio.Protocol):
                 self.server.loop.call_soon(self._run_batched)
                 return
             self._is_http10, self.began = False, time.perf_counter()
-            flight = self._flights.get(data)
+            flight = None if self._is_last else self._flights.get(data)
             if flight is not None and flight.enroll(self):
                 if self.server.audit is not None:
                     assert flight.request is not None
@@ -219,6 +226,53 @@ class Connection(Exchange, asyncio.Protocol):
     def abort(self) -> None:
         """Drop the connection."""
         self.transport.abort()
+
+    # --- restarts
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether the connection uses TLS."""
+        return self._is_tls
+
+    @property
+    def is_transferable(self) -> bool:
+        """Whether another process can continue this connection between requests."""
+        is_open = not (self._close_after or self._final or self.transport.is_closing())
+        return is_open and not self._is_tls and self.stream is None
+
+    def expect_restart(self, is_expected: bool) -> None:
+        """Set whether the next response over TLS tells the client to reconnect."""
+        if self._is_tls:
+            self._is_last = is_expected
+            cache = self.server.app.response_cache.entries
+            self._cached_responses = {} if is_expected else cache
+
+    def wind_down(self) -> bool:
+        """Take a step toward being idle or closed; return whether more are needed."""
+        transport = self.transport
+        if self._close_after or transport.is_closing():
+            return transport.get_write_buffer_size() > 0
+        if self.stream is not None:
+            return self.is_running
+        is_receiving = bool(self._parser and self._parser.in_message)
+        if not self._is_tls and self._reading:
+            if is_receiving:
+                transport.resume_reading()
+            else:
+                transport.pause_reading()
+        self.end_wait()
+        if is_receiving or self._unparsed or self._backlog or self.is_running:
+            return True
+        if self._is_tls:
+            if self.server.loop.time() >= self._idle_until:
+                transport.close()
+            return True
+        return transport.get_write_buffer_size() > 0
+
+    def resume(self) -> None:
+        """Read requests again after ``wind_down``."""
+        if self._reading and not (self._is_tls or self.transport.is_closing()):
+            self.transport.resume_reading()
 
     # --- input
 
@@ -498,7 +552,8 @@ class Connection(Exchange, asyncio.Protocol):
         """Write a whole response, and close the connection if it is the last one."""
         if request.head_bytes:
             self._release_input(request)
-        keep_alive = self._keep_alive and not (self._final and not self._backlog)
+        is_last = (self._final or self._is_last) and not self._backlog
+        keep_alive = self._keep_alive and not is_last
         if not keep_alive:
             head += _CLOSE
             self._close_after = True
@@ -538,7 +593,9 @@ class Connection(Exchange, asyncio.Protocol):
         """Start a response that is chunked, or that ends with the connection."""
         if request.head_bytes:
             self._release_input(request)
-        is_last = self._is_http10 or (self._final and not self._backlog)
+        is_last = self._is_http10 or (
+            (self._final or self._is_last) and not self._backlog
+        )
         keep_alive = self._keep_alive and not is_last
         head += _CLOSE if not keep_alive else b""
         if not self._is_http10:

@@ -28,7 +28,7 @@ from pyconsul.lib.request_queue import RequestQueue, request_queue
 from pyconsul.types.messages import Caller
 from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.listen import peer_address
+from pyconsul_support.system.listen import BACKLOG, peer_address
 
 if TYPE_CHECKING:
     from pyconsul.http.audit.log import AuditLog
@@ -43,6 +43,9 @@ CLIENT_CONNECTIONS = Limit(200, "http_conns_per_client")
 """HTTP connections from one address (`limits.http_max_conns_per_client`); more get
 status 429.
 """
+
+FIRST_REQUEST_S = 1.0
+"""Seconds for which a restart waits for the first request of a TLS connection."""
 
 
 class RequestMetrics(Protocol):
@@ -83,6 +86,11 @@ class ServerContext:
         self._has_lease = False
         self._contact_ms = -1
         self.errors = ServerErrors()
+        self.ends_tls_connections = False
+        """Whether each HTTPS/1.1 response closes its connection, because no other
+        process can continue a TLS session.
+        """
+        self._backlog_until = 0.0
         self.logs_requests = False
         """Whether a log has the debug level. A flag is cheaper than asking a logger."""
         self.audit: AuditLog | None = None
@@ -120,13 +128,20 @@ class ServerContext:
         if remote:
             count = self._clients.get(remote, 0)
             limit = self.app.options.max_conns_per_client
-            if limit and count >= limit:
+            if limit and count >= limit and count >= limit + self.extra_connections():
                 CLIENT_CONNECTIONS.reached()
                 return None
             self._clients[remote] = count + 1
             enable_keepalive(transport.get_extra_info("socket"))
         self._connections[connection] = remote
         return remote, b"" if self.audit is None else self.audit.peer(transport)
+
+    def extra_connections(self) -> int:
+        """Return by how much a client can exceed its limits just after a pause.
+
+        The connections that have waited arrive together, through no fault of theirs.
+        """
+        return BACKLOG if self.loop.time() < self._backlog_until else 0
 
     def leave(self, connection: SlowClient) -> None:
         """Unregister a closed connection."""

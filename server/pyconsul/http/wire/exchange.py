@@ -25,6 +25,8 @@ from pyconsul.lib.futures import when_done
 if TYPE_CHECKING:
     from pyconsul.http.audit.log import AuditedRequest
 
+_NO_WAIT_S = 0.001
+
 
 class Exchange:
     """The state of one unfinished response. A subclass writes it in its protocol.
@@ -36,6 +38,7 @@ class Exchange:
     __slots__ = (
         "audited",
         "began",
+        "blocked",
         "flight",
         "is_blocking",
         "left_s",
@@ -59,6 +62,8 @@ class Exchange:
         self.left_s = 0.0
         """The seconds that the next dispatched request may block; 0 means ``?wait``."""
         self.pending: asyncio.Future[Response] | None = None
+        self.blocked: Request | None = None
+        """The request of ``pending``, if it is a read that waits for a change."""
         self.is_blocking = False
         """Whether ``pending`` belongs to a blocking query."""
         self.flight: CoalescedRead | CoalescedBlockingRead | None = None
@@ -115,6 +120,8 @@ class Exchange:
             self.respond(request, _outcome(result), None)
         else:
             self.pending, self.is_blocking = result, "index" in request.query
+            waits = self.is_blocking or "hash" in request.query
+            self.blocked = request if waits and request.method == "GET" else None
             if key is not None:
                 self.flight = server.begin_coalescing(key, request)
             if type(self.flight) is CoalescedRead:
@@ -124,9 +131,30 @@ class Exchange:
             else:
                 when_done(result, partial(self._on_done, request))
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a response that has an end is unfinished."""
+        if self.stream is not None:
+            return not self.stream.is_endless
+        return self.pending is not None or self.subscribed_to is not None
+
+    def end_wait(self) -> None:
+        """Run a blocking query again as if its time had run out, if there is one."""
+        request, pending, flight = self.blocked, self.pending, self.flight
+        if request is None or pending is None or request.remaining_wait_s == _NO_WAIT_S:
+            return
+        self.pending = self.flight = self.blocked = None
+        pending.cancel()
+        if flight is not None:
+            flight.lost()
+        self.left_s = _NO_WAIT_S
+        self.dispatch(request, None)
+        if self.pending is None:  # pyright: ignore[reportUnnecessaryComparison]
+            self.run_next()
+
     def _on_done(self, request: Request, result: asyncio.Future[Response]) -> None:
         if self.pending is result:
-            self.pending = None
+            self.pending = self.blocked = None
             self.respond(request, _outcome(result), None)
             self.run_next()
             return
@@ -158,6 +186,7 @@ class Exchange:
                 flight.complete(request, response)
             head = server.status_prefix(response.status) + head
             self.stream = self.start_stream(request, head)
+            self.stream.is_endless = response.is_endless
             response.stream(self.stream)
             return
         if key is not None and response.cells and response.status in (200, 404):

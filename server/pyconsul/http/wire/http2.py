@@ -17,7 +17,7 @@ from typing import cast
 from pyconsul.http.admission import UNCHECKED_BODY_BYTES, admit_body, count_request
 from pyconsul.http.response_cache import MAX_REQUEST, TIMED_HITS
 from pyconsul.http.routing import Request, Response
-from pyconsul.http.wire.context import ServerContext
+from pyconsul.http.wire.context import FIRST_REQUEST_S, ServerContext
 from pyconsul.http.wire.exchange import Exchange
 from pyconsul.http.wire.http2_format import request_key
 from pyconsul.http.wire.stream import Stream
@@ -46,6 +46,8 @@ The early write lets the client send more requests while the agent handles the r
 """
 _SLOW_BYTES = 1 << 16
 """Number of unsent bytes at which a streamed response pauses."""
+_GOAWAY_S = 0.05
+"""Seconds that a client has to read GOAWAY before a restart closes its connection."""
 _CONTINUE = hpack.encode([(b":status", b"100")])
 
 
@@ -70,6 +72,9 @@ class Http2Connection(asyncio.Protocol):
         self._body_bytes = 0
         self._admissions = 0  # large bodies that wait for a token check
         self._requests = server.requests
+        self._opened_at = server.loop.time()
+        self._closes_at: float | None = None
+        self._is_tls = False
         self._exchanges: dict[int, _StreamExchange] = {}
         self.core = core.Connection(
             self, is_client=False, max_header_bytes=self._app.options.max_head_bytes
@@ -80,6 +85,7 @@ class Http2Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection, or send GOAWAY if the client has too many."""
         self._transport = cast("asyncio.Transport", transport)
+        self._is_tls = transport.get_extra_info("ssl_object") is not None
         self._account = open_account(transport, self._on_refused)
         if addresses := self._server.admit(self, transport):
             self._remote, self._peer = addresses
@@ -139,6 +145,34 @@ class Http2Connection(asyncio.Protocol):
     def abort(self) -> None:
         """Drop the connection."""
         self._transport.abort()
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether the connection uses TLS."""
+        return self._is_tls
+
+    def wind_down(self) -> bool:
+        """Take a step toward closing gracefully; return whether more are needed."""
+        if self._transport.is_closing():
+            return self._transport.get_write_buffer_size() > 0
+        now = self._server.loop.time()
+        if self._closes_at is None:
+            # Some clients fail if GOAWAY precedes the first request of a connection.
+            is_new = now < self._opened_at + FIRST_REQUEST_S
+            if is_new and not self.core.has_had_request:
+                return True
+            self.core.go_away()
+            self._closes_at = now + _GOAWAY_S
+        for exchange in list(self._exchanges.values()):
+            exchange.end_wait()
+        self._flush()
+        is_running = any(
+            exchange.stream is None or exchange.is_running
+            for exchange in self._exchanges.values()
+        )
+        if now >= self._closes_at and not (is_running or self.core.queued_bytes):
+            self._close()
+        return True
 
     # --- input and output
 

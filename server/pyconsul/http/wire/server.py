@@ -9,8 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 import ssl
+import sys
+import time
 from collections.abc import Callable
+from typing import Any
 
 from pyconsul.acl.resolver import Resolver
 from pyconsul.http.options import HttpOptions
@@ -20,7 +24,21 @@ from pyconsul.http.wire.context import ServerContext
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
-from pyconsul_support.system.listen import listen_arguments
+from pyconsul_support.platform.sockets import unix_socket
+from pyconsul_support.system.listen import (
+    BACKLOG,
+    Listener,
+    ListeningSockets,
+    tcp_listener,
+)
+
+BACKLOG_S = 5.0
+"""Seconds after a pause during which the waiting connections can exceed the limits."""
+_STEP_S = 0.02
+# Since 3.13, a server would delete its socket file whenever it pauses.
+_KEEP_FILE: dict[str, Any] = (
+    {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+)
 
 
 class _AlpnSelector(asyncio.Protocol):
@@ -55,6 +73,19 @@ class HttpServer(ServerContext):
         self._servers: list[asyncio.Server] = []
         self._tls: list[TlsListener] = []
         self._sockets: list[str] = []
+        self._plain: list[Listener] = []
+        self.sockets = ListeningSockets()
+        """The source of the listening sockets, which must keep them for a pause."""
+
+    def bind(self, key: Listener) -> socket.socket:
+        """Return the socket of an ``http``, ``https`` or ``unix`` listener."""
+
+        def bind() -> socket.socket:
+            if key.role == "unix":
+                return _unix_listener(key.host)
+            return tcp_listener(key.host, key.port)
+
+        return self.sockets.open(key, bind)
 
     async def start(
         self,
@@ -72,27 +103,108 @@ class HttpServer(ServerContext):
         if tls is not None:
             context = (lambda: tls) if isinstance(tls, ssl.SSLContext) else tls
             listener = TlsListener(
-                host, port, context, lambda: _AlpnSelector(self), handshake_s
+                host,
+                port,
+                context,
+                lambda: _AlpnSelector(self),
+                handshake_s,
+                bound=self.bind(Listener("https", host, port)),
+                extra_handshakes=self.extra_connections,
             )
             self._tls.append(listener)
             return listener.address
-        server = await self.loop.create_server(
-            lambda: Connection(self), **listen_arguments(host, port), backlog=1024
-        )
-        self._servers.append(server)
+        server = await self._listen(Listener("http", host, port))
         address = server.sockets[0].getsockname()
         return str(address[0]), int(address[1])
 
     async def start_unix(self, path: str, mode: int | None = None) -> None:
         """Listen on a Unix socket, replacing a stale file."""
         self.loop = asyncio.get_running_loop()
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(path)
-        server = await self.loop.create_unix_server(lambda: Connection(self), path)
+        await self._listen(Listener("unix", path, 0))
         if mode is not None:
             os.chmod(path, mode)
-        self._servers.append(server)
         self._sockets.append(path)
+
+    async def _listen(self, key: Listener) -> asyncio.Server:
+        loop, sock = self.loop, self.bind(key)
+        if key.role == "unix":
+            server = await loop.create_unix_server(
+                lambda: Connection(self), sock=sock, backlog=BACKLOG, **_KEEP_FILE
+            )
+        else:
+            server = await loop.create_server(
+                lambda: Connection(self), sock=sock, backlog=BACKLOG
+            )
+        self._servers.append(server)
+        if key not in self._plain:
+            self._plain.append(key)
+        return server
+
+    # --- restarts
+
+    def expect_restart(self, is_expected: bool) -> None:
+        """Start or stop closing each HTTPS/1.1 connection after its next response."""
+        self.ends_tls_connections = is_expected
+        for connection in self._connections:
+            if isinstance(connection, Connection):
+                connection.expect_restart(is_expected)
+
+    def pause_tls(self) -> None:
+        """Leave new TLS connections in the backlog."""
+        for listener in self._tls:
+            listener.pause()
+
+    def pause_plain(self) -> None:
+        """Leave the other new connections in the backlog."""
+        while self._servers:
+            self._servers.pop().close()
+
+    def wind_down(self, *, plain: bool) -> bool:
+        """Take a step toward having no request; return whether more are needed.
+
+        This closes the connections with TLS. With ``plain``, it also closes the others
+        that use HTTP/2, and stops reading from the rest.
+        """
+        is_busy = any(listener.has_handshakes for listener in self._tls)
+        deadline = time.perf_counter() + _STEP_S
+        for connection in list(self._connections):
+            if isinstance(connection, Http2Connection):
+                is_busy |= (plain or connection.is_tls) and connection.wind_down()
+            elif isinstance(connection, Connection) and (plain or connection.is_tls):
+                # Ending a wait is the only expensive step, so a later call continues.
+                is_postponed = connection.blocked and time.perf_counter() > deadline
+                is_busy |= bool(is_postponed) or connection.wind_down()
+        return is_busy
+
+    def idle_connections(self) -> list[int]:
+        """Return the descriptors to transfer, once ``wind_down`` has finished."""
+        return [
+            connection.transport.get_extra_info("socket").fileno()
+            for connection in self._connections
+            if isinstance(connection, Connection) and connection.is_transferable
+        ]
+
+    def expect_backlog(self) -> None:
+        """Let the connections that have waited during a pause exceed the limits."""
+        self._backlog_until = asyncio.get_running_loop().time() + BACKLOG_S
+
+    async def resume(self) -> None:
+        """Undo ``pause_tls``, ``pause_plain`` and ``wind_down``."""
+        self.expect_backlog()
+        for listener in self._tls:
+            listener.resume()
+        for connection in self._connections:
+            if isinstance(connection, Connection):
+                connection.resume()
+        for key in () if self._servers else self._plain:
+            await self._listen(key)
+
+    async def adopt(self, sock: socket.socket) -> None:
+        """Serve another process's idle connection, if its listener still exists."""
+        if any(key.has_accepted(sock) for key in self._plain):
+            await self.loop.connect_accepted_socket(lambda: Connection(self), sock)
+        else:
+            sock.close()
 
     async def stop(self) -> None:
         """Close all listeners and connections, cancelling pending requests."""
@@ -115,3 +227,16 @@ class HttpServer(ServerContext):
         self._sockets.clear()
         self.app.agent_cache.clear()
         self.app.response_cache.clear()
+
+
+def _unix_listener(path: str) -> socket.socket:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+    sock = unix_socket()
+    try:
+        sock.bind(path)
+        sock.listen(BACKLOG)
+    except OSError:
+        sock.close()
+        raise
+    return sock

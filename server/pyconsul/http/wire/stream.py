@@ -39,6 +39,8 @@ class Stream:
     def __init__(
         self, transport: StreamTransport, chunked: bool, ended: Callable[[], None]
     ) -> None:
+        self.is_endless = False
+        """Whether the response continues until the client disconnects."""
         self._transport = transport
         self._chunked = chunked
         self._ended = ended

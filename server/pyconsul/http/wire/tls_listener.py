@@ -17,10 +17,11 @@ from functools import partial
 
 from pyconsul.lib.handshake_pool import offload
 from pyconsul.lib.operations import Operation
+from pyconsul.lib.tasks import Tasks
 from pyconsul.lib.tls_connection import TlsConnection
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul_support.limits import Limit
-from pyconsul_support.system.listen import peer_address
+from pyconsul_support.system.listen import peer_address, tcp_listener
 
 log = logging.getLogger("agent")
 HANDSHAKES = Limit(200, "https_handshakes_per_client")
@@ -43,29 +44,46 @@ class TlsListener:
         context: Callable[[], ssl.SSLContext],
         connection: Callable[[], asyncio.Protocol],
         handshake_s: float,
+        *,
+        bound: socket.socket | None = None,
+        extra_handshakes: Callable[[], int] = int,
     ) -> None:
         """Start listening, or raise ``OSError`` if the port is in use.
 
         For each new connection, ``context()`` returns the SSL context, and
         ``connection()`` creates the asyncio protocol that runs over TLS.
-        ``handshake_s`` is the handshake timeout in seconds.
+        ``handshake_s`` is the handshake timeout in seconds. ``bound`` is a socket that
+        already listens on the address, and ``extra_handshakes()``
+        raises the limit for each address.
         """
         self._context = context
         self._connection = connection
         self._handshake_s = handshake_s
-        self._socket = socket.create_server(
-            (host, port),
-            family=socket.AF_INET6 if ":" in host else socket.AF_INET,
-            backlog=1024,
-            dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
-        )
+        self._extra_handshakes = extra_handshakes
+        self._socket = bound or tcp_listener(host, port)
         self._socket.setblocking(False)
         self.address = self._socket.getsockname()[:2]
         self._handshakes: Counter[str] = Counter()
-        self._tasks = {asyncio.get_running_loop().create_task(self._accept())}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._accepting = Tasks()
+        self.resume()
+
+    @property
+    def has_handshakes(self) -> bool:
+        """Whether an accepted connection has not finished its handshake."""
+        return bool(self._handshakes)
+
+    def pause(self) -> None:
+        """Leave new connections in the backlog."""
+        self._accepting.cancel()
+
+    def resume(self) -> None:
+        """Accept connections after ``pause``."""
+        self._accepting.start(self._accept())
 
     async def close(self) -> None:
         """Stop listening and cancel handshakes. Established connections stay open."""
+        await self._accepting.stop()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -83,7 +101,12 @@ class TlsListener:
         )
         while True:
             try:
-                sock, peer = await loop.sock_accept(self._socket)
+                sock, peer = self._socket.accept()
+                sock.setblocking(False)
+            except BlockingIOError:
+                # A cancelled ``sock_accept`` could lose the connection it has accepted.
+                await _readable(self._socket)
+                continue
             except OSError as error:
                 accepts.failed(error)
                 await asyncio.sleep(_PAUSE_S)
@@ -91,13 +114,15 @@ class TlsListener:
             if accepts.failures:
                 accepts.succeeded()
             remote = peer_address(peer)
-            if HANDSHAKES.is_full(self._handshakes[remote]):
+            if HANDSHAKES.is_full(self._handshakes[remote] - self._extra_handshakes()):
                 sock.close()
+                await asyncio.sleep(0)
                 continue
             self._handshakes[remote] += 1
             task = loop.create_task(self._handshake(sock, remote))
             self._tasks.add(task)
             task.add_done_callback(partial(self._on_done, sock))
+            await asyncio.sleep(0)
 
     def _on_done(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -136,16 +161,20 @@ class TlsListener:
 
 async def _first_byte(sock: socket.socket) -> bytes:
     """Wait for the first byte on a socket and return it without consuming it."""
-    loop = asyncio.get_running_loop()
     while True:
         with contextlib.suppress(BlockingIOError):
             return sock.recv(1, socket.MSG_PEEK)
-        ready = loop.create_future()
-        loop.add_reader(sock, _done, ready)
-        try:
-            await ready
-        finally:
-            loop.remove_reader(sock)
+        await _readable(sock)
+
+
+async def _readable(sock: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    ready = loop.create_future()
+    loop.add_reader(sock, _done, ready)
+    try:
+        await ready
+    finally:
+        loop.remove_reader(sock)
 
 
 def _done(future: asyncio.Future[None]) -> None:

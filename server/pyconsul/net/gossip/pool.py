@@ -25,7 +25,7 @@ from pyconsul.gossip.messages import (
     SendPacket,
 )
 from pyconsul.lib.futures import succeed
-from pyconsul.lib.timeslice import SlicedWork, after_each_step
+from pyconsul.lib.timeslice import SlicedWork, after_each_step, await_sliced
 from pyconsul.net.gossip.addresses import (
     AddressError,
     JoinTarget,
@@ -185,6 +185,18 @@ class GossipPool:
             async with asyncio.timeout(limit + _LEAVE_SLACK_S):
                 await asyncio.shield(self._left)
         self._has_left = True
+
+    def flush_snapshot(self) -> bool:
+        """Start writing the Serf snapshot now; return whether it is complete."""
+        return self._snapshot is None or self._snapshot.flush()
+
+    def local_state(self) -> bytes:
+        """Return the members and clocks as an unencrypted push/pull message."""
+        return self._serf.memberlist.local_state()
+
+    async def merge_state(self, message: bytes) -> None:
+        """Learn of the members in the ``local_state`` of this node's last process."""
+        await await_sliced(self._receive_stream(message))
 
     # -- calls ------------------------------------------------------------
 

@@ -63,6 +63,13 @@ class SerfSnapshotWriter:
         if not self._timer.is_pending and self._writing is None:
             self._timer.start(FLUSH_INTERVAL_S, self._begin)
 
+    def flush(self) -> bool:
+        """Start writing the buffered lines now; return whether all are written."""
+        if self._pending and self._writing is None:
+            self._timer.cancel()
+            self._begin()
+        return self._writing is None
+
     async def close(self) -> None:
         """Write the buffered lines and close the file. This is idempotent."""
         self._timer.cancel()

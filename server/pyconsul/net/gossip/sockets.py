@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Coroutine
+from functools import cache, partial
 from typing import Any, Protocol
 
 from pyconsul.gossip.messages import STREAMS_MAX, Address
@@ -15,6 +16,7 @@ from pyconsul_support.errors import system_reason
 from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.platform.sockets import bind_listener
 from pyconsul_support.runtime.udp import UdpEndpoint
+from pyconsul_support.system.listen import Listener, ListeningSockets
 
 _RECEIVE_BUFFER = 2 << 20
 _RECEIVE_BUFFER_MIN = 64 << 10
@@ -62,7 +64,10 @@ class GossipTransport(Protocol):
 class SocketTransport:
     """A ``GossipTransport`` that listens on a dedicated UDP and TCP port."""
 
-    def __init__(self, host: str, port: int, pool: str) -> None:
+    def __init__(
+        self, host: str, port: int, pool: str, source: ListeningSockets | None = None
+    ) -> None:
+        self._source = source or ListeningSockets()
         self._where = host, port, pool
         self._sockets: tuple[socket.socket, ...] = ()
         self._udp: asyncio.DatagramTransport | None = None
@@ -70,7 +75,12 @@ class SocketTransport:
 
     def bind(self) -> int:
         """Bind the UDP and TCP sockets and return their port."""
-        self._sockets = bind_pair(*self._where)
+        host, port, _ = self._where
+        pair = cache(partial(bind_pair, *self._where))
+        self._sockets = (
+            self._source.open(Listener("serf-udp", host, port), lambda: pair()[0]),
+            self._source.open(Listener("serf", host, port), lambda: pair()[1]),
+        )
         return self._sockets[0].getsockname()[1]
 
     async def open(self, receive: Receive, serve: Serve) -> None:

@@ -44,6 +44,14 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
         return self.text.encode() + b"\n"
 
 
+class Position(msgspec.Struct, frozen=True, kw_only=True):
+    """What a watch has handled, so that another process can continue it."""
+
+    digest: str = ""
+    """The SHA-256 hash of the latest result."""
+    event_ids: list[str] = []
+
+
 class ChangeFilter:
     """Turns the successive results of one watch into handler invocations."""
 
@@ -74,6 +82,7 @@ class ChangeFilter:
         self._seen_ids = dict.fromkeys(seen or (), True)  # Whether each is handled.
         self._finished: list[str] | None = None
         self._last = ""
+        self._position: Position | None = None
         self._old: Any = None
         self._hidden: set[str] = set()
         self._highest = 0
@@ -106,6 +115,8 @@ class ChangeFilter:
         old, self._last = self._old, same
         if self._diff:
             self._old = shaped
+        if first and self._position and self._position.digest == _digest(same):
+            return None
         if first and self._skip_first:
             return None
         if self._type == "query":
@@ -170,6 +181,18 @@ class ChangeFilter:
                 key: True for key, done in other._seen_ids.items() if done
             }
 
+    def position(self) -> Position | None:
+        """Return the position while no handler runs; ``None`` before any result."""
+        if not self.has_initial_result:
+            return self._position
+        handled = [key for key, done in self._seen_ids.items() if done]
+        return Position(digest=_digest(self._last), event_ids=handled)
+
+    def restore(self, position: Position) -> None:
+        """Omit the result and the user events that another process has handled."""
+        self._position, self._resumed = position, True
+        self._seen_ids |= dict.fromkeys(position.event_ids, True)
+
     def done(self, call: Invocation) -> None:
         """Mark the user events of a handler invocation as handled."""
         self._finish(_ids(call.events))
@@ -205,6 +228,12 @@ class ChangeFilter:
         self._seen_ids.update(dict.fromkeys(ids, False))
         while len(self._seen_ids) > IDS_MAX:
             del self._seen_ids[next(iter(self._seen_ids))]
+
+
+def _digest(text: str) -> str:
+    import hashlib  # Only an agent's restart needs it.
+
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
 def _diff_call(index: int, diff: Difference, first: bool) -> Invocation:

@@ -74,6 +74,10 @@ class Watches:
                 watch.watcher.reconnect()
             self._running.append(watch)
 
+    def running(self) -> list[tuple[WatchPlan, Watcher]]:
+        """Return the running watches, in the order of their plans."""
+        return [(watch.plan, watch.watcher) for watch in self._running]
+
     async def stop(self, number: int) -> None:
         """Send signal ``number`` to all running handlers; wait briefly for exits."""
         async with anyio.create_task_group() as group:

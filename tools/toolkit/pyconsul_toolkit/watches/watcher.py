@@ -31,7 +31,7 @@ from pyconsul_client.queries import Kind, Query
 from pyconsul_client.view import Rules, Views
 from pyconsul_support.limits import Limit
 
-from .change_filter import ChangeFilter, Invocation
+from .change_filter import ChangeFilter, Invocation, Position
 from .debounce import Burst
 from .handlers import STOP_GRACE, HandlerResult
 from .payload import event_index, shape
@@ -205,6 +205,7 @@ class Watcher:
         self._idle = anyio.Event()
         self._idle.set()
         self._stopping = False
+        self._is_paused = False
         self._has_named_permission = False
 
     async def watch(self, client: Client, *, stale: bool = False) -> bool:
@@ -255,6 +256,24 @@ class Watcher:
         """Omit the user events that the replaced watch ``other`` has handled."""
         self._filter.resume(other._filter)
 
+    @property
+    def is_handling(self) -> bool:
+        """Whether the handler is running."""
+        return not self._idle.is_set()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Keep further changes from the handler, or pass them on again."""
+        self._is_paused = is_paused
+        self._changed.set()
+
+    def position(self) -> Position | None:
+        """Return what the watch has handled. The handler must not be running."""
+        return self._filter.position()
+
+    def restore(self, position: Position) -> None:
+        """Continue from the position of another process's watch."""
+        self._filter.restore(position)
+
     async def stop(self, number: int) -> None:
         """Send signal ``number`` to the running handler; wait briefly for its exit."""
         self._stopping = True
@@ -275,7 +294,7 @@ class Watcher:
     async def _next(self) -> Invocation:
         """Wait for the next change; raise _FinishedError if the watch must stop."""
         while True:
-            while not (self._waiting or self._fatal_error):
+            while self._is_paused or not (self._waiting or self._fatal_error):
                 await self._change()
             if self._fatal_error is not None:
                 self._reports.wrong(f"Error querying Consul agent: {self._fatal_error}")

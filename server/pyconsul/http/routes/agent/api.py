@@ -302,6 +302,14 @@ class AgentApi(Protocol):
         """Reload the agent's configuration."""
         ...
 
+    def restart(self) -> asyncio.Future[Any]:
+        """Begin a restart in place, and return its status once it can take place."""
+        ...
+
+    def restart_status(self) -> object:
+        """Return the status of the latest restart in place."""
+        ...
+
     def fire_event(
         self, event: UserEvent, datacenter: str, token: str
     ) -> asyncio.Future[UserEvent]:

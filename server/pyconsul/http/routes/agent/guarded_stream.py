@@ -47,4 +47,4 @@ def guarded_stream(
         sink.on_close(stop)
         stream(sink)
 
-    return Response(200, stream=start)
+    return Response(200, stream=start, is_endless=True)

@@ -36,6 +36,7 @@ from pyconsul.http.routing import (
     own_token_of,
     token_of,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import AclDisabledError, BadRequestError
 from pyconsul_support.runtime.prometheus import CONTENT_TYPE
 
@@ -146,6 +147,16 @@ class _Info:
         """Reload the agent's configuration."""
         require(authz.agent_write(self._agent.node_name))
         return empty_response_after(self._agent.reload(token_of(request)))
+
+    def restart(self, request: Request, authz: Authorizer) -> HandlerResult:
+        """Begin to replace the agent with the installed program."""
+        require(authz.agent_write(self._agent.node_name))
+        return then(self._agent.restart(), partial(json_response, request))
+
+    def restart_status(self, request: Request, authz: Authorizer) -> Response:
+        """Return the status of the latest restart."""
+        require(authz.agent_read(self._agent.node_name))
+        return json_response(request, self._agent.restart_status())
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
@@ -260,6 +271,26 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     ?prune: Also removes the member from the member list.
     ?wan: Applies only to the WAN pool.
     Example: /v1/agent/force-leave/$FAILED_NODE?prune
+    """
+    routes.add(
+        "agent/restart",
+        GET=authorized(handlers.restart_status),
+        PUT=authorized(handlers.restart),
+        acl=AGENT_READ,
+        write_acl=AGENT_WRITE,
+    )
+    """
+    GET /v1/agent/restart
+    Returns the latest restart in place. Its `Status` is `none`, `running`, `complete`
+    or `failed`, and `Error` has the reason for a failure.
+    Example: /v1/agent/restart
+
+    PUT /v1/agent/restart
+    Replaces a client agent with the installed program and the current configuration,
+    and keeps its ports open. The response is sent when the new program is ready to take
+    over. Read the status until it has the same `ID` and is no longer `running`.
+    Example: /v1/agent/restart
+    Status: 400
     """
     routes.add("agent/reload", PUT=authorized(handlers.reload), acl=AGENT_WRITE)
     """
