@@ -109,7 +109,7 @@ class History:
             self.set_instances(name, {id: self.value(1)})
             await self.pause()
 
-    async def switch(self, bad_share=0.25):
+    async def switch(self, bad_share=0.6):
         value = self.value(bad_share)
         self.site.register("green", **{f"g{self.count}": value})
         await asyncio.sleep(0.002)
