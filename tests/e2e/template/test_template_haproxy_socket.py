@@ -241,7 +241,8 @@ def test_servers_are_set_and_not_reloaded(
     assert "timeout server 15s" in scene.config.read_text()
     if way == "notify":
         text = run(scene.folder, "status", f"-status-addr={status}").stdout
-        assert "1 by reload (last reason: a line other than a server" in text
+        # Other users cannot enter the directory, so the section is not named.
+        assert "1 by reload (last reason: a line other than a server changed)" in text
         with urlopen(f"http://{status}/metrics", timeout=30) as response:
             assert b'reason="configuration"} 1' in response.read()
 

@@ -132,7 +132,7 @@ def changed_backends(
     for texts in _changed_sections(_START + old, _START + new):
         before, after = map(Section, texts)
         if before.lines != after.lines:
-            raise ReloadRequiredError("configuration", _describe(*texts))
+            raise _section_error(*texts)
         names = before.servers.keys() | after.servers.keys()
         count += sum(before.servers.get(n) != after.servers.get(n) for n in names)
         if count * 3 > COMMANDS_MAX:
@@ -142,11 +142,13 @@ def changed_backends(
         yield None if is_same else (before, after)
 
 
-def _describe(old: bytes, new: bytes) -> str:
+def _section_error(old: bytes, new: bytes) -> ReloadRequiredError:
     before, after = (" ".join(next(split_lines(t), [""])[:2])[:100] for t in (old, new))
     if before != after:
-        return f"a section was added or removed near {after or before!r}"
-    return f"a line other than a server changed in {after!r}"
+        what, where = "a section was added or removed", f"near {after or before!r}"
+    else:
+        what, where = "a line other than a server changed", f"in {after!r}"
+    return ReloadRequiredError("configuration", f"{what} {where}", what)
 
 
 def _changed_sections(old: bytes, new: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -11,9 +11,11 @@ Reason = Literal[
 class ReloadRequiredError(Exception):
     """HAProxy must be reloaded. ``reason`` is the label of the metric."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: Reason, text: str, redacted: str = "") -> None:
         super().__init__(text)
         self.reason: Reason = reason
+        self.redacted = redacted or reason
+        """A description that quotes nothing from the file."""
 
     @property
     def is_failure(self) -> bool:

@@ -76,7 +76,7 @@ async def fall_back(
     is_safe |= reason in ("socket", "content", "group", "command")
     is_hidden = state.has_secrets and not is_safe
     text = state.haproxy_reload_reason = reason if is_hidden else str(error)
-    state.redacted_reload_reason = "" if is_safe else reason
+    state.redacted_reload_reason = "" if is_safe else error.redacted
     if not has_reload(scheduler, plan):
         message = "haproxy at %s: %s; reload HAProxy, because %s has no command"
         log.warning(message, plan.haproxy, text, plan.name)
