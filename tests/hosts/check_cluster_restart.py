@@ -15,7 +15,7 @@ from pyconsul import __version__
 
 from . import images, traffic
 from .isolation import SCRATCH
-from .manual import code
+from .manual import adapted, code
 
 NEXT = "99.0.0"
 UPGRADED = f"Agent restarted: {__version__} -> {NEXT}"
@@ -69,7 +69,7 @@ def undisturbed(dc):
     assert traffic.results[-1].tallies[traffic.WRITES].failed == 0
     assert view() == before
     for host in dc.clients:
-        assert host.run("systemctl stop lookups; sort -u /var/log/lookups") == "2\n"
+        assert host.run("sort -u /var/log/lookups; systemctl stop lookups") == "2\n"
         host.run("journalctl -u pyconsul | fails grep -A 30 Traceback")
 
 
@@ -86,10 +86,11 @@ def _upgrade_the_packages(dc, next_release):
         undisturbed(dc),
         dc.procedure("operate/upgrade.md", "Upgrade all client agents") as blocks,
     ):
-        allow, upgrade = blocks
+        allow, install, restart = blocks
         dc.run(allow)
         # The test's package has another runtime, but the same package version.
-        output = dc.run(upgrade.replace("install_package $host", _REINSTALL))
+        dc.run(adapted(install, {"install_package $host": _REINSTALL}))
+        output = dc.run(restart)
         assert (UPGRADED in output, "2 node(s): 2 ok" in output) == (True, True), output
     for host in dc.clients:
         pid = host.run("systemctl show -P MainPID pyconsul").strip()
@@ -98,9 +99,7 @@ def _upgrade_the_packages(dc, next_release):
 
 def _try_a_broken_configuration(dc):
     host = dc.hosts["c1"]
-    fleet = code("operate/upgrade.md", "Upgrade all client agents")[1].partition("\n")[
-        2
-    ]
+    fleet = code("operate/upgrade.md", "Upgrade all client agents")[2]
     with (
         undisturbed(dc),
         dc.procedure("operate/restart.md", "Restart an agent") as (restart,),
@@ -150,6 +149,7 @@ def _create_environment(host):
         mkdir -p /srv/venv/bin /srv/venv/$libraries
         ln -s $runtime/bin/python3 /srv/venv/bin/python
         echo "home = $runtime/bin" > /srv/venv/pyvenv.cfg
+        echo "include-system-site-packages = false" >> /srv/venv/pyvenv.cfg
         ln -s $runtime/$libraries/* /srv/venv/$libraries
         rm /srv/venv/$libraries/pyconsul*
         tar -C /srv/venv/$libraries -x

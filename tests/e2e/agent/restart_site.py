@@ -125,6 +125,7 @@ class Site:
         client.put("/v1/agent/service/register", {"Name": "web", "Checks": checks})
         client.put("/v1/agent/check/pass/ttl")
         self.server.eventually("/v1/health/service/db?passing&tag=primary", bool)
+        self.server.eventually("/v1/health/service/web?passing", bool)
         bound = ["serfHealth", "ttl", "service:db", "service:web:1"]
         session = client.put("/v1/session/create", {"Checks": bound})["ID"]
         assert client.put(f"/v1/kv/lock?acquire={session}", b"")

@@ -237,6 +237,15 @@ if not is_bridge and not os.path.exists("{once}"):
     polling.until(lambda: not _is_open(site.address, 8500))
 
 
+def test_the_main_process_starts_alone_if_the_bridge_is_killed(site):
+    kill = "os.kill(int(os.environ['PYCONSUL_HANDOVER'].split(',')[2]), 9)"
+    fault = f"if not is_bridge and 'PYCONSUL_HANDOVER' in os.environ: {kill}"
+    site.install("2.0.0", fault)
+    status, output = site.restart()
+    assert (status, "see its log" in output) == (1, True), output
+    site.client.eventually("/v1/agent/restart", lambda one: one["Status"] == "none")
+
+
 def test_a_slow_request_delays_a_restart_that_moves_the_port(site):
     site.configure("moved", {"ports": {"http": 8510}})
     token = site.client.management_token

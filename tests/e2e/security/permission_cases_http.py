@@ -135,6 +135,8 @@ _AGENT = [
     Case("GET agent/monitor"),
     Case("GET agent/proxy-status/$local_proxy"),
     Case("PUT agent/reload", disruptive=True),
+    Case("GET agent/restart"),
+    Case("PUT agent/restart", error="restart in place"),
     Case("GET agent/self"),
     Case("GET agent/service/$service"),
     Case("PUT agent/service/deregister/$service"),

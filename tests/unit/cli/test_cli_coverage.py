@@ -89,6 +89,7 @@ UNRECORDED = {
     "migrate check",
     "migrate hand-back",
     "migrate status",
+    "restart",
     "secure-init",
     "snapshot agent",
     "troubleshoot ports",
@@ -227,7 +228,7 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
     }:
         # What Consul does not have, or no case shows, is tested by tests of their own.
         missing -= flags_in_tests_of(tool)
-    if tool in {"leave", "maint", "reload"}:
+    if tool in {"leave", "maint", "reload", "restart"}:
         missing -= flags_in_tests_of("target_agent")
     if tool == "snapshot":
         missing -= flags_in_tests_of("backup")

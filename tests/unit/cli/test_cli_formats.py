@@ -60,6 +60,7 @@ ONE_ANSWER = {
     "peering delete",
     "peering establish",
     "reload",
+    "restart",
     "rollout abort",
     "rollout pause",
     "rollout promote",

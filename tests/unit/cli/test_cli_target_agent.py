@@ -69,6 +69,19 @@ def test_the_configuration_overrides_the_environment(agent, run, load_env, words
     assert f'{kind} = "{token}"' in Path("dc1/client/tokens.hcl").read_text()
 
 
+def test_a_restart_reports_only_its_own_result(agent, run, load_env):
+    load_env(REMOTE)
+    assert "env.sh points to another host" in run("restart")[2]
+    words = ("restart", "-config-dir=dc1/client")
+    assert "Stop and start it" in run(*words)[2]
+    agent.answer("PUT /v1/agent/restart", {"ID": "a", "Status": "running"})
+    ended = {"Status": "complete", "PreviousVersion": "1", "Version": "2"}
+    agent.answer("GET /v1/agent/restart", ended | {"ID": "b"})
+    assert run(*words)[:2] == (1, "")
+    agent.answer("GET /v1/agent/restart", ended | {"ID": "a"})
+    assert run(*words)[:2] == (0, "Agent restarted: 1 -> 2\n")
+
+
 def test_a_terminal_shows_the_node(agent, run, load_env, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     out = "Configuration reload triggered\n"

@@ -136,7 +136,7 @@ class TimedRunner:
 
     def resume(self) -> None:
         """Undo ``pause``."""
-        if self._task is None:
+        if self._task is None and not self._stopped:
             self._schedule(self._due_s())
 
     def _due_s(self) -> float:

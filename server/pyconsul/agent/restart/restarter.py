@@ -123,8 +123,11 @@ class Restarter:
         """Return to serving. A successful restart never gets here."""
         if self._phase is Phase.STARTING_BRIDGE:
             self._phase = Phase.SERVING
-        if not self.status.error:
-            self._fail("the restart was interrupted")
+        if self._phase is Phase.STOPPING:
+            error = "the agent is stopping"
+            self.status = replace(self.status, status="failed", error=error)
+        elif not self.status.error:
+            self._fail("an internal error has occurred; see the agent's log")
         self.parts.listeners.http.expect_restart(False)
         if not ready.done():
             ready.set_exception(ConsulError(self.status.error))
@@ -155,7 +158,8 @@ class Restarter:
 
     def _fail(self, reason: str) -> None:
         log.error('Restart failed; the agent keeps serving: error="%s"', reason)
-        self.status = replace(self.status, status="failed", error=reason)
+        error = f"{reason}. The agent keeps serving"
+        self.status = replace(self.status, status="failed", error=error)
 
     # -- the successor
 

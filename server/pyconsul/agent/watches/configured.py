@@ -49,6 +49,8 @@ class ConfiguredWatches:
         # `run` applies the change, because anyio needs a task and a reload has none.
         if (plans or self._plans) and self.is_enabled:
             self._changed.set()
+        elif self.is_enabled:
+            self._restored = []  # A watch that a later reload adds is new.
         self._plans = plans
 
     async def run(self) -> None:

@@ -251,9 +251,7 @@ def _restart(flags: Flags) -> int:
             f"{_RESTARTING}: the agent was started in another way; see its log"
         )
     if ended.get("Status") != "complete":
-        raise CommandError(
-            f"{_RESTARTING}: {ended.get('Error')}\nThe agent keeps serving."
-        )
+        raise CommandError(f"{_RESTARTING}: {ended.get('Error')}")
     line(f"Agent restarted: {ended.get('PreviousVersion')} -> {ended.get('Version')}")
     agent.report_node()
     return 0
