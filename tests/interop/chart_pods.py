@@ -48,7 +48,7 @@ class Pod(ExitStack):
         words = self._local(
             [*self.container["command"], *self.container.get("args", ())]
         )
-        if words[1] == "agent":
+        if "-data-dir" in " ".join(words):
             words += [f"-client={self.address}", "-retry-interval=1s"]
         self.enter_context(running(self.folder / "log", *words, **self._environment))
         return self
@@ -67,6 +67,7 @@ class Pod(ExitStack):
     def _local(self, texts):
         replacements = {f"$({name})": value for name, value in self._variables.items()}
         replacements |= {
+            " /tmp/": f" {self.folder}/tmp/",
             "/consul/": f"{self.folder}/consul/",
             "0.0.0.0": self.address,
             "pyconsul-login.pyconsul.svc": SERVERS[0],

@@ -11,7 +11,8 @@ def release(request):
     """Install the chart of the module's ``CHECKOUT``, and keep the logs at the end."""
     release = Release()
     try:
-        release.install(getattr(request.module, "CHECKOUT", ROOT))
+        if not getattr(request.module, "INSTALLS_ITSELF", False):
+            release.install(getattr(request.module, "CHECKOUT", ROOT))
         yield release
     finally:
         if release.writer:

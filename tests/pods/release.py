@@ -57,13 +57,17 @@ class Release:
         (self.home / "contrib").symlink_to(checkout / "contrib")
 
     def install(self, checkout):
+        self.run(self.installation(checkout))
+        self.connect()
+        self.writer = Writer(self.request)
+
+    def installation(self, checkout):
+        """Return the README's commands for the chart of a checkout."""
         self.use_chart(checkout)
         create = "kubectl create namespace pyconsul\n"
         label = "pod-security.kubernetes.io/enforce=restricted"
         before, after = "".join(steps("Install")).split(create)
-        self.run(f"{before}{create}kubectl label namespace pyconsul {label}\n{after}")
-        self.connect()
-        self.writer = Writer(self.request)
+        return f"{before}{create}kubectl label namespace pyconsul {label}\n{after}"
 
     def connect(self):
         self._agent = self.get("service pyconsul-client")["spec"]["clusterIP"]

@@ -179,7 +179,7 @@ volumeMounts:
   containers:
     - name: pyconsul
       {{- include "pyconsul.container" . | nindent 6 }}
-      command: [pyconsul]
+      command: {{ .command | default (list "pyconsul") | toJson }}
       args:
         - agent
         - -config-dir=/consul/secrets
@@ -192,6 +192,9 @@ volumeMounts:
         - {name: gossip-tcp, containerPort: 8301}
         - {name: gossip-udp, containerPort: 8301, protocol: UDP}
         {{- toYaml .ports | nindent 8 }}
+      {{- with .startupProbe }}
+      startupProbe: {{ toJson . }}
+      {{- end }}
       readinessProbe:
         {{- toYaml .probe | nindent 8 }}
         timeoutSeconds: 10

@@ -5,6 +5,14 @@
 {{- $_ := set $server "ports" (list (dict "name" "rpc" "containerPort" 8300) (dict "name" "https" "containerPort" 8501)) }}
 {{- /* This read needs no token, but it needs a leader and an up-to-date log. */}}
 {{- $_ := set $server "probe" (dict "exec" (dict "command" (list "pyconsul" "catalog" "services")) "periodSeconds" 5 "failureThreshold" 6) }}
+{{- /*
+An agent reads bootstrap_expect only at its start, and could wait for servers that never
+come. Until its first successful read, a server therefore restarts if that number changes.
+The kubelet itself must not restart a server that only lacks a leader.
+*/}}
+{{- $_ := set $server "command" (list "sh" "-c" "cp /consul/config/voters.json /tmp/voters.json && exec pyconsul \"$@\"" "pyconsul") }}
+{{- $start := "cmp /consul/config/voters.json /tmp/voters.json || { kill 1; exit 1; }; exec pyconsul catalog services" }}
+{{- $_ := set $server "startupProbe" (dict "exec" (dict "command" (list "sh" "-c" $start)) "periodSeconds" 5 "timeoutSeconds" 10 "failureThreshold" 1000000000) }}
 {{- /* A pod with the annotation pyconsul/leave=true leaves Raft before it stops. */}}
 {{- $leave := dict "path" "leave" "fieldRef" (dict "fieldPath" "metadata.annotations['pyconsul/leave']") }}
 {{- $_ := set $server "volumes" (list (dict "name" "pod-annotations" "downwardAPI" (dict "items" (list $leave)))) }}
