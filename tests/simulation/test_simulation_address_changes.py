@@ -114,3 +114,43 @@ def test_a_clone_that_has_stopped_does_not_revive_a_failed_member(seed):
     sim.detection(original)
     sim.run(5)
     assert views(sim, original) == {(original.host, Status.FAILED)}
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_a_rejected_clone_waits_for_the_reclaim_time(seed, count):
+    sim = pool(count, seed)
+    original, *others = sim.nodes
+    clone = sim.copy(original)
+
+    def is_displaced_within(seconds):
+        for second in range(seconds):
+            sim.join(clone, others[second % len(others)])
+            if sim.run(1, lambda: (clone.host, Status.ALIVE) in views(sim, original)):
+                return True
+        return False
+
+    assert not is_displaced_within(count)
+    sim.crash(original)
+    assert not is_displaced_within(int(DEAD_NODE_RECLAIM_S) - 5)
+    sim.start(original)
+    sim.join(original, others[0])
+    assert not is_displaced_within(20)
+    assert is_accepted(sim, original)
+    # The copy replaces a member that stays away.
+    sim.crash(original)
+    assert is_displaced_within(120)
+
+
+def test_a_conflict_does_not_delay_a_move_to_a_third_address(seed):
+    sim = pool(3, seed)
+    original, *others = sim.nodes
+    clone = sim.copy(original)
+    for peer in others:
+        sim.join(clone, peer)
+    sim.run(3)
+    sim.crash(clone)
+    sim.crash(original)
+    moved = sim.copy(original)
+    for peer in others:
+        sim.join(moved, peer)
+    assert sim.run(12, lambda: is_accepted(sim, moved))

@@ -5,6 +5,9 @@ an outdated message. The known address is therefore probed first, and keeps the 
 it responds. A replaced pod usually returns before its failure is detected. The probes
 then repeat, and the member is dead if it misses all of them for the minimum suspicion
 time. Waiting for confirmations would take six times as long if most members have moved.
+
+An address that has been in such a conflict belongs to a copy. Like another node ID, it
+must wait for the reclaim time, so that it cannot replace a member that only restarts.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from pyconsul.gossip.messages import Address, Alive, Node, NodeState, Suspect
 from pyconsul.gossip.probe import Prober
 from pyconsul.gossip.rules import StateRules, node_of
 from pyconsul.gossip.suspicion import shortest_timeout_s
+
+CONFLICTS_KEPT = 16
 
 
 class _Change(msgspec.Struct):
@@ -38,7 +43,9 @@ class AddressChanges:
     def request(self, node: Node, alive: Alive, now: float) -> None:
         """Handle an announcement of ``node`` at another address."""
         change = self._pending.get(node.name)
-        if change is None:
+        if (alive.host, alive.port) in node.conflicts:
+            self._rules.delegate.on_conflict(node, node_of(alive))
+        elif change is None:
             self._probe(_Change(node, node.address, alive), now)
         elif alive.incarnation >= change.alive.incarnation:
             change.alive = alive
@@ -62,6 +69,8 @@ class AddressChanges:
         if is_forgotten or node.address != change.known_address:
             rules.alive(alive, now)
         elif has_responded:
+            earlier = node.conflicts[: CONFLICTS_KEPT - 1]
+            node.conflicts = (alive.host, alive.port), *earlier
             rules.delegate.on_conflict(node, node_of(alive))
         else:
             self._on_silence(change, now)

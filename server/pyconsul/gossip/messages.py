@@ -162,6 +162,8 @@ class Node(msgspec.Struct, kw_only=True, eq=False):
     changed_at: float = 0.0
     record: bytes = b""
     """The node's encoded record for push/pull messages, which the table maintains."""
+    conflicts: tuple[Address, ...] = ()
+    """The latest addresses that claimed this name while the node responded."""
 
     @property
     def address(self) -> Address:
