@@ -305,6 +305,9 @@ class SimPool:
             self._cluster.member(self._server, other) for other in self._cluster.servers
         ]
 
+    def probe_former_members(self, hosts, on_silent):
+        pass
+
     def user_event(self, name: str, payload: bytes) -> None:
         pass
 

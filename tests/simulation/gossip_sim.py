@@ -31,7 +31,7 @@ from pyconsul.gossip.stream import StreamError, StreamReader
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.serf.core import Serf
 from pyconsul.serf.member import MemberEvent, Status, UserEvent
-from pyconsul.serf.outputs import QueryDone, QueryEvent, QueryReply
+from pyconsul.serf.outputs import FormerMemberSilent, QueryDone, QueryEvent, QueryReply
 from pyconsul.serf.settings import CONSUL
 from pyconsul.serf.settings import Settings as SerfSettings
 from pyconsul.serf.snapshot import SnapshotState
@@ -50,9 +50,13 @@ class SimNode:
     machine: Machine
     tags: dict[str, str]
     serf: Any = None
+    port: int = PORT
+    silent: dict[str, float] = field(default_factory=dict[str, float])
+    """When each former member was reported as silent."""
     life: int = 0  # counts restarts: what was sent to an earlier life is void
     wake_at: float = float("inf")
     has_left: bool = False
+    blocks_tcp: bool = False  # A firewall drops incoming connections.
     changed_at: float = 0.0  # when it last went up or down
     events: list[UserEvent] = field(default_factory=list[UserEvent])
     joined: dict[int, str] = field(default_factory=dict[int, str])
@@ -139,7 +143,7 @@ class GossipSim:
         node.serf = Serf(
             node.name,
             node.host,
-            PORT,
+            node.port,
             settings=self.serf_settings,
             memberlist_settings=self.settings,
             keyring=Keyring([self.key]) if self.key else None,
@@ -208,7 +212,7 @@ class GossipSim:
 
     def join(self, node: SimNode, other: SimNode) -> int:
         """Let a node push/pull with another; see ``node.joined``."""
-        join_id: int = node.serf.join((other.host, PORT), self.now)
+        join_id: int = node.serf.join((other.host, other.port), self.now)
         self._settle(node)
         return join_id
 
@@ -289,6 +293,8 @@ class GossipSim:
             node.answers.append(output)
         elif kind is QueryDone:
             node.queries_done.append(output.id)
+        elif kind is FormerMemberSilent:
+            node.silent[output.name] = self.now
         elif kind is Joined:
             node.joined[output.id] = output.error
         elif kind.__name__ == "LeaveDone":
@@ -298,9 +304,9 @@ class GossipSim:
         node.packets_sent += 1
         node.packet_bytes += len(packet.data)
         target = self._by_host.get(packet.address[0])
-        if target is None:
+        if target is None or target.port != packet.address[1]:
             return
-        source, data = (node.host, PORT), packet.data
+        source, data = (node.host, node.port), packet.data
 
         def take() -> None:
             target.serf.receive_packet(data, source, self.now)
@@ -324,7 +330,7 @@ class GossipSim:
                 self._settle(node)
 
         self._later(node, stream.deadline, lambda: end(None))
-        if target is None:
+        if target is None or target.port != stream.address[1] or target.blocks_tcp:
             return
         network = self.network
         ways = [(node.index, target.index), (target.index, node.index)]

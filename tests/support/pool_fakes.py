@@ -54,6 +54,9 @@ class SingleMemberPool:
         """Return the tags of this server."""
         return member.tags
 
+    def probe_former_members(self, hosts, on_silent):
+        """Do nothing, because the pool has never had other members."""
+
     def coordinate_of(self, name: str) -> Coord | None:
         """Return the initial coordinate for this server, and ``None`` for others."""
         return origin() if name == self._name else None

@@ -12,6 +12,7 @@ can call any other method between steps.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 import msgspec
 
@@ -336,6 +337,21 @@ class Memberlist:
     def local_state(self) -> bytes:
         """Return this node's view of the pool, as a message for ``receive_stream``."""
         return self._merger.local_message(False)
+
+    def probe_address(
+        self,
+        name: str,
+        address: Address,
+        now: float,
+        deadline: float,
+        on_result: Callable[[bool, float], None],
+    ) -> None:
+        """Ping a node that is not a member, over UDP and then over TCP.
+
+        ``on_result`` receives whether the node responded in time, and the current time.
+        """
+        node = Node(name=name, host=address[0], port=address[1])
+        self._prober.probe(node, now, on_result, deadline)
 
     def update_meta(self, now: float) -> None:
         """Broadcast the delegate's new ``node_meta``, unless this node is leaving.

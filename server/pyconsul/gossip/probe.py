@@ -123,20 +123,28 @@ class Prober:
             self._begin(node, now, now + interval_s)
 
     def probe(
-        self, node: Node, now: float, on_result: Callable[[bool, float], None]
+        self,
+        node: Node,
+        now: float,
+        on_result: Callable[[bool, float], None],
+        deadline: float | None = None,
     ) -> None:
         """Probe a node out of turn, without suspecting it after a failure.
 
         ``on_result`` receives whether the node responded, and the current time.
         """
-        deadline = now + self._settings.probe_interval
+        if deadline is None:
+            deadline = now + self._settings.probe_interval
         self._begin(node, now, deadline).on_result = on_result
 
     def _begin(self, node: Node, now: float, deadline: float) -> Probe:
         probe = Probe(node, self._next_seq(), node.incarnation, now, deadline)
         self._pending.probes[probe.seq] = probe
         ping = self._ping(probe.seq, node.name)
-        if node.state is NodeState.ALIVE:
+        if node.name not in self._table.nodes:
+            # Many such nodes can be off, and would use up the broadcasts' retransmits.
+            self._outbox.packet(node.address, node.name, ping)
+        elif node.state is NodeState.ALIVE:
             self._outbox.direct(node.address, node.name, ping)
         else:
             # Tell the node that it is suspected, so that it can refute immediately.
@@ -162,7 +170,8 @@ class Prober:
     def _probe_indirectly(self, probe: Probe, now: float) -> None:
         probe.direct = False
         node, local = probe.node, self._local
-        count = self._settings.indirect_checks
+        # A peer that could reach a node would already have introduced it.
+        count = self._settings.indirect_checks if node.name in self._table.nodes else 0
         for peer in self._table.alive.pick(self._rng, count, skip=node):
             nack = peer.protocol_max >= NACK_PROTOCOL
             probe.nacks_expected += nack

@@ -20,6 +20,7 @@ from pyconsul.gossip.keyring import Keyring
 from pyconsul.lib.timeslice import SlicedWork, after_each_step
 from pyconsul.serf import codec
 from pyconsul.serf.delegate import MergeCheck, PoolDelegate
+from pyconsul.serf.former_members import FormerMembers
 from pyconsul.serf.leave import GracefulLeave
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.serf.members import MemberTable
@@ -111,6 +112,7 @@ class Serf:
             merge=merge,
         )
         self._query_manager = self.delegate.query_manager
+        self._former = FormerMembers(self, snapshot.addresses if snapshot else {})
         if snapshot is not None:
             self._restore(snapshot)
         self.memberlist = Memberlist(
@@ -198,6 +200,16 @@ class Serf:
         self.now = now
         if self._table.is_staying:
             self.rejoining.reconnect_to(name)
+        self._collect_outputs()
+
+    def probe_former_members(self, hosts: Mapping[str, str], now: float) -> None:
+        """Probe those of the named hosts that only the Serf snapshot knows.
+
+        ``FormerMemberSilent`` reports each that does not respond. Every call replaces
+        the previous one.
+        """
+        self.now = now
+        self._former.probe(hosts)
         self._collect_outputs()
 
     def leave(self, now: float) -> None:

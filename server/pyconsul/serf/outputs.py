@@ -80,6 +80,12 @@ class NameConflict(msgspec.Struct, frozen=True, kw_only=True):
     other: tuple[str, int]
 
 
+class FormerMemberSilent(msgspec.Struct, frozen=True, kw_only=True):
+    """A member from before this node's restart has answered none of its probes."""
+
+    name: str
+
+
 SerfOutput = (
     QueryEvent
     | QueryAck
@@ -89,5 +95,6 @@ SerfOutput = (
     | SnapshotLine
     | LeaveDone
     | NameConflict
+    | FormerMemberSilent
 )
 """The union of the output types defined in this module."""

@@ -27,6 +27,10 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True):
     alive: dict[str, tuple[str, int]] = msgspec.field(
         default_factory=dict[str, tuple[str, int]]
     )
+    addresses: dict[str, tuple[str, int]] = msgspec.field(
+        default_factory=dict[str, tuple[str, int]]
+    )
+    """The last address of each name in the file, even if that member has failed."""
     clock: int = 0
     event_clock: int = 0
     query_clock: int = 0
@@ -46,6 +50,7 @@ class SnapshotLog:
         self.size_bytes = 0
         self._rejoin_after_leave = rejoin_after_leave
         self._alive: dict[str, tuple[str, int]] = {}
+        self._addresses: dict[str, tuple[str, int]] = {}
         self._clock = 0
         self._event_clock = self._left_event_clock = 0
         self._query_clock = 0
@@ -72,6 +77,7 @@ class SnapshotLog:
         """Return the state described by the lines applied so far."""
         return SnapshotState(
             alive=dict(self._alive),
+            addresses=dict(self._addresses),
             clock=self._clock,
             event_clock=self._event_clock,
             query_clock=self._query_clock,
@@ -102,6 +108,7 @@ class SnapshotLog:
         data = "".join(line + "\n" for line in lines)
         encoded = data.encode("utf-8", "surrogateescape")
         self.size_bytes = len(encoded)
+        self._addresses = dict(self._alive)
         return encoded
 
     def _apply(self, line: str) -> None:
@@ -111,7 +118,7 @@ class SnapshotLog:
             name, _, address = rest.rpartition(" ")
             parsed = _parse_address(address)
             if name and parsed is not None and len(name) <= _NAME_CHARS_MAX:
-                self._alive[name] = parsed
+                self._alive[name] = self._addresses[name] = parsed
         elif kind == "not-alive":
             self._alive.pop(rest, None)
         elif kind == "clock":
@@ -122,6 +129,7 @@ class SnapshotLog:
             self._query_clock = _parse_clock(rest, self._query_clock)
         elif line == "leave" and not self._rejoin_after_leave:
             self._alive.clear()
+            self._addresses.clear()
             self._left_event_clock = self._event_clock or self._left_event_clock
             self._clock = self._event_clock = self._query_clock = 0
             self._left = True

@@ -82,6 +82,9 @@ class FakePool:
     async def current_tags(self, member, timeout_s):
         return self.own_tags.get(member.name, member.tags)
 
+    def probe_former_members(self, hosts, on_silent):
+        self.probed, self.on_silent = hosts, on_silent
+
     def user_event(self, name: str, payload: bytes) -> None:
         self.events.append((name, payload))
 

@@ -167,6 +167,40 @@ def test_nodes_that_nobody_owns_are_reaped() -> None:
     run(main)
 
 
+def test_a_silent_node_is_critical_at_once_and_deregistered_after_a_minute():
+    async def main():
+        fleet = Fleet()
+        serf = HealthCheck(check_id="serfHealth", status="passing")
+        for number in 1, 2, 3, 4:
+            request = RegisterRequest(
+                id=node_id(100 + number),
+                node=f"c{number}",
+                address=f"10.0.1.{number}",
+                node_meta={"consul-network-segment": "dmz" if number == 4 else ""},
+                check=serf,
+            )
+            await fleet.ask("Catalog.Register", request)
+        fleet.log.lead(True)
+        await settle()
+        assert fleet.pool.probed == {f"c{n}": f"10.0.1.{n}" for n in (1, 2, 3)}
+        fleet.tell("join", client(2))
+        moved = RegisterRequest(id=node_id(103), node="c3", address="10.0.9.9")
+        await fleet.ask("Catalog.Register", moved)
+        for name in "c1", "c2", "c3":
+            fleet.pool.on_silent(name)
+        await asyncio.sleep(50)
+        statuses = [fleet.status(f"c{number}") for number in (1, 2, 3, 4)]
+        assert statuses == ["critical", "passing", "passing", "passing"]
+        await asyncio.sleep(11)
+        assert fleet.state.get_node("c1") is None
+        fleet.log.lead(False)
+        await settle()
+        assert fleet.pool.probed == {}
+        fleet.server.stop()
+
+    run(main)
+
+
 def test_a_server_with_a_new_name_stays_a_peer() -> None:
     async def main() -> None:
         fleet = Fleet(server(2), server(3))

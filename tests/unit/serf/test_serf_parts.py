@@ -7,6 +7,7 @@ import random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from pyconsul.gossip.messages import Node
 from pyconsul.serf.broadcasts import BroadcastQueue
@@ -367,7 +368,8 @@ def test_snapshot_lines() -> None:
     assert (state.clock, state.event_clock, state.query_clock) == (12, 3, 4)
     again = SnapshotLog()
     again.load(log.compacted())
-    assert again.state() == state
+    assert state.addresses == state.alive | {"d": ("10.0.0.4", 8301)}
+    assert again.state() == log.state() == replace(state, addresses=state.alive)
 
 
 @pytest.mark.parametrize(("rejoin", "count"), [(False, 0), (True, 1)])

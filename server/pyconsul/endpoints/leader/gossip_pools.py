@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -26,6 +26,16 @@ class Pool(Protocol):
 
     async def current_tags(self, member: Member, timeout_s: float) -> Mapping[str, str]:
         """Request a member's tags from the member itself; return none on failure."""
+        ...
+
+    def probe_former_members(
+        self, hosts: Mapping[str, str], on_silent: Callable[[str], None]
+    ) -> None:
+        """Probe those of the named hosts that were members only before a restart.
+
+        ``on_silent`` receives the name of each that does not respond. Every call
+        replaces the previous one.
+        """
         ...
 
     def coordinate_of(self, name: str) -> Coord | None:

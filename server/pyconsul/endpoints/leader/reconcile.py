@@ -43,6 +43,7 @@ from pyconsul_support.meters import UNRECORDED
 _log = logging.getLogger("server")
 RECONCILE_S = 60.0
 SERVICE = "consul"
+_SEGMENT_KEY = "consul-network-segment"
 
 
 class MemberReconciler:
@@ -67,6 +68,8 @@ class MemberReconciler:
         """The last write to each node, until it has been applied."""
         self._waiting: dict[str, dict[tuple[str, str], Callable[[], None]]] = {}
         """The reconciliations that wait for those writes."""
+        self._probed: dict[str, Node] = {}
+        """The nodes without a member whose agents are being probed."""
         self.pass_times = self.member_times = UNRECORDED
         self._pass_began: float | None = None
         self._alive_ids: set[str] | None = None  # Built on demand, once per change.
@@ -75,10 +78,12 @@ class MemberReconciler:
         """Reconcile all gossip members immediately, and again every minute.
 
         Catalog nodes that have no gossip member are not removed in the first pass,
-        because gossip may still be discovering members after a restart.
+        because gossip may still be discovering members after a restart. Their agents
+        are probed instead, so that a host that is still off does not count as passing.
         """
         self.stop()
         self.reconcile()
+        self._probe(self._orphans())
         self._timer.start(RECONCILE_S, self._tick)
 
     def stop(self) -> None:
@@ -87,6 +92,7 @@ class MemberReconciler:
         self._writes.clear()
         self._waiting.clear()
         self._returning.stop()
+        self._probe(())
         self._pass_began = None
         self._timer.cancel()
 
@@ -109,6 +115,7 @@ class MemberReconciler:
     def _reconcile_all(self, members: Sequence[Member], kind: str) -> None:
         self._alive_ids = None
         for member in members:
+            self._probed.pop(member.name, None)  # It can have changed its segment.
             step = partial(self._reconcile_member, member, kind)
             self._enqueue(member.name, member.tags.get("id", ""), step)
         self._start_draining()
@@ -346,14 +353,45 @@ class MemberReconciler:
         request = DeregisterRequest(datacenter=options.datacenter, node=name)
         self._track(name, propose_deregister(self._server, request, ALLOW_ALL))
 
-    def _reap_orphans(self) -> None:
-        """Deregister the nodes that have a Serf check but are no longer members."""
+    # -- nodes without a member
+
+    def _orphans(self) -> list[Node]:
+        """Return the nodes that have a Serf check but are not members."""
         known = {node_key(member.name) for member in self.pool.members()}
-        for node in self._server.state.serf_nodes():
-            if node_key(node.node) not in known:
-                step = partial(self._deregister, node.node, node.id, "reaped")
-                self._enqueue(node.node, node.id, step)
+        nodes = self._server.state.serf_nodes()
+        return [node for node in nodes if node_key(node.node) not in known]
+
+    def _reap_orphans(self) -> None:
+        for node in self._orphans():
+            step = partial(self._deregister, node.node, node.id, "reaped")
+            self._enqueue(node.node, node.id, step)
         self._start_draining()
+
+    def _probe(self, orphans: Sequence[Node]) -> None:
+        """Probe the passing nodes, each in its segment, and end the earlier probes."""
+        self._probed = {n.node: n for n in orphans if not self._is_critical(n.node)}
+        for segment, pool in self.pool.pools.items():
+            hosts = {
+                name: node.address
+                for name, node in self._probed.items()
+                if (node.meta or {}).get(_SEGMENT_KEY, "") == segment
+            }
+            pool.probe_former_members(hosts, self._on_silent)
+
+    def _on_silent(self, name: str) -> None:
+        if node := self._probed.pop(name, None):
+            self._enqueue(name, node.id, partial(self._silent, node))
+            self._start_draining()
+
+    def _silent(self, probed: Node) -> None:
+        name = probed.node
+        node = self._server.state.get_node(node_key(name))
+        if node is None or not _same_node(node, probed.id, probed.address):
+            return
+        if self._is_critical(name) or self._kept.is_kept(name):
+            return
+        _log.info("node is not responding, marking health critical: node=%s", name)
+        self._mark_critical(name, node.id, node.address)
 
     def _register(self, request: RegisterRequest) -> None:
         self._track(request.node, propose_register(self._server, request, ALLOW_ALL))

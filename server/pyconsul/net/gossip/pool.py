@@ -42,6 +42,7 @@ from pyconsul.serf.core import Serf
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, UserEvent
 from pyconsul.serf.outputs import (
+    FormerMemberSilent,
     KeysDone,
     LeaveDone,
     NameConflict,
@@ -92,6 +93,7 @@ class GossipPool:
         self._keys: dict[int, asyncio.Future[KeyResponse]] = {}
         self._left: asyncio.Future[None] | None = None
         self._has_left = False
+        self._on_silent: Callable[[str], None] = lambda _: None
         self._snapshot: SerfSnapshotWriter | None = None
         self.packets_received = 0
         self.rejections = Rejections()
@@ -245,6 +247,19 @@ class GossipPool:
         """Start a push/pull exchange with a known member."""
         if not self._stopped:
             self._serf.reconnect(name, monotonic())
+            self._process_outputs()
+
+    def probe_former_members(
+        self, hosts: Mapping[str, str], on_silent: Callable[[str], None]
+    ) -> None:
+        """Probe those of the named hosts that were members only before a restart.
+
+        ``on_silent`` receives the name of each that does not respond. Every call
+        replaces the previous one.
+        """
+        if self._serf and not self._stopped:
+            self._on_silent = on_silent
+            self._serf.probe_former_members(hosts, monotonic())
             self._process_outputs()
 
     def members(self) -> list[Member]:
@@ -471,6 +486,8 @@ class GossipPool:
             case LeaveDone():
                 if self._left is not None:
                     succeed(self._left, None)
+            case FormerMemberSilent():
+                self._on_silent(output.name)
             case NameConflict():
                 conflict = (
                     f"Node name conflict for '{output.name}' both on "
