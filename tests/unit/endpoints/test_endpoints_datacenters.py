@@ -63,6 +63,7 @@ class World:
     def __init__(self, names: dict[str, float], primary: str = "") -> None:
         self.there: dict[str, Cluster] = {}
         self.cut: set[str] = set()
+        self.delays_s: dict[str, float] = {}
         for own in names:
             cluster = Cluster(datacenter=own, primary_datacenter=primary)
             others = {name: away for name, away in names.items() if name != own}
@@ -74,6 +75,16 @@ class World:
             self.there[own] = cluster
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
+        async def call_later() -> Reply:
+            await asyncio.sleep(self.delays_s[args.datacenter])
+            reply = self._call_now(method, args)
+            return reply if isinstance(reply, Reply) else await reply
+
+        if args.datacenter in self.delays_s:
+            return asyncio.create_task(call_later())
+        return self._call_now(method, args)
+
+    def _call_now(self, method: str, args: Any) -> Reply | Future[Reply]:
         found = self.there.get(args.datacenter)
         if found is None:
             raise NoPathToDatacenterError
@@ -171,6 +182,39 @@ def test_a_query_finds_the_first_datacenter_with_an_instance():
         await register(here)
         found = await execute(here, nearest_n=2)
         assert (found.datacenter, found.failovers) == ("dc1", 0)
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "lost", "with_instances", "chosen", "after_s"),
+    [
+        ({"b": 6}, "b", "cd", "c", 3.5),
+        ({"b": 6, "c": 6}, "bc", "d", "d", 3.5),
+        ({"b": 6, "c": 4}, "b", "c", "c", 4.5),
+        ({"b": 3}, "", "bc", "b", 3),
+        ({"b": 2}, "", "c", "c", 2),
+        ({"b": 20}, "", "b", "b", 20),
+        ({"b": 6}, "b", "", "d", 6),
+    ],
+    ids=["lost", "two-lost", "next-slow", "slow", "empty", "only-one", "nowhere"],
+)
+def test_a_silent_datacenter_keeps_its_precedence_for_less_than_a_dns_timeout(
+    delays_s, lost, with_instances, chosen, after_s
+):
+    async def main():
+        world = World({"a": 0, "b": 0.1, "c": 0.2, "d": 0.3})
+        for name in with_instances:
+            await register(world.there[name])
+        world.delays_s, world.cut = delays_s, set(lost)
+        loop = asyncio.get_running_loop()
+        began, tasks = loop.time(), asyncio.all_tasks()
+        found = await execute(world.there["a"], nearest_n=3)
+        assert loop.time() - began == pytest.approx(after_s, abs=0.1)
+        assert (found.datacenter, found.failovers) == (chosen, "abcd".index(chosen))
+        assert bool(found.nodes) == bool(with_instances)
+        await settle()
+        assert asyncio.all_tasks() <= tasks
 
     run(main)
 
