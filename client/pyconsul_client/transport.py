@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Protocol
 import anyio
 import anyio.lowlevel
 
-from pyconsul_support.timeouts import for_target, names_datacenter
+from pyconsul_support.timeouts import IdleTimeout, for_target, names_datacenter
 
 from .caller import Requester
 from .errors import (
@@ -57,7 +57,14 @@ from .http.connection_limit import (
 )
 from .http.fetch_pool import FetchPool, FetchRequest
 from .http.http1_pool import IdleConnections, Slots
-from .http.http2_pool import DISTANT_FETCHES_MAX, DISTANT_S, FETCHES_MAX, Http2Pool
+from .http.http2_pool import (
+    DISTANT_FETCHES_MAX,
+    DISTANT_S,
+    FETCHES_MAX,
+    SPREAD_CONNECTIONS,
+    Http2Pool,
+)
+from .http.local_datacenter import LocalDatacenter
 from .http.responses import MAX_REDIRECTS, REDIRECTS, Response, redirect_target
 from .http.responses import REQUEST_TIMEOUT as REQUEST_TIMEOUT
 from .options import Options
@@ -71,7 +78,10 @@ _log = logging.getLogger("pyconsul_client")
 
 POOL_SIZE = 8
 DISTANT_POOL_SIZE = 64
-"""Replaces ``POOL_SIZE`` for fetches that cross a slow link."""
+"""Replaces ``POOL_SIZE`` for fetches that cross a slow link.
+
+Blocking queries take these connections over. A transport without any opens fewer.
+"""
 CALLS_MAX = 32
 """The maximum number of concurrent API calls that do not block; others are queued."""
 YIELD_S = 0.25
@@ -144,11 +154,14 @@ class HttpTransport:
         *,
         http2: bool = True,
         warn: Callable[[str], None] = _log.warning,
+        max_fetch_connections: int | None = None,
     ) -> None:
         """Create the transport, with up to ``max_lanes`` blocking-query connections.
 
         By default, that limit is derived from the agent's connection limit. ``warn`` is
         called once if some queries must be polled because no connection is free.
+
+        ``max_fetch_connections`` limits the connections if ``max_lanes`` is 0.
         """
         self._options = options
         self._warn: Callable[[str], None] | None = warn
@@ -156,9 +169,12 @@ class HttpTransport:
         self._loop: object = None
         self._headers = header_lines(options, USER_AGENT)
         # A low lane limit is meant to save connections, so it also caps the pool.
-        pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
-        self._slots = anyio.Semaphore(pool, fast_acquire=True)
-        self._distant_slots = anyio.Semaphore(DISTANT_POOL_SIZE, fast_acquire=True)
+        most = max_lanes or DISTANT_POOL_SIZE
+        if max_lanes == 0:
+            most = min(max_fetch_connections or SPREAD_CONNECTIONS, SPREAD_CONNECTIONS)
+        self._slots = anyio.Semaphore(min(POOL_SIZE, most), fast_acquire=True)
+        self._all_slots = anyio.Semaphore(most, fast_acquire=True)
+        self._datacenter = LocalDatacenter(partial(self.follow, self._fetch))
         self._is_local = options.is_local
         self._fastest_s = math.inf
         """The fastest fetch from another host or datacenter."""
@@ -187,6 +203,7 @@ class HttpTransport:
             max_connections=self.max_lanes,
             is_enabled=http2,
             is_local=self._is_local,
+            max_fetch_connections=most,
         )
 
     @cached_property
@@ -328,7 +345,8 @@ class HttpTransport:
             return response
         # The larger pool must stay well below the agent's connection limit.
         has_room = self._is_distant and len(self._lanes) < MODEST and not self.trims
-        async with self._distant_slots if has_room else self._slots:
+        small_pool = contextlib.nullcontext() if has_room else self._slots
+        async with small_pool, self._all_slots:
             if self._renewals.has_backlog:
                 await self._yield_to_renewals()
             connection = await self._idle.take()
@@ -464,6 +482,8 @@ class HttpTransport:
         within: float,
     ) -> Response:
         """Request ``target`` with ``get``, following same-origin redirects."""
+        if isinstance(within, IdleTimeout) and names_datacenter(target):
+            await self._datacenter.learn(within)
         return await self._exchange(get, target, within, redirects=True)
 
     async def _exchange(
@@ -476,7 +496,7 @@ class HttpTransport:
     ) -> Response:
         """Send a request, and repeat it if it was denied with a replaced token."""
         options = self._options
-        within = for_target(within, target)
+        within = for_target(within, target, self._datacenter.name)
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()
             response = await get(options.prefix + target, within)

@@ -12,6 +12,8 @@ RELAY_S = 120.0
 The agent sends nothing until it has the whole result. It reports a lost datacenter
 itself, much earlier.
 """
+DATACENTERS = "/v1/catalog/datacenters"
+"""This list needs no ACL token, and begins with the agent's own datacenter."""
 
 
 class IdleTimeout(float):
@@ -31,9 +33,23 @@ def relayed(timeout: float) -> float:
     return extended(timeout, RELAY_S) if isinstance(timeout, IdleTimeout) else timeout
 
 
-def for_target(timeout: float, target: str) -> float:
-    """Return the timeout for an HTTP request with this path and query string."""
-    return relayed(timeout) if names_datacenter(target) else timeout
+def for_target(timeout: float, target: str, own: str = "") -> float:
+    """Return the timeout for an HTTP request with this path and query string.
+
+    ``own`` is the agent's datacenter, if it is known.
+    """
+    if not names_datacenter(target):
+        return timeout
+    is_own = f"dc={own}" in target.partition("?")[2].split("&")
+    return timeout if is_own else relayed(timeout)
+
+
+def own_datacenter(status: int, body: bytes) -> str:
+    """Return the first name in a response to ``DATACENTERS``, or an empty string."""
+    start, _, rest = body.partition(b'"')
+    if status != 200 or start.strip() != b"[":
+        return ""
+    return rest.partition(b'"')[0].decode(errors="replace")
 
 
 def names_datacenter(target: str) -> bool:

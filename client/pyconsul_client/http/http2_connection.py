@@ -75,11 +75,19 @@ class _Request:
 class Http2Connection:
     """An HTTP/2 client connection. It starts connecting as soon as it is created."""
 
-    def __init__(self, connect: Connect, *, is_additional: bool = False) -> None:
+    def __init__(
+        self,
+        connect: Connect,
+        *,
+        is_additional: bool = False,
+        is_optional: bool = False,
+    ) -> None:
         """``is_additional`` means that the server has accepted another connection.
 
         Requests then do not wait for the server's preface (RFC 9113, section 3.4).
+        ``is_optional`` tells the server that the client can do without this connection.
         """
+        self.is_optional = is_optional
         self._is_additional = is_additional
         self._idle_s = ADDITIONAL_IDLE_S if is_additional else IDLE_S
         self.settled = anyio.Event()
@@ -97,7 +105,9 @@ class Http2Connection:
         """The number of requests that the pool currently has on this connection."""
         self.fetches = 0
         """How many of those are not blocking queries."""
-        self._core = core.Connection(self, is_client=True, max_header_bytes=MAX_HEAD)
+        self._core = core.Connection(
+            self, is_client=True, max_header_bytes=MAX_HEAD, is_optional=is_optional
+        )
         self._requests: dict[int, _Request] = {}
         self._has_output = anyio.Event()
         self._last_used = anyio.current_time()

@@ -10,7 +10,9 @@ every stream. A request whose connection closes is retried once.
 
 Initial reads from a distant server use several connections. Each starts with a small
 congestion window, and a lost packet delays all of its streams by at least a round trip.
-Blocking queries fill the oldest connection, so that the others can close.
+Blocking queries fill the oldest connection, so that the others can close. These
+connections are marked as optional. A pyconsul agent closes them if their address has
+used half of its limit, which leaves the rest to other programs behind a NAT gateway.
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ class Http2Pool:
         max_connections: int,
         is_enabled: bool,
         is_local: bool = False,
+        max_fetch_connections: int = SPREAD_CONNECTIONS,
     ) -> None:
         """Create an empty pool; ``header_lines`` returns HTTP/1.1 request headers."""
         self._connect = connect
@@ -71,6 +74,9 @@ class Http2Pool:
         self._start = hpack.encode([(b":method", b"GET"), (b":scheme", scheme)])
         self._encoded = (b"", b"")
         self._max_connections = max_connections
+        self._max_fetch_connections = min(max_fetch_connections, SPREAD_CONNECTIONS)
+        self._spreads_from = -math.inf
+        """When optional connections can be opened again, after one was closed."""
         self._accepted = (0, -math.inf)
         """A temporary connection limit, and the monotonic time at which it expires.
 
@@ -139,7 +145,9 @@ class Http2Pool:
                     self._http1_until = -math.inf
                     return await connection.get(self._block(target), within)
             except UnansweredError:
-                if connection.connect_error is None and not connection.is_established:
+                if connection.connect_error is None and (
+                    connection.is_optional or not connection.is_established
+                ):
                     await self._fall_back(connection)
                 elif can_retry:
                     can_retry = False
@@ -174,11 +182,14 @@ class Http2Pool:
         """
         room = self._room(is_blocking)
         # A pool without blocking queries has a limit of 0.
-        limit = self._connection_limit() or SPREAD_CONNECTIONS
+        limit = self._connection_limit() or self._max_fetch_connections
         candidates = self._connections
-        if self._is_distant() and not is_blocking:
+        spreads = self._is_distant() and not is_blocking
+        if spreads:
             candidates = [each for each in candidates if each.fetches < SPREAD_STREAMS]
-            if self._count_usable() >= min(limit, SPREAD_CONNECTIONS):
+            is_full = self._count_usable() >= min(limit, SPREAD_CONNECTIONS)
+            spreads = not is_full and anyio.current_time() >= self._spreads_from
+            if not spreads:
                 candidates += sorted(self._connections, key=lambda each: each.fetches)
         for connection in candidates:
             load = connection.load
@@ -192,7 +203,9 @@ class Http2Pool:
         # A program that uses only HTTP/1.1 starts faster without this module.
         from .http2_connection import Http2Connection
 
-        connection = Http2Connection(self._connect, is_additional=self._is_connected())
+        connection = Http2Connection(
+            self._connect, is_additional=self._is_connected(), is_optional=spreads
+        )
         self._connections.append(connection)
         return connection
 
@@ -251,11 +264,14 @@ class Http2Pool:
         If the server supports only HTTP/1.1, the pool falls back to HTTP/1.1. Any other
         failure has an effect for ``RETRY_S`` seconds. During that time, a pool with a
         working connection opens no more connections, and one without uses HTTP/1.1.
+        After the loss of an optional connection, it only opens no more of those.
         """
         await connection.aclose()
         retry_at = anyio.current_time() + RETRY_S
         if connection.is_http1_only:
             self._http1_until = math.inf
+        elif connection.is_optional:
+            self._spreads_from = retry_at
         elif self._is_connected():
             self._accepted = (self._count_usable(), retry_at)
         else:

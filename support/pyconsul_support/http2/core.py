@@ -158,7 +158,10 @@ class Connection:
         max_header_bytes: int = hpack.HEADER_BYTES_MAX,
         held_bytes: int = 0,
         ignored_headers: frozenset[bytes] = frozenset(),
+        is_optional: bool = False,
     ) -> None:
+        self.is_optional = is_optional
+        """Whether the client has declared that it can do without this connection."""
         self.is_established = False
         """Whether the peer's first SETTINGS frame has arrived."""
         self.is_closing = False
@@ -422,6 +425,8 @@ class Connection:
         }
         if self._is_client:
             settings[frames.ENABLE_PUSH] = 0
+            if self.is_optional:
+                settings[frames.OPTIONAL_CONNECTION] = 1
         else:
             settings[frames.MAX_CONCURRENT_STREAMS] = self._max_streams
         payload = b"".join(frames.SETTING.pack(*item) for item in settings.items())
@@ -671,6 +676,8 @@ class Connection:
                 window = _checked_window(value)
             elif key == frames.MAX_CONCURRENT_STREAMS:
                 self.peer_max_streams = value
+            elif key == frames.OPTIONAL_CONNECTION:
+                self.is_optional = value == 1
             elif key == frames.HEADER_TABLE_SIZE:
                 # The peer expects a confirmation, although we never use its table.
                 self._block_prefix = hpack.EMPTY_TABLE

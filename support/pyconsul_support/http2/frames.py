@@ -32,6 +32,8 @@ MAX_CONCURRENT_STREAMS = 3
 INITIAL_WINDOW_SIZE = 4
 MAX_FRAME_SIZE = 5
 MAX_HEADER_LIST_SIZE = 6
+OPTIONAL_CONNECTION = 0xF0C5
+"""pyconsul's own setting, which other servers ignore (RFC 9113, section 6.5.2)."""
 
 DEFAULT_WINDOW = 65_535
 MAX_31_BITS = (1 << 31) - 1

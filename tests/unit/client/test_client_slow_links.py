@@ -119,6 +119,10 @@ def fetch(protocol, monkeypatch):
             else:
                 http = transport.HttpTransport(server.options, http2=server.http2)
                 async with contextlib.aclosing(http):
+                    if "dc=" in target:  # The agent lists its datacenters at once.
+                        pause_s, server.pause_s = server.pause_s, 0
+                        await http.fetch(target, IdleTimeout(1))
+                        server.pause_s, server.requests = pause_s, []
                     body = (await http.fetch(target, within)).body
             [request] = server.requests
             return body, request
@@ -144,6 +148,38 @@ def test_an_agent_can_be_silent_for_longer_while_it_relays_a_request(fetch):
     for within, target in (IdleTimeout(0.02), "/v1/x"), (0.02, "/v1/x?dc=far"):
         with pytest.raises(TransportError, match="no response within"):
             fetch([b"x"], within, target, pause_s=0.05)
+
+
+@pytest.mark.parametrize("http2", [False, True])
+def test_a_lookup_in_the_agents_own_datacenter_has_the_local_timeout(http2):
+    async def main():
+        async with SlowServer([b'["own", "far"]'], http2=http2) as server:
+            http = transport.HttpTransport(server.options, http2=http2)
+            async with contextlib.aclosing(http):
+                await http.fetch("/v1/x?dc=own", IdleTimeout(1))
+                server.pause_s = 0.05
+                for target in "/v1/x?dc=far", "/v1/x?dc=own-2":
+                    await http.fetch(target, IdleTimeout(0.02))
+                with pytest.raises(TransportError, match=r"within 0\.02 s"):
+                    await http.fetch("/v1/x?stale&dc=own", IdleTimeout(0.02))
+            assert sum(b"/datacenters" in x for x in server.requests) == 1
+
+    idle_time.run(main())
+
+
+def test_lookups_in_any_datacenter_fail_together_if_the_agent_hangs_from_the_start():
+    async def main():
+        async with SlowServer([b'["own"]'], 9) as server:
+            http = transport.HttpTransport(server.options, http2=False)
+            async with contextlib.aclosing(http):
+                reads = (http.fetch("/v1/x?dc=own", IdleTimeout(0.05)) for _ in "abcd")
+                errors = await asyncio.gather(*reads, return_exceptions=True)
+                assert {*map(str, errors)} == {"no response within 0.05 s"}
+                assert len(server.requests) == 1
+                server.pause_s = 0
+                await http.fetch("/v1/x?dc=own", IdleTimeout(1))
+
+    idle_time.run(main())
 
 
 @pytest.mark.parametrize(
@@ -390,6 +426,7 @@ def test_a_pool_reuses_its_connection_and_repeats_idempotent_requests(monkeypatc
         (True, 0, 0.08, range(100, 151), range(8, 25)),
         (True, 2, 0.05, range(33), [2]),
         (False, None, 0.08, range(64, 73), range(64, 150)),
+        (False, 0, 0.08, [24], [24]),
     ],
 )
 def test_a_distant_agent_gets_more_requests_at_once(
@@ -405,5 +442,21 @@ def test_a_distant_agent_gets_more_requests_at_once(
                 await until_async(lambda: len(server.requests) >= 150)
             assert server.peak in peaks
             assert len(server.writers) in connections
+
+    idle_time.run(main())
+
+
+@pytest.mark.usefixtures("_remote")
+@pytest.mark.parametrize("http2", [False, True])
+def test_a_transport_without_blocking_queries_obeys_its_connection_limit(http2):
+    async def main():
+        async with SlowServer([b"x"], 0.05, http2=http2) as server:
+            http = transport.HttpTransport(
+                server.options, 0, http2=http2, max_fetch_connections=3
+            )
+            async with contextlib.aclosing(http):
+                await http.fetch("/v1/x", 2)
+                await asyncio.gather(*(http.fetch("/v1/x", 2) for _ in range(60)))
+            assert len(server.writers) == 3
 
     idle_time.run(main())

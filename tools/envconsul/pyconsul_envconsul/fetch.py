@@ -34,7 +34,13 @@ from pyconsul_client.errors import (
 from pyconsul_client.oneshot import ConnectionPool, request
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
-from pyconsul_support.timeouts import IdleTimeout, for_target
+from pyconsul_support.timeouts import (
+    DATACENTERS,
+    IdleTimeout,
+    for_target,
+    names_datacenter,
+    own_datacenter,
+)
 
 from .sources import KeyValues, datacenter_of
 
@@ -64,10 +70,14 @@ class Blocking:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._pool = ConnectionPool()
+        self._datacenter = ""
 
     async def get(self, target: str) -> Reply:
         """Return the status, headers and body of a read; raises ClientError."""
-        options, timeout = self._options, for_target(TIMEOUT, target)
+        if not self._datacenter and names_datacenter(target):
+            status, _, body = await self.get(DATACENTERS)
+            self._datacenter = own_datacenter(status, body)
+        options, timeout = self._options, for_target(TIMEOUT, target, self._datacenter)
         return request("GET", target, options=options, timeout=timeout, pool=self._pool)
 
     async def sleep(self, seconds: float) -> None:

@@ -143,6 +143,12 @@ class ServerContext:
         """
         return BACKLOG if self.loop.time() < self._backlog_until else 0
 
+    def is_crowded(self, remote: str) -> bool:
+        """Return whether an IP address has more than half of its connection limit."""
+        return (
+            0 < self.app.options.max_conns_per_client < 2 * self._clients.get(remote, 0)
+        )
+
     def leave(self, connection: SlowClient) -> None:
         """Unregister a closed connection."""
         self.write_backlog.remove(connection)

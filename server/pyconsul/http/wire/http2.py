@@ -179,9 +179,16 @@ class Http2Connection(asyncio.Protocol):
     def _process(self) -> bool:
         """Process a few buffered frames, and return whether more might remain."""
         connection = self.core
+        is_new = not connection.is_established
         try:
-            has_more = connection.process(self._server.loop.time(), _FRAMES_PER_STEP)
+            # The first frame shows whether the connection is optional.
+            frames = 1 if is_new else _FRAMES_PER_STEP
+            has_more = connection.process(self._server.loop.time(), frames)
         except RemoteProtocolError:
+            self._close()
+            return False
+        if is_new and connection.is_optional and self._server.is_crowded(self._remote):
+            connection.close(text="the remaining connections are for other programs")
             self._close()
             return False
         if self._uncounted:

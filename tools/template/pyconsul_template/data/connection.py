@@ -60,8 +60,11 @@ def _lanes(settings: Settings) -> int | None:
 class _Transport(HttpTransport):
     """Does not repeat the requests that were sent before the event loop started."""
 
-    def __init__(self, options: Options, max_lanes: int | None) -> None:
-        super().__init__(options, max_lanes)
+    def __init__(self, settings: Settings) -> None:
+        limit = settings.consul.transport.max_conns_per_host
+        super().__init__(
+            settings.options, _lanes(settings), max_fetch_connections=limit
+        )
         self.responses: dict[str, Response] = {}
 
     async def fetch(self, target: str, within: float) -> Response:
@@ -84,7 +87,7 @@ class Connection:
         with any query that fails and its error.
         """
         self.key = connection_key(settings)
-        self.transport = _Transport(settings.options, _lanes(settings))
+        self.transport = _Transport(settings)
         self.client = Client(options=settings.options, transport=self.transport)
         warnings = OmissionWarnings(lambda text: log.warning("%s", text))
         self.views = Views(
