@@ -1,4 +1,4 @@
-"""Compute a service's ``ContentHash``, which must equal the value that Consul computes.
+"""Compute a service's ``ContentHash``, which follows that of Consul 1.20.
 
 It is the hash of the Go struct ``AgentService``, whose fields were determined by
 reproducing the hashes that Consul 1.20 reports.
