@@ -23,7 +23,7 @@ from pyconsul.cli.commands.migrate.comparison import compare, hash_records
 from pyconsul.cli.commands.migrate.routes import bindings, unbound_by_consul
 from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry
-from pyconsul.state.features import FEATURES, restored
+from pyconsul.state.features import all_features, restored
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.types.config_entries import ConfigEntryRequest
 
@@ -304,7 +304,7 @@ def _is_omitted(operation):
         return False
     return any(
         is_used(ConfigEntryRequest(entry=entry))
-        for feature in FEATURES
+        for feature in all_features()
         if (feature.consul_since or ()) > (1, 20)
         and (is_used := feature.is_used_by.get("ConfigEntry.Apply"))
     )

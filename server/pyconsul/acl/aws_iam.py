@@ -12,15 +12,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
-from xml.etree import ElementTree
 
 import msgspec
 
 from pyconsul.acl import method_config
 from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
 
 TYPE = "aws-iam"
 FORM = "application/x-www-form-urlencoded"
@@ -222,7 +224,9 @@ def _signed_headers(text: str, config: IamConfig) -> dict[str, str]:
     return {k: v for k, v in headers.items() if k in kept and k not in _OWN_HEADERS}
 
 
-def _result(body: bytes, action: str) -> ElementTree.Element:
+def _result(body: bytes, action: str) -> Element:
+    from xml.etree import ElementTree  # Most servers have no such auth method.
+
     try:
         # AWS declares no entities, whose expansion could exhaust the memory.
         text = body.decode()

@@ -30,7 +30,6 @@ from pyconsul.advice.uses import ANY_SERVICE, IMPORTS, MESH_LOOKUP
 from pyconsul.calls.method_spec import Flag, Kind, Method
 from pyconsul.calls.methods import METHODS
 from pyconsul.entry_kinds.registry import KINDS, kind_named
-from pyconsul.mesh.certificates import read_request
 from pyconsul.mesh.chain_records import DiscoveryChainRequest
 from pyconsul.state.store import StateStore
 from pyconsul.types.catalog_keys import LOCAL, node_key
@@ -351,6 +350,8 @@ def _overrides(args: Any, state: State) -> Sequence[Need]:
 
 
 def _sign(args: Any, state: State) -> Sequence[Need]:
+    from pyconsul.mesh.certificates import read_request  # Only the mesh needs it.
+
     # The handler checks the token after an await, where it cannot be traced.
     try:
         name = parse_spiffe_uri(read_request(args.csr[:_CSR_BYTES_MAX]).uris[0])

@@ -23,7 +23,7 @@ from pyconsul.acl.bindings import POLICY, TEMPLATED_POLICY
 from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.entry_kinds.exported_services import ExportedServices
 from pyconsul.entry_kinds.registry import kind_named
-from pyconsul.state.features import FEATURES
+from pyconsul.state.features import FEATURES, all_features
 from pyconsul.types import wire_fields
 from pyconsul.types.acl import (
     ACLBindingRuleSetRequest,
@@ -80,7 +80,7 @@ def check_call(older: OlderServers, method: str, args: Any, remote: str = "") ->
     if _reads_peer(args):
         # An old server would return its local data.
         older.check("PeerName", label="The peer", remote=remote)
-    for feature in FEATURES:
+    for feature in all_features() if method == "ConfigEntry.Apply" else FEATURES:
         if method in feature.is_used_by and feature.is_used_by[method](args):
             older.check_feature(feature, remote)
     find_fields = _NEWER_FIELDS.get(method)

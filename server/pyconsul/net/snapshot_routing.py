@@ -25,7 +25,7 @@ from pyconsul.net.raft.snapshots import write_slices
 from pyconsul.net.rpc.client_snapshots import STALE_RESTORE, require_server
 from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
-from pyconsul.state.features import FEATURES, features_in_snapshot
+from pyconsul.state.features import all_features, features_in_snapshot
 from pyconsul.state.snapshot import with_restore_id, without_skipped_records
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
@@ -210,7 +210,7 @@ class ServerSnapshots:
     async def _admit_features(self, state: BinaryIO) -> None:
         """Raise ``ConsulError`` if a server lacks a feature whose data is restored."""
         older = self._server.older_servers
-        if not any(map(older.without, FEATURES)):
+        if not any(map(older.without, all_features())):
             return
         for feature in await asyncio.to_thread(features_in_snapshot, _pieces(state)):
             if (server := older.without(feature)) is not None:

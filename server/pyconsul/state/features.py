@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from itertools import starmap
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, cast
@@ -312,13 +313,24 @@ FEATURES: list[Feature] = [
         predates_support=True,
         keeps_consul_peers=True,
     ),
-    *field_features(KINDS),
 ]
+
+
+def all_features() -> list[Feature]:
+    """Return ``FEATURES`` and the features that config entry fields declare."""
+    return [*FEATURES, *_entry_features()]
+
+
+@cache
+def _entry_features() -> list[Feature]:
+    # This evaluates the fields of every kind, which would add 4 % to an agent's start.
+    return field_features(KINDS)
 
 
 def stored_features(state: StateStore) -> list[Feature]:
     """Return the features whose data the state has."""
-    return [feature for feature in FEATURES if feature.is_stored_in(state)]
+    features = all_features() if state.config_entries().value else FEATURES
+    return [feature for feature in features if feature.is_stored_in(state)]
 
 
 def features_in_snapshot(chunks: Iterable[bytes]) -> list[Feature]:

@@ -15,7 +15,7 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.entry_kinds.base import Entry
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.serf.member import MemberEvent
-from pyconsul.state.features import FEATURES, Feature, field_features
+from pyconsul.state.features import FEATURES, Feature, all_features, field_features
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.field_table import Details, FieldFeature
@@ -108,7 +108,7 @@ def test_a_rollback_reports_the_loss():
 
 
 def test_no_replicated_feature_uses_a_write_that_is_only_checked_locally():
-    replicated = [feature for feature in FEATURES if feature.replicated]
+    replicated = [feature for feature in all_features() if feature.replicated]
     assert all(LOCAL_WRITES.isdisjoint(feature.is_used_by) for feature in replicated)
 
 
@@ -140,7 +140,7 @@ class Sample(Entry, frozen=True, kw_only=True):
 def test_a_field_declares_its_feature(route, tags, error, monkeypatch):
     monkeypatch.setitem(KINDS, "sample", Sample)
     features = field_features({"sample": Sample})
-    monkeypatch.setattr("pyconsul.endpoints.newer_fields.FEATURES", features)
+    monkeypatch.setattr("pyconsul.state.features._entry_features", lambda: features)
     older = OlderServers(tuple)
     older.on_members(MemberEvent(kind="join", members=[server(2, **tags)]))
     written = ConfigEntry(kind="sample", name="a", fields={"Routes": [route]})

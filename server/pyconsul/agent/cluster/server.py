@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import importlib
 import logging
 from asyncio import Future
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -471,6 +472,8 @@ class ServerDelegate:
         tasks.start(self.server.history_copies.run())
         tasks.start(watch_clocks(self.server))
         tasks.start(session_snapshots.discard_after_switch(state, self.driver))
+        if self._config.connect_enabled:
+            tasks.start(_import_certificates())
         if older_servers.expects_consul:
             tasks.start(way_back.watch_backup(directory, older_servers))
         if history_file is not None:
@@ -758,6 +761,15 @@ class ServerDelegate:
                 return
             await asyncio.sleep(_LEAVE_POLL_S)
         log.warning("failed to leave raft configuration gracefully, timeout")
+
+
+async def _import_certificates() -> None:
+    """Import the CA's library after the start, and before a request has to wait for it.
+
+    The import takes 60 ms, and pip can replace the files of a server that runs.
+    """
+    await asyncio.sleep(1)
+    await asyncio.to_thread(importlib.import_module, "pyconsul.mesh.certificates")
 
 
 def _freeze(leads: bool = True) -> None:

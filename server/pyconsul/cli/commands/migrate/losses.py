@@ -17,7 +17,7 @@ from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.state import commands, consul_commands
 from pyconsul.state.consul_limits import check_nested_headers
-from pyconsul.state.features import FEATURES, Feature, restored, stored_features
+from pyconsul.state.features import Feature, all_features, restored, stored_features
 from pyconsul.state.rules.versions import DEFAULT
 from pyconsul.state.snapshot import MALFORMED_ERRORS, Snapshot
 from pyconsul.state.store import StateStore
@@ -142,7 +142,7 @@ def _problem(
     request = decode_record(unpack(command[1:]), restrict=False)
     entry, is_deletion = request.entry, request.op.startswith("delete")
     name = f"{entry.kind} entry {entry.name}"
-    for feature in _lacking(FEATURES, version):
+    for feature in _lacking(all_features(), version):
         is_used = feature.is_used_by.get("ConfigEntry.Apply")
         if is_used is not None and is_used(request):
             return name
