@@ -756,10 +756,14 @@ _TABLE = (
         ),
         LOCAL,
     ),
-    _read("Internal.NodeDump", DCSpecificRequest, _NODE_DUMP, BY_INSTANCE),
+    _read("Internal.NodeDump", DCSpecificRequest, _NODE_DUMP, BY_INSTANCE, LAZY),
     _read("Internal.NodeInfo", NodeSpecificRequest, _NODE_DUMP, BY_INSTANCE),
     _read(
-        "Internal.ServiceDump", DCSpecificRequest, Custom("ServiceDump"), BY_INSTANCE
+        "Internal.ServiceDump",
+        DCSpecificRequest,
+        Custom("ServiceDump"),
+        BY_INSTANCE,
+        LAZY,
     ),
     _read(
         "Internal.ServiceTopology",

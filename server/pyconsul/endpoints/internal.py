@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.catalog_totals import health_totals
 from pyconsul.calls.watch import await_call
+from pyconsul.endpoints.affected_instances import affected_dump
 from pyconsul.endpoints.catalog import RECORD_OF_ROW, can_read_instance, scoped
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
@@ -20,7 +23,14 @@ from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import CHECK_SERVICE_NODE, NODE_INFO
-from pyconsul.lib.timeslice import await_sliced, mapped, value_or_lazy
+from pyconsul.lib.timeslice import (
+    LazyValue,
+    SlicedWork,
+    await_sliced,
+    for_each,
+    resolved,
+    value_or_lazy,
+)
 from pyconsul.serf.consul import EVENT_PREFIX
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.catalog_keys import service_key
@@ -37,6 +47,7 @@ from pyconsul.types.messages import (
     DCSpecificRequest,
     NodeSpecificRequest,
     Reply,
+    Row,
     ServiceSpecificRequest,
 )
 from pyconsul.types.operator import (
@@ -44,6 +55,8 @@ from pyconsul.types.operator import (
     KeyringRequest,
     KeyringResponse,
 )
+
+T = TypeVar("T")
 
 
 @scoped
@@ -62,15 +75,36 @@ def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> 
 
 
 def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
-    if not authz.allows_all:
-        read.value = [
-            _filter_node_info(info, authz)
-            for info in read.value
-            if authz.node_read(info.node)
-        ]
-    if expression:
-        selects = compile_filter(expression, NODE_INFO)
-        read.value = value_or_lazy(selects.select(read.value))
+    def readable(info: NodeInfo) -> NodeInfo | None:
+        return _filter_node_info(info, authz) if authz.node_read(info.node) else None
+
+    selects = compile_filter(expression, NODE_INFO) if expression else None
+
+    def work(dump: list[NodeInfo] | LazyValue[list[NodeInfo]]) -> SlicedWork[Any]:
+        infos = yield from _readable(dump, readable, authz)
+        return (yield from selects.select(infos)) if selects else infos
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _readable(
+    dump: list[T] | LazyValue[list[T]],
+    readable: Callable[[T], T | None],
+    authz: Authorizer,
+) -> SlicedWork[list[T]]:
+    items = yield from resolved(dump)
+    if authz.allows_all:
+        return items
+    found: list[T | None] = []
+    yield from for_each(items, lambda item: found.append(readable(item)))
+    return [item for item in found if item is not None]
+
+
+def _with_value(read: Read, work: SlicedWork[Any], authz: Authorizer) -> Read:
+    if isinstance(read.value, LazyValue):
+        # The ACL filter of a large catalog runs after the reply's metadata is built.
+        read.filtered = not (authz.allows_all or authz.reads_whole_catalog())
+    read.value = value_or_lazy(work)
     return read
 
 
@@ -90,28 +124,40 @@ def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
 def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.ServiceDump``: return all service instances.
 
-    The reply also lists the services that are linked to each gateway.
+    The reply also lists the services that are linked to each gateway. With
+    ``only_affected``, it has what ``affected_instances.py`` describes instead.
     """
+    if args.only_affected and not args.filter:
+        return _affected(server, args, authz)
     read = server.state.service_dump(args.scope)
     gateways: list[GatewayService] = read.depend_on(
         server.state.all_gateway_services(args.scope)
     )
     if not authz.allows_all:
-        read.value = [row for row in read.value if can_read_instance(authz, row.record)]
         gateways = [
             link
             for link in gateways
             if authz.service_read(link.service) and authz.service_read(link.gateway)
         ]
-    if args.filter:
-        selects = compile_filter(args.filter, CHECK_SERVICE_NODE)
-        matching = selects.select(read.value, RECORD_OF_ROW)
-        read.value = value_or_lazy(
-            mapped(matching, lambda rows: ServiceDump(rows, gateways))
-        )
-    else:
-        read.value = ServiceDump(read.value, gateways)
-    return read
+    selects = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
+
+    def readable(row: Row) -> Row | None:
+        return row if can_read_instance(authz, row.record) else None
+
+    def work(dump: list[Row] | LazyValue[list[Row]]) -> SlicedWork[ServiceDump]:
+        rows = yield from _readable(dump, readable, authz)
+        if selects:
+            rows = yield from selects.select(rows, RECORD_OF_ROW)
+        return ServiceDump(rows, gateways)
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _affected(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    catalog = server.state.catalog(args.scope)
+    failing: list[Row] = server.state.checks_not_passing(None, args.scope).value
+    dump = value_or_lazy(affected_dump(catalog, failing, authz))
+    return catalog.table_read(dump, "nodes", "services", "checks")
 
 
 def gateway_service_dump(

@@ -19,13 +19,13 @@ from pyconsul.endpoints.federation.datacenters import (
 from pyconsul.endpoints.federation.replication import ReplicationContext
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import fail, succeed, then_shielded
-from pyconsul.lib.timeslice import await_sliced
+from pyconsul.lib.timeslice import await_sliced, resolved
 from pyconsul.raft.messages import VOTER, Peer
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.internal import RaftConfiguration, RaftServer
+from pyconsul.types.internal import NodeInfo, RaftConfiguration, RaftServer
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 from pyconsul.types.operator import (
     AutopilotSetConfigRequest,
@@ -265,7 +265,8 @@ async def _usage(server: FederationContext, args: UsageRequest) -> Reply:
         max_query_time=args.max_query_time,
     )
     reply = await await_call(server, "Internal.NodeDump", query)
-    counts = await await_sliced(usage_counts(server.state.node_dump().value))
+    nodes: list[NodeInfo] = await await_sliced(resolved(server.state.node_dump().value))
+    counts = await await_sliced(usage_counts(nodes))
     by_datacenter = {server.options.datacenter: counts}
     for name in known_datacenters(server, areas=False)[1:] if args.is_global else ():
         remote = replace(args, datacenter=name, is_global=False, min_query_index=0)

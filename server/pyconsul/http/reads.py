@@ -21,7 +21,8 @@ from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.errors import error_response
 from pyconsul.http.response_cache import ANY_CONTACT, FROM_AGENT_CACHE
 from pyconsul.http.routing import HandlerResult, Request, Response, token_of
-from pyconsul.lib.futures import then
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import (
     BadRequestError,
@@ -564,6 +565,24 @@ def stream_builder(make: Callable[[Any], JsonStream[Any]]) -> ResponseBuilder:
             encoded = (make, make(reply.value))
             reply.encoded = encoded
         return encoded[1].respond(request, headers)
+
+    return respond
+
+
+def sliced_stream_builder(
+    make: Callable[[Any], SlicedWork[JsonStream[Any]]],
+) -> ResponseBuilder:
+    """Return a ``stream_builder`` for a function ``make`` that needs time slices."""
+
+    def respond(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
+        encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
+        if encoded is None or encoded[0] is not make:
+            encoded = (make, LazyValue(make(reply.value)))
+            reply.encoded = encoded
+        made = encoded[1].make()
+        if isinstance(made, JsonStream):
+            return made.respond(request, headers)
+        return then_shielded(made, lambda stream: stream.respond(request, headers))
 
     return respond
 

@@ -95,6 +95,13 @@ class LazyValue(Generic[T]):
         return self._result
 
 
+def resolved(value: T | LazyValue[T]) -> SlicedWork[T]:
+    """Return work that gives ``value``, and takes over the work of a lazy one."""
+    if isinstance(value, LazyValue):
+        return (yield from cast("LazyValue[T]", value).work)
+    return value
+
+
 def _raise(error: Exception) -> SlicedWork[Any]:
     yield
     raise error
@@ -126,8 +133,7 @@ class LazyFilter(LazyValue[list[T]]):
         predicate: Callable[[T], bool],
         batch: int,
     ) -> SlicedWork[list[T]]:
-        if isinstance(items, LazyValue):
-            items = yield from items.work
+        items = yield from resolved(items)
         kept: list[T] = []
         for at in range(0, len(items), batch):
             kept += filter(predicate, items[at : at + batch])

@@ -54,6 +54,8 @@ class ServiceDump:
 
     rows: list[Row]
     gateways: list[GatewayService]
+    service_count: int = 0
+    """The number of all services, if ``only_affected`` has reduced ``rows``."""
 
 
 class RaftServer(Record, frozen=True, kw_only=True):

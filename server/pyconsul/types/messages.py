@@ -113,6 +113,8 @@ class DCSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
 
     node_meta_filters: dict[str, str] | None = None
     source: QuerySource = NO_SOURCE
+    only_affected: _NewerFlag = False
+    """Whether ``Internal.ServiceDump`` can omit the healthy services."""
 
 
 class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):

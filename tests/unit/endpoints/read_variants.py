@@ -192,7 +192,7 @@ VARIANTS = {
     "Internal.ServiceGateways": [A | {"service_kind": "terminating-gateway"}],
     "Internal.NodeDump": [PLAIN, {"filter": "Meta.env == prod"}],
     "Internal.NodeInfo": NODES,
-    "Internal.ServiceDump": [PLAIN],
+    "Internal.ServiceDump": [PLAIN, {"only_affected": True}],
     "Internal.ServiceTopology": [
         A,
         B,

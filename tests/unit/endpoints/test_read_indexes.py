@@ -67,7 +67,7 @@ def records_in(value):
     if isinstance(value, list):
         return [item.record if isinstance(item, Row) else item for item in value]
     if isinstance(value, ServiceDump):
-        return records_in(value.rows), value.gateways
+        return records_in(value.rows), value.gateways, value.service_count
     return value.record if isinstance(value, Row) else value
 
 

@@ -28,7 +28,8 @@ from pyconsul.http.bodies.decoding import (
     list_of,
 )
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import read, read_options, write_options
+from pyconsul.http.bodies.json_stream import array_stream
+from pyconsul.http.reads import array_builder, read, read_options, write_options
 from pyconsul.http.routes.acl_common import (
     READ_ONLY_FIELDS,
     TEMPLATE_VARIABLES,
@@ -583,6 +584,9 @@ def update_token(request: Request) -> HandlerResult:
     return _write_token(request, args)
 
 
+_tokens = array_builder(token_json)
+
+
 def list_tokens(request: Request) -> HandlerResult:
     """List ACL tokens, optionally filtered by policy, role, auth method or service."""
     query = request.query
@@ -597,14 +601,12 @@ def list_tokens(request: Request) -> HandlerResult:
         **read_options(request),
     )
 
-    def respond(request: Request, reply: Reply, headers: bytes) -> Response:
+    def respond(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
+        if not service:
+            return _tokens(request, reply, headers)
         # Older servers ignore the service name.
-        tokens = [
-            token
-            for token in reply.value
-            if not service or is_for_service(token, service)
-        ]
-        return json_response(request, list(map(token_json, tokens)), headers)
+        tokens = [token for token in reply.value if is_for_service(token, service)]
+        return array_stream(tokens, token_json).respond(request, headers)
 
     return read(request, "ACL.TokenList", args, respond)
 

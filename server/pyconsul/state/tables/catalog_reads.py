@@ -13,6 +13,7 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from pyconsul.lib.ip_addresses import parse_ip
+from pyconsul.lib.timeslice import SlicedWork, for_each, value_or_lazy
 from pyconsul.state.memdb.watch import (
     Cell,
     InstanceKey,
@@ -373,10 +374,22 @@ class CatalogReads:
                 yield (entry.key, entry.fold(row.record.check_id)), row
 
     def node_dump(self) -> Read:
-        """Return all nodes with their services and checks."""
-        checks_of = self._shown_checks()
-        nodes = [_node_info(entry, checks_of(entry)) for entry in self._entries()]
+        """Return all nodes with their services and checks; many give a ``LazyValue``.
+
+        Each node is then read at its own time, which is never before the index.
+        """
+        nodes = value_or_lazy(self._node_infos())
         return self._read(nodes, "nodes", "services", "checks")
+
+    def _node_infos(self) -> SlicedWork[list[NodeInfo]]:
+        infos: list[NodeInfo] = []
+
+        def add(key: NodeKey) -> None:
+            if (entry := self._catalog.nodes.get(key)) is not None:
+                infos.append(_node_info(entry, self._shown_checks()(entry)))
+
+        yield from for_each(sorted(self._catalog.nodes), add)
+        return infos
 
     def node_info(self, node: NodeKey) -> Read:
         """Return a node with its services and checks, in a list that can be empty."""
@@ -396,9 +409,15 @@ class CatalogReads:
         return self._catalog.table_read(sorted(names), "services")
 
     def service_dump(self) -> Read:
-        """Return all service instances, each with its node and health checks."""
-        rows = [instance.check_row() for instance in self._instances()]
+        """Return all instances with their health; many give a ``LazyValue``."""
+        rows = value_or_lazy(self._check_rows())
         return self._read(rows, "nodes", "services", "checks")
+
+    def _check_rows(self) -> SlicedWork[list[Row]]:
+        # Building the rows is slow. Collecting them in one step keeps them consistent.
+        groups = map(InstanceGroup.ordered, [*self._catalog.groups.values()])
+        yield from for_each(chain.from_iterable(groups), Instance.check_row)
+        return [one.health_row or one.check_row() for one in self._instances()]
 
     def _groups(self) -> list[InstanceGroup]:
         return sorted(self._catalog.groups.values(), key=attrgetter("name"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from heapq import nsmallest
 from typing import Any
 
@@ -26,6 +27,8 @@ SHOWN = 20
 SearchHit = tuple[str, str, str]
 """A search result: its display name, its URL and a detail text."""
 Describe = Callable[[str], tuple[str, str]]
+_AclPlaces = dict[str, dict[str, tuple[str, str]]]
+"""The searchable ACL records, as ``{type: {name: (URL, detail text)}}``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,7 @@ async def show(visit: PageRequest) -> Outcome:
     keys: Sequence[str] = await visit.read_or([], "KVS.ListKeys")
     entries: list[Row] = await visit.read_or([], "ConfigEntry.List")
     rules = await visit.read_or(Intentions(), "Intention.List")
-    access = await _acl_records(visit) if visit.options.acl_enabled else {}
+    access = await _acl_records(visit) if visit.options.acl_enabled else None
     datacenters: list[str] = await visit.read_or([], "Catalog.ListDatacenters")
 
     def make() -> Mapping[str, Any]:
@@ -126,7 +129,7 @@ async def show(visit: PageRequest) -> Outcome:
             lambda name: (link("config", *name.split("/", 1)), ""),
             link("config", q=text),
         )
-        for kind, places in access.items():
+        for kind, places in access().items() if access else ():
             add(kind, places, places.__getitem__)
         add(
             "Datacenters",
@@ -147,15 +150,24 @@ def _is_exact(group: ResultGroup, text: str) -> bool:
     return group.places[0][0].casefold() == text.casefold()
 
 
-async def _acl_records(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
-    """Return the searchable ACL records as ``{type: {name: (URL, detail text)}}``."""
+async def _acl_records(visit: PageRequest) -> Callable[[], _AclPlaces]:
+    """Read the ACL records, and return a function for the UI's worker thread."""
     tokens: list[ACLTokenListStub] = await visit.read_or(
         [], "ACL.TokenList", include_local=True, include_global=True
     )
     policies: list[ACLPolicyListStub] = await visit.read_or([], "ACL.PolicyList")
     roles: list[ACLRole] = await visit.read_or([], "ACL.RoleList")
     methods: list[ACLAuthMethodListStub] = await visit.read_or([], "ACL.AuthMethodList")
+    return partial(_acl_places, visit, tokens, policies, roles, methods)
 
+
+def _acl_places(
+    visit: PageRequest,
+    tokens: Sequence[ACLTokenListStub],
+    policies: Sequence[ACLPolicyListStub],
+    roles: Sequence[ACLRole],
+    methods: Sequence[ACLAuthMethodListStub],
+) -> _AclPlaces:
     def link(kind: str, name: str) -> str:
         return visit.link("acls", kind, name)
 

@@ -19,12 +19,12 @@ from pyconsul.http.reads import (
     read,
     read_options,
     required_argument,
+    sliced_stream_builder,
     stream_builder,
 )
 from pyconsul.http.routes.ui.overview import catalog_overview
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
-from pyconsul.lib.futures import then_shielded
-from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
+from pyconsul.lib.timeslice import SlicedWork, for_each, run_to_end
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.internal import NodeInfo, ServiceDump
 from pyconsul.types.messages import DCSpecificRequest, NodeSpecificRequest, Reply, Row
@@ -122,11 +122,13 @@ def _record(record: NodeService | HealthCheck | None) -> bytes:
     return encode(stored_check_dict(record))
 
 
-def _all_parts(infos: list[NodeInfo]) -> JsonStream[_Part]:
-    return JsonStream([part for info in infos for part in _parts(info)], _write)
+def _node_stream(infos: list[NodeInfo]) -> SlicedWork[JsonStream[_Part]]:
+    parts: list[_Part] = []
+    yield from for_each(infos, lambda info: parts.extend(_parts(info)))
+    return JsonStream(parts, _write)
 
 
-_nodes = stream_builder(_all_parts)
+_nodes = sliced_stream_builder(_node_stream)
 _one_node = stream_builder(lambda infos: JsonStream(_parts(infos[0]), _write, b"", b""))
 
 
@@ -275,16 +277,4 @@ def _summary_stream(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]
     return array_stream(service_rows, dict)
 
 
-def _services(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
-    """Build the response that lists the service summaries.
-
-    Blocking queries that receive the same reply share one computation.
-    """
-    encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
-    if encoded is None or encoded[0] is not summarise:
-        encoded = (summarise, LazyValue(_summary_stream(reply.value)))
-        reply.encoded = encoded
-    listing = encoded[1].make()
-    if isinstance(listing, JsonStream):
-        return listing.respond(request, headers)
-    return then_shielded(listing, lambda stream: stream.respond(request, headers))
+_services = sliced_stream_builder(_summary_stream)

@@ -141,6 +141,7 @@ def _dump_to_plain(reply: Reply, args: Any) -> Plain:
         reply,
         Gateways=plain_list(dump.gateways, gateway_service_to_plain),
         Nodes=plain_rows(dump.rows, check_service_node_to_plain),
+        **({"ServiceCount": dump.service_count} if dump.service_count else {}),
     )
 
 
@@ -149,6 +150,7 @@ def _dump_from_plain(plain: Any, args: Any) -> Reply:
     dump = ServiceDump(
         rows("Nodes", check_service_node_from_plain)(held.get("Nodes")),
         items(held.get("Gateways"), "Gateways", gateway_service_from_plain),
+        as_uint(held.get("ServiceCount"), "ServiceCount"),
     )
     return reply_from_meta(dump, held, args)
 
@@ -161,7 +163,9 @@ _dump = ReplyFormat(
         check_service_node_to_plain,
         _decode_instance,
         rows_of=lambda dump: dump.rows,
-        with_rows=lambda dump, rows: ServiceDump(rows, dump.gateways),
+        with_rows=lambda dump, rows: ServiceDump(
+            rows, dump.gateways, dump.service_count
+        ),
     ),
 )
 
