@@ -97,9 +97,8 @@ class Health:
         self._can_read = can_read
         self._failing: list[HealthCheck] = [
             row.record
-            for node in catalog.nodes.values()
-            for row in node.checks.values()
-            if row.record.status != "passing"
+            for rows in catalog.check_index.by_status.values()
+            for row in rows.values()
         ]
         for node in catalog.nodes.values() if catalog.overrides.rows else ():
             self._failing += (row.record for row in node.drains())

@@ -147,8 +147,15 @@ class PageRequest:
     has_leader: bool = True
     max_age_s: float | None = None
     """Seconds until the page is stale. A page sets it if its data cannot be watched."""
+    waits_s: list[float] = field(default_factory=list[float])
+    """The duration of each successful read that another agent has served."""
     clock_offset: int = 0
     """Nanoseconds by which the servers' clock is ahead of this agent's clock."""
+
+    @property
+    def servers_time_s(self) -> float:
+        """An estimate of other agents' CPU time. The fastest read shows the RTT."""
+        return sum(self.waits_s) - len(self.waits_s) * min(self.waits_s, default=0.0)
 
     def now_ns(self) -> int:
         """Return the present on the servers' clock, which dates all recorded times."""
@@ -188,13 +195,21 @@ class PageRequest:
         fields.setdefault("allow_stale", not needs_leader)
         fields.setdefault("token", self.token)
         args: Any = METHODS[method].args(**fields)
+        began = asyncio.get_running_loop().time()
         reply = await self._call(method, args, rule)
+        # Reads from several datacenters would have different RTTs.
+        if args.datacenter == self.datacenter and not self._is_served_here:
+            self.waits_s.append(asyncio.get_running_loop().time() - began)
         self.has_leader = self.has_leader and reply.known_leader
         if follow and (reply.cells or reply.index):
             self.replies.append((method, args, reply))
             if self.version is not None:
                 self.version.watch(reply.cells)
         return reply
+
+    @property
+    def _is_served_here(self) -> bool:
+        return self.options.server and self.datacenter == self.options.datacenter
 
     def optional_timeout_s(self, datacenter: str) -> float:
         """Return how long a page waits for optional data from a datacenter."""

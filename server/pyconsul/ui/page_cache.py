@@ -294,6 +294,8 @@ class CachedPage(CacheEntry):
             for future in (*self._requests, *self._waiters):
                 future.cancel()
             raise
+        if visit.waits_s:
+            self._budget.add_remote_work(self.key, visit.servers_time_s)
         old, self.content = self.content, made
         self._task = None
         self._watch(visit)
@@ -338,8 +340,6 @@ class CachedPage(CacheEntry):
             call = self._loop.create_task(watch.query())
             self._calls.append(call)
             call.add_done_callback(self._on_query_done)
-        if self._calls:
-            self._budget.double(self.key)  # They download the same data again.
 
     def _on_query_done(self, call: Future[Reply]) -> None:
         if not call.cancelled() and call in self._calls:

@@ -46,10 +46,13 @@ class RefreshBudget:
             self._pay()
             self._debts_s[hash(key)] = cost_s
 
-    def double(self, key: Hashable) -> None:
-        """Charge a page in advance for repeating the work of its last render."""
-        if hash(key) in self._debts_s:
-            self._debts_s[hash(key)] *= 2
+    def add_remote_work(self, key: Hashable, servers_s: float) -> None:
+        """Adjust the debt of a page that has just been rendered from remote reads.
+
+        The slower side sets the pace. Blocking queries then repeat the reads.
+        """
+        own_s = self._debts_s.get(hash(key), 0.0)
+        self._debts_s[hash(key)] = 2 * max(own_s, servers_s)
 
     def wait_s(self, key: Hashable) -> float:
         """Return the seconds until a page's debt is paid, if no others are added."""

@@ -177,7 +177,7 @@ class Site:
         ``version`` is an optional object that is notified when any data that the
         handler read changes.
         """
-        visit.replies = []
+        visit.replies, visit.waits_s = [], []
         visit.version = version
         visit.has_leader = True
         visit.strict = strict

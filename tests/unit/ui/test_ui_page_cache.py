@@ -10,6 +10,7 @@ import pytest
 from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.types.messages import DCSpecificRequest, Reply
 from pyconsul.ui import page_cache, refresh_budget
+from pyconsul.ui.page import PageRequest
 from pyconsul.ui.page_cache import CachedPage, PageCache, PageSource
 from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul.ui.rendering import Rendered
@@ -28,7 +29,7 @@ class Server:
 
     async def render(self, *_):
         replies = [(name, DCSpecificRequest(), Reply((), 1)) for name in "ab"]
-        visit = SimpleNamespace(replies=replies, max_age_s=None)
+        visit = SimpleNamespace(replies=replies, max_age_s=None, waits_s=[])
         return visit, Rendered(200, self.text, b"", b"", False)
 
 
@@ -51,10 +52,10 @@ def test_a_change_between_two_polls_is_not_lost():
 
 @pytest.mark.parametrize("cached", [500, 0])
 @pytest.mark.parametrize(
-    "costs_s", [[1.3], [0.01] * 60, [1.3, 1.3, 0.3, 0.002]], ids=len
+    "costs_s", [[1.3], [0.05] * 12, [1.3, 1.3, 0.3, 0.002]], ids=len
 )
 def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
-    cpu, renders, seconds = [0.0], Counter(), 900
+    cpu, renders, seconds = [0.0], Counter(), 600
     monkeypatch.setattr(refresh_budget, "process_time", lambda: cpu[0])
     monkeypatch.setattr(page_cache, "MAX_CACHED_PAGES", Limit(cached, "test_views"))
 
@@ -63,7 +64,7 @@ def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
             await asyncio.sleep(0.01)  # The renders of different pages overlap.
             cpu[0] += cost_s
             renders[name] += 1
-            visit = SimpleNamespace(replies=[], max_age_s=0.1)
+            visit = SimpleNamespace(replies=[], max_age_s=0.1, waits_s=[])
             return visit, Rendered(200, str(renders[name]), b"", b"", False)
 
         source = PageSource(None, AllowAllResolver(), "", render)
@@ -83,3 +84,14 @@ def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
     assert min(renders.values()) > 10
     if min(costs_s) < 0.01:
         assert max(renders.values()) > seconds
+
+
+def test_a_client_agent_also_waits_for_the_servers_time_but_not_for_the_rtt():
+    async def main():
+        budget = RefreshBudget()
+        for waits_s, expected_s in ([0.3] * 10, 0), ([0.3, 0.3, 0.7], 10):
+            visit = PageRequest(None, None, "", "", (), None, waits_s=waits_s)
+            budget.add_remote_work("key", visit.servers_time_s)
+            assert budget.wait_s("key") == pytest.approx(expected_s)
+
+    jumping_time.run(main)

@@ -103,7 +103,8 @@ def instances(states):
             rows.append(
                 Row(CheckServiceNode(node=node, service=service, checks=[check]))
             )
-            checks.append(Row(check))
+            if status != "passing":
+                checks.append(Row(check))
     return {
         "Internal.ServiceDump": Reply(ServiceDump(rows, []), 7),
         "Health.ChecksInState": Reply(checks, 7),

@@ -31,10 +31,14 @@ _FEED_CHANGES = 500
 
 async def show(visit: PageRequest) -> Outcome:
     """Show the health overview of a datacenter."""
-    dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
-    visit.need(dump.rows, RULE)
-    checks: Sequence[Row] = await visit.read("Health.ChecksInState", state="any")
-    listed: Sequence[Row] = await visit.read("Catalog.ListNodes")
+    # Consul and earlier releases return all instances, and no count.
+    dump: ServiceDump = await visit.read(
+        "Internal.ServiceDump", rule=RULE, only_affected=True
+    )
+    visit.need(dump.service_count or dump.rows, RULE)
+    checks: Sequence[Row] = await visit.read(
+        "Health.ChecksInState", state="any", filter='Status != "passing"'
+    )
     known = await ages(visit)
     no_health: AutopilotHealth | None = None
     servers = await visit.read_or(
@@ -44,6 +48,8 @@ async def show(visit: PageRequest) -> Outcome:
     coordinates = await visit.read_or(
         no_coordinates, "Coordinate.ListNodes", follow=False
     )
+    # The map needs the nodes' metadata.
+    listed: Sequence[Row] = await visit.read("Catalog.ListNodes") if coordinates else ()
     removed = await lost_servers(visit) if servers else []
     halted = await halted_rollouts(visit)
     checked = await _cluster_checks(visit)
@@ -53,8 +59,8 @@ async def show(visit: PageRequest) -> Outcome:
 
     def make() -> Mapping[str, Any]:
         by_name = services(dump.rows)
-        every: list[HealthCheck] = [row.record for row in checks]
-        failing = [check for check in every if check.status != "passing"]
+        total = dump.service_count or len(by_name)
+        failing: list[HealthCheck] = [row.record for row in checks]
         by_impact: dict[Impact, list[str]] = {impact: [] for impact in Impact}
         for service in by_name.values():
             by_impact[service.impact].append(service.name)
@@ -77,8 +83,8 @@ async def show(visit: PageRequest) -> Outcome:
             warning_findings=len(findings.prominent) if findings else 0,
         )
         return {
-            "headline": headline(problems, len(by_name)),
-            "services": by_name,
+            "headline": headline(problems, total),
+            "total": total,
             "down": by_impact[Impact.DOWN],
             "withdrawn": [
                 name
@@ -97,7 +103,7 @@ async def show(visit: PageRequest) -> Outcome:
             "timeline": timeline,
             "servers": servers,
             "nodes": len(listed),
-            "map": _map(listed, every, coordinates),
+            "map": _map(listed, failing, coordinates),
         }
 
     return TemplateResponse("overview.html", make)
@@ -121,15 +127,18 @@ async def _cluster_checks(visit: PageRequest) -> diagnoses.TokenDiagnosis | None
 
 def _map(
     listed: Sequence[Row],
-    checks: Sequence[HealthCheck],
+    failing: Sequence[HealthCheck],
     coordinates: Sequence[Coordinate],
 ) -> Any:
     nodes: list[Node] = [row.record for row in listed]
     of_node: dict[str, list[HealthCheck]] = {node.node: [] for node in nodes}
-    for check in checks:
+    for check in failing:
         if not check.service_id and check.node in of_node:
             of_node[check.node].append(check)
-    states = {name: state_of(some) for name, some in of_node.items()}
+    # A node with a coordinate has an agent, and therefore a check.
+    states = {
+        name: state_of(some) if some else "passing" for name, some in of_node.items()
+    }
     return build_network_map(
         coordinates_by_node(coordinates),
         states,
