@@ -78,11 +78,12 @@ def test_add_a_second_datacenter(dc):
 
 def test_add_a_network_area(dc):
     add_london(dc)
-    with dc.procedure("operate/federation.md", "Network areas") as (block,):
+    title = "Create an area with commands"
+    with dc.procedure("operate/network-areas.md", title) as (block,):
         here, there, join, members = block.splitlines()
         there = adapted(there, {"amsterdam": "shops", "-http-addr=127.0.0.2:8500": ""})
         join = adapted(join, {"127.0.0.2": "10.0.0.7"})
-        dc.run(f"{here} -use-tls\n({IN_LONDON}{there} -use-tls)\neventually '{join}'")
+        dc.run(f"{here}\n({IN_LONDON}{there})\neventually '{join}'")
         dc.run(f"eventually '{members} | grep {LONDON}'")
         dc.run(f"""
             pyconsul operator area delete -peer-datacenter=london

@@ -8,7 +8,7 @@ from pyconsul.endpoints.leader.gossip_pools import Pool, ServerPools
 from pyconsul.serf.consul import ServerTags, lan_tags
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, Status
-from pyconsul.types.areas import AreaJoin
+from pyconsul.types.areas import AreaJoin, DeclaredArea
 from pyconsul.types.coordinates import Coord, origin
 from pyconsul.types.errors import ConsulError
 
@@ -32,7 +32,7 @@ def lone_pools(options):
 def replace_pools(cluster, lan, wan, remote, segments=None):
     """Give an existing server's ``ClusterTasks`` other pools."""
     cluster.lan = cluster.autopilot.pool = lan
-    cluster.wan = cluster.autopilot.wan = wan
+    cluster.wan = wan
     cluster.segments = cluster.members.pool = segments or OneSegment(lan)
     cluster.autopilot.remote = remote
 
@@ -101,6 +101,8 @@ class NoAreas:
     """An empty set of network area pools, for a server that runs without gossip."""
 
     pools: Mapping[str, Pool] = {}
+    declared: Mapping[str, DeclaredArea] = {}
+    requires_tls = False
 
     async def pool(self, area_id: str) -> Pool:
         """Raise ``ConsulError``, because network areas require gossip."""

@@ -7,6 +7,7 @@ from typed_docs import ROOT
 EXEMPT = {
     "operate/docker.md": "starts new containers; make test-image runs it",
     "operate/doctor.md": "only reads",
+    "operate/federation.md": "starts new agents; second-datacenter.md adds a real one",
     "operate/monitoring.md": "configures the programs that read metrics and logs",
     "operate/timeline.md": "only reads",
     "operate/troubleshooting.md": "inspects and repairs what has already failed",

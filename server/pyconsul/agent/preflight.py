@@ -134,7 +134,8 @@ def _validate_wan_gateways(config: AgentConfig, warnings: list[str]) -> None:
             raise StartError(
                 f"{prefix} the name {name} in {tls.cert_file}: create the certificate "
                 f"with 'pyconsul tls cert create -server -dc={config.datacenter} "
-                f"-node={config.node_name}'"
+                f"-node={config.node_name}', or renew it with 'pyconsul secure-init "
+                "-renew' if that command issued it"
             )
 
 

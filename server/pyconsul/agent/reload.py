@@ -22,6 +22,7 @@ RELOADABLE = frozenset(
     {
         "acl_advice_shadow",
         "acl_tokens",
+        "areas",
         "auto_reload_config",
         "cache",
         "checks",

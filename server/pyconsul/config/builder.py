@@ -38,6 +38,7 @@ from pyconsul.config.sources import merge, parse_text, read_sources
 from pyconsul.config.tls import issues_agent_certificates
 from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.config.validation import is_cidr, validate, warnings
+from pyconsul.types.areas import DeclaredArea
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
     SECOND,
@@ -299,6 +300,7 @@ class _Builder:
             "http": HttpConfig(**self._section(HttpConfig, "http_config")),
             "cache": CacheConfig(**self._section(CacheConfig, "cache")),
             "performance": Performance(**self._section(Performance, "performance")),
+            "areas": tuple(DeclaredArea(**one) for one in self._raw.get("areas", ())),
             "audit": audit_config(self._raw.get("audit", {})),
             "autopilot": self._autopilot(),
             "gossip_lan": Gossip(**self._section(Gossip, "gossip_lan")),

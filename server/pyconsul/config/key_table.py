@@ -72,7 +72,7 @@ _TOPICS = {
     ),
     "Gossip encryption": "disable_keyring_file encrypt*",
     "WAN federation": (
-        "federation_* primary_* retry_*_wan start_join_wan translate_wan_addrs"
+        "areas federation_* primary_* retry_*_wan start_join_wan translate_wan_addrs"
     ),
     "ACLs": "acl* enable_acl_replication",
     "Audit log": "audit",

@@ -13,6 +13,7 @@ from typing import Any
 from pyconsul import CONSUL_VERSION
 from pyconsul.config.audit import AuditConfig
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
+from pyconsul.types.areas import DeclaredArea
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 from pyconsul.types.records import Locality
@@ -257,6 +258,7 @@ class AgentConfig:
     A server cannot set this key. It joins every segment in ``segments`` instead.
     """
     segments: tuple[Segment, ...] = ()
+    areas: tuple[DeclaredArea, ...] = ()
     enable_debug: bool = False
     ui: bool = False
     ui_dir: str = ""

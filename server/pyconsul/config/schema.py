@@ -502,6 +502,11 @@ SCHEMA = obj(
     ),
     ae_interval=DURATION("", _INTERNAL),
     alt_domain=S("Additional domain that the DNS interface serves."),
+    areas=ListOf(obj(peer_datacenter=S, retry_join=LS, use_tls=B))(
+        "[Network areas](../how-to/operate/network-areas.md), which must be the same "
+        "on all servers. Each has a `peer_datacenter`, and optionally `retry_join` "
+        "(its servers) and `use_tls` (default: `verify_incoming`)."
+    ),
     audit=AUDIT,
     auto_config=_AUTO_CONFIG,
     auto_encrypt=obj(

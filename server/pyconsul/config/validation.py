@@ -19,6 +19,7 @@ from pyconsul.config.unsupported import unsupported_key_errors
 from pyconsul.config.virtual_ips import range_errors
 from pyconsul.entry_kinds import KIND_NAMES, invalid_kind_error
 from pyconsul.lib.ip_addresses import is_ip
+from pyconsul.types.areas import DeclaredArea
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError, multi_error
 from pyconsul_support.formats.gobase64 import decode
@@ -151,6 +152,7 @@ def _cluster(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             "by this version of Consul"
         )
     yield from _segments(fields)
+    yield from _areas(fields)
     yield from _key(str(raw.get("encrypt", "")))
     if server and fields.get("advertise_reconnect_timeout"):
         yield "advertise_reconnect_timeout can only be used on a client"
@@ -190,6 +192,28 @@ def _segments(fields: Fields) -> Iterator[str]:
         names.add(segment.name)
         if not 0 < segment.port < 1 << 16:
             yield f"{where}.port must be between 1 and 65535, not {segment.port}"
+
+
+def _areas(fields: Fields) -> Iterator[str]:
+    areas: Sequence[DeclaredArea] = fields["areas"]
+    if areas and not fields["server"]:
+        yield "'areas' requires 'server = true'"
+    peers: set[str] = set()
+    for at, area in enumerate(areas):
+        where, peer = f"areas[{at}].peer_datacenter", area.peer_datacenter
+        if re.fullmatch(r"[a-z0-9_-]+", peer) is None:
+            yield f'{where} must be a name of a-z, 0-9, - and _, not "{peer}"'
+        elif peer == fields["datacenter"]:
+            yield f'{where} must be another datacenter than "{peer}"'
+        elif peer in peers:
+            yield f'{where}: duplicate area with "{peer}"'
+        peers.add(peer)
+        # Such an entry can have credentials, so the error does not show it.
+        if any(not text or {*"={ ,/"} & {*text} for text in area.retry_join):
+            yield (
+                f"areas[{at}].retry_join: each entry must be HOST or HOST:PORT; cloud "
+                "auto-join and address templates are not supported"
+            )
 
 
 def _settings(fields: Fields, raw: Fields) -> Iterator[str]:

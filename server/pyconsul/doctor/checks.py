@@ -1,4 +1,4 @@
-"""The checks of ``pyconsul doctor``. ``docs/how-to/operate/doctor.md`` lists them."""
+"""The checks of ``pyconsul doctor``. ``docs/reference/doctor-checks.md`` lists them."""
 
 from __future__ import annotations
 

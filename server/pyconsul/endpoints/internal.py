@@ -1,4 +1,4 @@
-"""The ``Internal`` endpoints: catalog dumps for the UI, user events and the keyring."""
+"""The ``Internal`` endpoints: catalog dumps for the UI, and user events."""
 
 from __future__ import annotations
 
@@ -17,10 +17,8 @@ from pyconsul.endpoints.catalog import RECORD_OF_ROW, can_read_instance, scoped
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
     FederationContext,
-    known_datacenters,
 )
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
-from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import CHECK_SERVICE_NODE, NODE_INFO
 from pyconsul.lib.timeslice import (
@@ -52,8 +50,6 @@ from pyconsul.types.messages import (
 )
 from pyconsul.types.operator import (
     EventFireRequest,
-    KeyringRequest,
-    KeyringResponse,
 )
 
 T = TypeVar("T")
@@ -210,72 +206,6 @@ def event_fire(
     return Reply(True)
 
 
-def keyring_operation(
-    server: FederationContext, args: KeyringRequest, authz: Authorizer
-) -> Future[Reply]:
-    """``Internal.KeyringOperation``: run a keyring operation in every gossip pool.
-
-    The WAN pool's result comes first. Member failures are reported in the results and
-    do not fail the call.
-    """
-    if not (authz.keyring_read if args.operation == "list" else authz.keyring_write)():
-        raise PermissionDeniedError
-    return asyncio.get_running_loop().create_task(_on_all_pools(server, args))
-
-
-async def _on_all_pools(server: FederationContext, args: KeyringRequest) -> Reply:
-    own, cluster = KeyringResponse(datacenter=server.options.datacenter), server.cluster
-    skip_remote = args.local_only or args.forwarded
-    responses: list[KeyringResponse] = []
-    if cluster.wan is not None and not skip_remote:
-        responses.append(await _on_pool(args, cluster.wan, replace(own, wan=True)))
-    for segment, pool in cluster.segments.pools.items():
-        responses.append(await _on_pool(args, pool, replace(own, segment=segment)))
-    if not skip_remote:
-        others = known_datacenters(server, areas=False)[1:]
-        there = [_on_datacenter(server, args, name) for name in others]
-        for remote in await asyncio.gather(*there):
-            responses += remote
-    return Reply(responses)
-
-
-async def _on_datacenter(
-    server: FederationContext, args: KeyringRequest, name: str
-) -> list[KeyringResponse]:
-    """Run a keyring operation in another datacenter and return its responses.
-
-    If the RPC call fails, the result is a single response that holds the error.
-    """
-    request = replace(args, datacenter=name, forwarded=True)
-    try:
-        reply = await await_call(server, "Internal.KeyringOperation", request)
-    except ConsulError as error:
-        return [KeyringResponse(datacenter=name, error=str(error))]
-    return reply.value
-
-
-async def _on_pool(
-    args: KeyringRequest, pool: Pool, response: KeyringResponse
-) -> KeyringResponse:
-    """Run a keyring operation in one gossip pool and return the result.
-
-    The result is a copy of ``response`` with the pool's keys, messages, node count and
-    error filled in.
-    """
-    try:
-        result = await pool.key_operation(args.operation, args.key, args.relay_factor)
-    except ConsulError as error:
-        return replace(response, error=str(error))
-    return replace(
-        response,
-        messages=dict(result.messages),
-        keys=dict(result.keys),
-        primary_keys=dict(result.primary_keys),
-        num_nodes=result.num_nodes,
-        error=result.error,
-    )
-
-
 def catalog_overview(
     server: FederationContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Future[Reply]:
@@ -293,7 +223,6 @@ HANDLERS = {
     "Internal.CatalogOverview": catalog_overview,
     "Internal.EventFire": event_fire,
     "Internal.GatewayServiceDump": gateway_service_dump,
-    "Internal.KeyringOperation": keyring_operation,
     "Internal.NodeDump": node_dump,
     "Internal.NodeInfo": node_info,
     "Internal.ServiceDump": service_dump,

@@ -268,9 +268,14 @@ async def _usage(server: FederationContext, args: UsageRequest) -> Reply:
     nodes: list[NodeInfo] = await await_sliced(resolved(server.state.node_dump().value))
     counts = await await_sliced(usage_counts(nodes))
     by_datacenter = {server.options.datacenter: counts}
-    for name in known_datacenters(server, areas=False)[1:] if args.is_global else ():
+    for name in known_datacenters(server)[1:] if args.is_global else ():
         remote = replace(args, datacenter=name, is_global=False, min_query_index=0)
-        by_datacenter |= (await await_call(server, "Operator.Usage", remote)).value
+        try:
+            by_datacenter |= (await await_call(server, "Operator.Usage", remote)).value
+        except PermissionDeniedError:
+            # The peer of a network area can have its own ACL system.
+            if name in known_datacenters(server, areas=False):
+                raise
     return Reply(by_datacenter, reply.index)
 
 

@@ -104,7 +104,7 @@ from pyconsul.endpoints.connect.intention_migration import IntentionMigration
 from pyconsul.endpoints.connect.rebuilt_primary import reject_rebuilt_primary
 from pyconsul.endpoints.context import Log, ServerOptions
 from pyconsul.endpoints.coordinate import CoordinateBatches
-from pyconsul.endpoints.federation import areas, federation_state, identities
+from pyconsul.endpoints.federation import areas, federation_state, identities, keyring
 from pyconsul.endpoints.federation.gateway_sync import GatewaySync
 from pyconsul.endpoints.federation.replication import Replication, Replicator
 from pyconsul.endpoints.history import charts
@@ -196,6 +196,7 @@ _HANDLERS: dict[str, Any] = {
     **acl_tokens.HANDLERS,
     **advice.HANDLERS,
     **areas.HANDLERS,
+    **keyring.HANDLERS,
     **auto_config.HANDLERS,
     **ca.HANDLERS,
     **catalog.HANDLERS,
@@ -331,7 +332,11 @@ class Server:
         self.tombstones = TombstoneReaper(self)
         self.cluster = ClusterTasks(self, pools)
         self.older_servers = OlderServers(
-            lambda: self.cluster.wan.members() if self.cluster.wan else ()
+            lambda: (
+                member
+                for pool in self.cluster.wan_pools().values()
+                for member in pool.members()
+            )
         )
         self.virtual_ips = VirtualIPAllocator(log, state, self.older_servers, self.now)
         self.coordinates = CoordinateBatches(self)

@@ -58,7 +58,8 @@ class ServerSnapshots:
     ``folder`` is the directory for temporary files. ``hold_s`` is how many seconds a
     request waits for a leader. The attribute ``remote_server`` is a function that
     returns the RPC address of a server in another datacenter, or ``""`` if there is
-    none. It can be replaced at any time.
+    none, and ``remote_client`` connects to that server. ``client`` is only for this
+    datacenter, because an address can belong to a server in each of several.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class ServerSnapshots:
         hold_s: float = 7.0,
     ) -> None:
         self.remote_server: Callable[[str], str] = lambda _: ""
+        self.remote_client = client
         self._server = server
         self._driver = driver
         self._client = client
@@ -81,10 +83,9 @@ class ServerSnapshots:
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
         """Create a snapshot archive, or fetch it from the leader or a remote server."""
         stale = request.allow_stale and self._driver.has_leader_contact
-        address = self._datacenter(request)
-        if not address and not stale:
-            address = await self._leader()
-        if address:
+        if address := self._datacenter(request):
+            return await self.remote_client.save(address, request)
+        if not stale and (address := await self._leader()):
             return await self._client.save(address, request)
         self._check(request)
         if not stale:
@@ -145,8 +146,9 @@ class ServerSnapshots:
         """
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
-        address = self._datacenter(request) or await self._leader()
-        if address:
+        if address := self._datacenter(request):
+            return await self.remote_client.restore(address, request, archive)
+        if address := await self._leader():
             return await self._client.restore(address, request, archive)
         self._check(request)
         async with self._restoring:

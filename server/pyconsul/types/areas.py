@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from pyconsul.types.messages import QueryOptions, WriteOptions
@@ -17,9 +19,18 @@ class Area(Record, frozen=True, kw_only=True):
     id: str = msgspec.field(name="ID", default="")
     peer_datacenter: str = ""
     retry_join: list[str] = msgspec.field(default_factory=list[str])
-    """Addresses that are retried until one join succeeds."""
+    """Addresses that are retried while no server of the peer datacenter is alive."""
     use_tls: bool = msgspec.field(name="UseTLS", default=False)
     modify_index: int = 0
+
+
+class DeclaredArea(msgspec.Struct, frozen=True, kw_only=True):
+    """A network area in a server's configuration."""
+
+    peer_datacenter: str = ""
+    retry_join: Sequence[str] = ()
+    use_tls: bool | None = None
+    """``None`` keeps the stored setting, and gives a new area the server's default."""
 
 
 class AreaRequest(WriteOptions, frozen=True, kw_only=True):
@@ -30,6 +41,8 @@ class AreaRequest(WriteOptions, frozen=True, kw_only=True):
 
     op: str = ""
     area: Area = Area()
+    default_tls: bool = msgspec.field(name="DefaultTLS", default=False)
+    """Whether the server chooses ``use_tls`` for a new area."""
 
 
 class AreaQuery(QueryOptions, frozen=True, kw_only=True):

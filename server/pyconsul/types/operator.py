@@ -32,7 +32,8 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for ``Internal.KeyringOperation``; it returns ``KeyringResponse``s.
 
     ``operation`` is ``list``, ``install``, ``use`` or ``remove``. ``forwarded`` marks a
-    request that came from another datacenter.
+    request that came from another datacenter. With ``skip_areas``, the operation covers
+    only the WAN pool and its datacenters, as it does in Consul.
     """
 
     operation: str = ""
@@ -40,6 +41,43 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
     forwarded: bool = False
     relay_factor: int = 0
     local_only: bool = False
+    skip_areas: bool = False
+
+
+class KeyringRelayRequest(QueryOptions, frozen=True, kw_only=True):
+    """Request for ``Internal.Neighbors`` and ``Internal.KeyringRelay``.
+
+    ``route`` lists the datacenters through which the request travels from the one that
+    receives it. The last one responds.
+    """
+
+    route: list[str] = msgspec.field(default_factory=list[str])
+    operation: str = ""
+    key: str = ""
+    relay_factor: int = 0
+
+
+class Link(StrEnum):
+    """How a datacenter is connected to another one, from the best link down."""
+
+    WAN = "wan"
+    """Both have live servers in one WAN pool."""
+    CONSUL = "consul"
+    """Likewise, but the other one runs only Consul, so it has no network areas."""
+    AREA = "area"
+    """They share a network area, whose servers might have failed."""
+    UNJOINED = "unjoined"
+    """A network area exists, but the peer has never joined it or has left it."""
+    UNKNOWN = "unknown"
+    """The server is too old to say how, and cannot relay requests."""
+
+
+class Neighbor(Record, frozen=True, kw_only=True):
+    """A datacenter to which a server can send requests directly."""
+
+    datacenter: str = ""
+    link: str = ""
+    """A value of ``Link``."""
 
 
 class KeyringResponse(Record, frozen=True, kw_only=True):
@@ -58,6 +96,8 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
     primary_keys: dict[str, int] | None = None
     num_nodes: int = 0
     error: str = ""
+    skipped: str = ""
+    """Why the operation has left out this datacenter, which is not a failure."""
 
 
 class LogRulesStatus(Record, frozen=True, kw_only=True):

@@ -226,7 +226,9 @@ def test_a_network_area(tmp_path: Path) -> None:
     start, *_ = blocks(
         "docs/how-to/operate/federation.md", "Two datacenters on one machine"
     )
-    [area] = blocks("docs/how-to/operate/federation.md", "Network areas")
+    [area] = blocks(
+        "docs/how-to/operate/network-areas.md", "Create an area with commands"
+    )
     alone = start[1].replace(" -retry-join-wan=127.0.0.1", "")
     assert alone != start[1]
     text = alone.replace("wait -datacenter=london", "wait -http-addr=127.0.0.2:8500")

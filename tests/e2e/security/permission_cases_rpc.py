@@ -234,6 +234,13 @@ RPC_CASES = [
         {"Operation": "use", "Key": GOSSIP_KEY},
         needs="keyring:write",
     ),
+    Case("Internal.Neighbors"),
+    Case("Internal.KeyringRelay", {"Operation": "list"}, needs="keyring:read"),
+    Case(
+        "Internal.KeyringRelay",
+        {"Operation": "use", "Key": GOSSIP_KEY},
+        needs="keyring:write",
+    ),
     Case("Internal.NodeDump", shows="orders"),
     Case("Internal.NodeInfo", _NODE, shows="orders"),
     Case("Internal.ServiceDump", shows="orders-instance"),

@@ -8,9 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 from certificates import server_files
+from polling import until
 
 from pyconsul.testing import Agent, run_agent
+from pyconsul_client.errors import ApiError
 
+DIAGNOSTICS = "/v1/operator/diagnostics"
 AREA = "/v1/operator/area"
 PATIENT = {"gossip_wan": {"suspicion_mult": 300}}
 """A slow member is not taken for a failed one."""
@@ -144,3 +147,99 @@ def test_no_certificate_no_tls() -> None:
         area = create(agent, "dc2", tls=True)
         with pytest.raises(Exception, match="this server has no cert_file"):
             join(agent, area, agent)
+
+
+def declare(peer: str, *others: Agent) -> dict[str, Any]:
+    addresses = [f"127.0.0.1:{other.ports['server']}" for other in others]
+    return {"areas": [{"peer_datacenter": peer, "retry_join": addresses}]}
+
+
+def test_a_declared_area_is_created_and_cannot_be_deleted() -> None:
+    settings = {"datacenter": "dc2", **PATIENT, **declare("dc1")}
+    with (
+        run_agent(name="n2", settings=settings) as second,
+        run_agent(name="n1", settings=PATIENT | declare("dc2", second)) as first,
+    ):
+        first.wait_for("/v1/catalog/datacenters", lambda got: len(got) == 2)
+        [area] = first.request("GET", AREA)
+        assert area["RetryJoin"] == [f"127.0.0.1:{second.ports['server']}"]
+        assert area["UseTLS"] is False
+        with pytest.raises(Exception, match="Remove it from 'areas'"):
+            first.request("DELETE", f"{AREA}/{area['ID']}")
+
+
+def test_a_restored_datacenter_rejoins_the_servers_that_its_area_had_joined() -> None:
+    with run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second:
+        create(second, "dc1", tls=False)
+        with run_agent(name="n1", settings=PATIENT) as first:
+            assert join(first, create(first, "dc2", tls=False), second)["Joined"]
+            first.request("PUT", "/v1/kv/later", b"")
+            archive = first.save_snapshot()
+        with run_agent(name="rebuilt", settings=PATIENT) as rebuilt:
+            rebuilt.restore_snapshot(archive)
+            rebuilt.wait_for("/v1/catalog/datacenters", lambda got: len(got) == 2)
+
+
+def test_an_area_without_use_tls_verifies_the_name_of_the_peers_servers(
+    tmp_path,
+) -> None:
+    secure = {"verify_incoming_rpc": True, "verify_server_hostname": True, **PATIENT}
+    settings = [
+        {"datacenter": name, **secure}
+        | {key: path for key, path in msgspec.structs.asdict(files).items() if path}
+        for name, files in zip(
+            ("dc1", "dc2"), server_files(tmp_path, "dc1", "dc2"), strict=True
+        )
+    ]
+    with (
+        run_agent(name="n1", settings=settings[0]) as first,
+        run_agent(name="n2", settings=settings[1]) as second,
+    ):
+        second.request("POST", AREA, {"PeerDatacenter": "dc1"})
+        assert second.request("GET", AREA)[0]["UseTLS"] is True
+        assert join(first, create(first, "dc2", tls=False), second)["Joined"]
+        assert first.request("PUT", "/v1/kv/a?dc=dc2", b"x") is True
+
+
+def test_a_key_rotation_names_a_peer_that_was_forced_to_leave() -> None:
+    keyring, spare = "/v1/operator/keyring", {"Key": "B" * 21 + "A=="}
+    settings = {"encrypt": "A" * 22 + "=="}
+    with (
+        run_agent(name="n1", settings=settings) as first,
+        run_agent(name="n3", settings={"datacenter": "dc3", **settings}) as third,
+    ):
+        here = create(first, "dc3", tls=False)
+        create(third, "dc1", tls=False)
+        assert join(first, here, third)["Joined"] is True
+        third.kill()
+        first.wait_for(f"{here}/members", lambda got: got[1]["Status"] == "failed")
+        assert "federated-datacenter" in str(first.request("GET", DIAGNOSTICS))
+        with pytest.raises(Exception, match=r"dc3 \(LAN\) error"):
+            first.request("DELETE", keyring, spare)
+        first.request("PUT", "/v1/agent/force-leave/n3.dc3?prune&wan")
+        [left_out] = until(
+            lambda: first.request("DELETE", keyring, spare), ignored=ApiError
+        )
+        assert left_out["Datacenter"] == "dc3"
+        assert "federated-datacenter" not in str(first.request("GET", DIAGNOSTICS))
+
+
+def test_a_datacenter_whose_area_works_is_not_reported_as_down() -> None:
+    with (
+        run_agent(name="n1") as first,
+        run_agent(name="n3", settings={"datacenter": "dc3"}) as third,
+    ):
+        here = create(first, "dc3", tls=False)
+        create(third, "dc1", tls=False)
+        assert join(first, here, third)["Joined"] is True
+        first.join_datacenter(third)
+        third.kill()
+        first.wait_for("/v1/agent/members?wan=1", lambda got: 4 in statuses(got))
+        first.wait_for(DIAGNOSTICS, lambda got: "federated-datacenter" in str(got))
+        without_wan = {"datacenter": "dc3", "ports": {"serf_wan": -1}}
+        with run_agent(name="n4", settings=without_wan | declare("dc1", first)):
+            first.wait_for(DIAGNOSTICS, lambda got: "federated-d" not in str(got))
+
+
+def statuses(members):
+    return [member["Status"] for member in members]

@@ -203,7 +203,7 @@ def test_renewal_keeps_the_names_that_the_operator_added(run):
     Path("dc1-server-consul-0.pem").replace("dc1/server-10.0.0.1/tls/cert.pem")
     run("secure-init", "-renew")
     assert names("dc1/server-10.0.0.1") == (
-        ["server.dc1.consul", "localhost", "lb.example"],
+        ["server.dc1.consul", "localhost", "*.server.dc1.consul", "lb.example"],
         ["127.0.0.1", "10.0.0.1"],
     )
 
@@ -217,3 +217,39 @@ def test_a_renewal_reports_no_more_days_than_the_ca_has_left(run, monkeypatch):
     output = str(run("secure-init", "-renew", "-days=10"))
     assert "valid for 10 days" in output
     assert "Their CA" not in output
+
+
+def test_a_server_certificate_is_valid_for_federation_through_gateways(run):
+    run("secure-init", "10.0.0.1")
+    Path("dc1/server-10.0.0.1/gateways.hcl").write_text(
+        "connect { enable_mesh_gateway_wan_federation = true }"
+    )
+    assert run("validate", "dc1/server-10.0.0.1")[0] == 0
+
+
+def areas(folder):
+    config = read(f"dc1/{folder}")
+    assert not config.retry_join_wan
+    return {area.peer_datacenter: list(area.retry_join) for area in config.areas}
+
+
+def test_the_areas_follow_the_servers_of_the_hub_and_its_branches(run):
+    def init(*words):
+        status, out, error = run("secure-init", "-dir=dc1", *words)
+        assert (status, error) == (0, "")
+        return out
+
+    init("10.0.0.1")
+    Path("dc1/keep/replication.token").write_text("replicate")
+    assert "8300/tcp in both" in init("-datacenter=east", "-area", "10.1.0.1")
+    init("-datacenter=west", "-area", "10.2.0.1")
+    init("10.0.0.2")
+    init("-datacenter=east", "-remove=10.1.0.1", "10.1.0.2")
+    for hub in ("server-10.0.0.1", "server-10.0.0.2"):
+        assert areas(hub) == {"east": ["10.1.0.2"], "west": ["10.2.0.1"]}
+    for branch in ("east-server-10.1.0.2", "west-server-10.2.0.1"):
+        assert areas(branch) == {"dc1": ["10.0.0.1", "10.0.0.2"]}
+    assert "area delete" in init("-datacenter=west", "-remove=10.2.0.1")
+    init("10.0.0.3")
+    assert areas("server-10.0.0.3") == {"east": ["10.1.0.2"]}
+    assert "exists" in run("secure-init", "-dir=dc1", "-area", "10.0.0.4")[2]

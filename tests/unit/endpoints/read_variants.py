@@ -40,6 +40,7 @@ EXEMPT = {
     "Coordinate.RoundTrips": _GOSSIP,
     "Intention.Advice": _ADVICE,
     "Intention.AdviceUses": _ADVICE,
+    "Internal.Neighbors": _GOSSIP,
     "Internal.HistoryCopy": _PEERS,
     "Internal.HistoryCopyConfirm": _PEERS,
     "Internal.CatalogOverview": "it has no index",

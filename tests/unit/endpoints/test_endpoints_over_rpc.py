@@ -769,6 +769,8 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
         "Internal.AssignManualServiceVIPs",  # tests/e2e/mesh/test_mesh_virtual_ips.py
         "Internal.EventFire",
         "Internal.KeyringOperation",
+        # tests/e2e/docs/test_docs_areas.py
+        *("Internal.Neighbors", "Internal.KeyringRelay"),
         "Operator.TransferLeader",
         "Peering.ExchangeSecret",  # tests/e2e/cluster/test_peering_failover.py
         "Peering.TrustBundle",  # tests/e2e/security/test_declared_permissions.py

@@ -72,6 +72,8 @@ LATER = AREAS | {
     "Intention.AdviceUses",
     "Internal.ExportedPeeredServices",
     "Internal.IntentionUpstreamsDestination",
+    "Internal.Neighbors",
+    "Internal.KeyringRelay",
     "Internal.PeeredUpstreams",
     "Internal.CatalogOverview",
     "Internal.CatalogProxy",
@@ -284,6 +286,8 @@ WIRE_NAMES = {
 # Fields of ours that have no place, or another one, on the wire.
 OURS_ALONE = {
     "PreparedQueryExecuteRequest": {"Weighted"},
+    "KeyringRequest": {"SkipAreas"},
+    "KeyringResponse": {"Skipped"},
     # The ACL fields are those of Consul 1.11 and later.
     "ACLBindingRule": {"BindVars"},
     "ACLReplicationStatus": {"LastErrorMessage"},

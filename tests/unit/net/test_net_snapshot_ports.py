@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -193,6 +194,29 @@ def test_other_datacenters_are_asked_where_they_are_known() -> None:
         one.ports.remote_server = {"dc2": "127.0.0.1:1"}.__getitem__
         with pytest.raises(RpcConnectionError):
             await one.ports.save(request)
+
+    go(body)
+
+
+def test_the_datacenter_and_not_the_address_selects_the_client() -> None:
+    class Client:
+        def __init__(self, name):
+            self.name = name
+
+        async def save(self, address, request, archive=None):
+            return self.name, address
+
+        restore = save
+
+    async def body(one: One) -> None:
+        shared = "127.0.0.2:8300"
+        follower = SimpleNamespace(is_leader=False, leader_address=shared)
+        ports = ServerSnapshots(one.server, follower, Client("local"))
+        ports.remote_server, ports.remote_client = lambda _: shared, Client("remote")
+        for datacenter, client in (("dc1", "local"), ("dc2", "remote")):
+            request = SnapshotRequest(datacenter=datacenter)
+            assert await ports.save(request) == (client, shared)
+            assert await ports.restore(request, None) == (client, shared)
 
     go(body)
 

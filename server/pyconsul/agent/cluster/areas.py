@@ -3,21 +3,26 @@
 Each server watches the area records in its state store. It opens a pool when an area is
 created and leaves the pool when the area is deleted. Servers in the local datacenter
 join each other automatically. The peer datacenter needs to be joined only once, through
-the address of one of its servers.
+the address of one of its servers, because ``area_records.py`` then stores all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from pyconsul.agent.cluster.pool_options import area_options
 from pyconsul.agent.cluster.pools import log_members, retry_delay_s
 from pyconsul.agent.cluster.server_lookup import in_area, join_neighbours
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
-from pyconsul.endpoints.federation.areas import PREFIX, read_areas
+from pyconsul.endpoints.federation.areas import (
+    PREFIX,
+    SERVERS_PREFIX,
+    remembered_servers,
+    stored_areas,
+)
 from pyconsul.lib.operations import OperationGroup
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.net.gossip.addresses import AddressError, resolve
@@ -32,7 +37,7 @@ from pyconsul.net.gossip.rpc_port import (
 from pyconsul.net.tls import check_names
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
-from pyconsul.types.areas import Area, AreaJoin
+from pyconsul.types.areas import Area, AreaJoin, DeclaredArea
 from pyconsul.types.errors import ConsulError, StartError
 from pyconsul_support.formats.host_port import join_host_port
 
@@ -46,6 +51,10 @@ OPEN_S = 5.0
 NO_TLS = (
     "The area requires TLS, but this server has no cert_file with a ca_file. "
     "Configure both, or set UseTLS to false to join over plaintext connections"
+)
+NOT_STORED = (
+    "The area is in this server's configuration, but the leader has not created it. "
+    "Add it to 'areas' on every server, and reload them"
 )
 
 OnMembers = Callable[[str, MemberEvent], None]
@@ -87,11 +96,17 @@ class Areas:
             level=logging.ERROR,
             reveals="",
         )
-        self._known_peers: dict[str, Sequence[str]] = {}
-        """The last known addresses of the peer datacenter's servers, by area ID.
-
-        They are used to rejoin an area after its TLS setting changes.
-        """
+        self._not_stored = OperationGroup(
+            "network-area-create",
+            "network area is missing",
+            "datacenter",
+            lifetime="owner",
+            reveals="",
+        )
+        self.declared = _by_peer(config)
+        """The areas in this server's configuration, by peer datacenter."""
+        self.updated = asyncio.Event()
+        """Set when a record, the configuration or an area's members have changed."""
         self._changed = asyncio.Event()
         self._is_current = False
         """Whether the open areas match the stored records."""
@@ -107,6 +122,17 @@ class Areas:
     def connections(self) -> int:
         """The number of outgoing gossip connections to other servers."""
         return sum(opened.port.outgoing for opened in self._open.values())
+
+    @property
+    def requires_tls(self) -> bool:
+        """Whether this server's RPC port rejects plaintext connections."""
+        return self._tls.verify_incoming
+
+    def servers_to_remember(self, area_id: str) -> list[str]:
+        """Return the addresses at which an area finds its peer after a restart."""
+        stored = remembered_servers(self._state, area_id)
+        area = self._open.get(area_id)
+        return stored if area is None else area.peer_servers(stored)
 
     def names_at(self, host: str, port: int) -> Sequence[str]:
         """Return the certificate name to expect from the server at an address.
@@ -152,6 +178,11 @@ class Areas:
         self._is_current = False
         self._changed.set()
 
+    def reconfigure(self, config: AgentConfig) -> None:
+        """Apply a reloaded ``areas`` setting."""
+        self.declared = _by_peer(config)
+        self.updated.set()
+
     def look_for_neighbours(self) -> None:
         """Try again to add this datacenter's servers to each network area.
 
@@ -165,17 +196,25 @@ class Areas:
         try:
             while True:
                 self._changed.clear()
-                read = self._state.kv_list(PREFIX)
-                for cell in read.cells:
-                    cell.subscribe(self)
-                await self._reconcile(read_areas(read.value))
+                for prefix in (PREFIX, SERVERS_PREFIX):
+                    for cell in self._state.kv_list(prefix).cells:
+                        cell.subscribe(self)
+                await self._reconcile(stored_areas(self._state))
                 await wait_for_event(self._changed, RECONCILE_S)
+                self._report_not_stored()
         finally:
             await asyncio.gather(*(area.stop() for area in self._open.values()))
             closing = list(self._closing.values())
             for task in closing:
                 task.cancel()
             await asyncio.gather(*closing, return_exceptions=True)
+
+    def _report_not_stored(self) -> None:
+        peers = {area.peer_datacenter for area in stored_areas(self._state)}
+        missing = dict.fromkeys(self.declared.keys() - peers, NOT_STORED)
+        # While records change, the log might still be loading.
+        if not (missing and self._changed.is_set()):
+            self._not_stored.report_round(missing)
 
     async def _reconcile(self, stored: Sequence[Area]) -> None:
         has_tls, known = self._tls.complete, {record.id for record in stored}
@@ -187,7 +226,6 @@ class Areas:
         }
         for area_id in self._open.keys() - wanted.keys():
             area = self._open.pop(area_id)
-            self._known_peers[area_id] = area.peers()
             leaving = area.leave(forget=area_id not in known)
             self._closing[area_id] = asyncio.create_task(leaving)
         for area_id, area in wanted.items():
@@ -196,7 +234,6 @@ class Areas:
                 if before.record.use_tls == area.use_tls:
                     continue
                 del self._open[area_id]
-                self._known_peers[area_id] = before.peers()
                 before.end_paths()
                 await before.stop()
             if closing := self._closing.get(area_id):
@@ -206,19 +243,17 @@ class Areas:
             area_id: task for area_id, task in self._closing.items() if not task.done()
         }
         self._openings.retain(known.__contains__)
-        self._known_peers = {
-            known_id: met
-            for known_id, met in self._known_peers.items()
-            if known_id in known
-        }
+        for area_id, opened in self._open.items():
+            remembered = remembered_servers(self._state, area_id)
+            opened.use_addresses([*wanted[area_id].retry_join, *remembered])
+        self.updated.set()
         self._is_current = not self._changed.is_set()
         async with self._reconciled:
             self._reconciled.notify_all()
 
     async def _start(self, area: Area) -> None:
-        met = self._known_peers.get(area.id, ())
         opening = _OpenArea(
-            self._config, area, self._tls, self._neighbours, self._on_members, met
+            self._config, area, self._tls, self._neighbours, self._on_area_members
         )
         try:
             await opening.start()
@@ -227,7 +262,10 @@ class Areas:
         else:
             self._openings.succeeded(area.id)
             self._open[area.id] = opening
-            self._known_peers.pop(area.id, None)
+
+    def _on_area_members(self, area_id: str, event: MemberEvent) -> None:
+        self._on_members(area_id, event)
+        self.updated.set()
 
     async def leave(self) -> None:
         """Leave all area pools gracefully when the agent shuts down."""
@@ -244,7 +282,9 @@ class Areas:
             reject_hello(writer, f'This is datacenter "{own}", not "{hello.to}"')
             return
         peer = hello.to if hello.from_ == own else hello.from_
-        areas = [stored for stored in self._stored() if stored.peer_datacenter == peer]
+        areas = [
+            one for one in stored_areas(self._state) if one.peer_datacenter == peer
+        ]
         if not areas:
             reject_hello(writer, f'No area with datacenter "{peer}"')
             return
@@ -254,7 +294,8 @@ class Areas:
             reject_hello(writer, str(error))
             return
         secured = writer.get_extra_info("ssl_object")
-        if not area.record.use_tls:
+        # A client agent's certificate is also valid on this port.
+        if not (area.record.use_tls or (self.requires_tls and self._tls.names())):
             reason = ""
         elif secured is None:
             reason = f'The area with datacenter "{peer}" accepts only TLS'
@@ -265,8 +306,13 @@ class Areas:
         else:
             await area.port.accept(hello, reader, writer)
 
-    def _stored(self) -> list[Area]:
-        return read_areas(self._state.kv_list(PREFIX).value)
+
+def _address(member: Member) -> str:
+    return join_host_port(member.host, member.port)
+
+
+def _by_peer(config: AgentConfig) -> dict[str, DeclaredArea]:
+    return {area.peer_datacenter: area for area in config.areas}
 
 
 def _ignore(area_id: str, event: MemberEvent) -> None:
@@ -287,14 +333,12 @@ class _OpenArea:
         own: AgentTls,
         neighbours: Callable[[], Sequence[Member]],
         on_members: OnMembers,
-        met: Sequence[str],
     ) -> None:
         """Create a network area's gossip pool without starting it.
 
         ``own`` holds this agent's TLS contexts. The function ``neighbours`` returns the
         members of the LAN pool, and ``on_members`` receives the area's membership
-        events. ``met`` lists the already known addresses of the other datacenter's
-        servers.
+        events.
         """
         self.record = area
         self.peer = area.peer_datacenter
@@ -303,7 +347,12 @@ class _OpenArea:
             for datacenter in (self.peer, config.datacenter)
         ]
         """The certificate names of the servers in both datacenters."""
-        tls = own.outgoing(lambda host, port: self.names if area.use_tls else None)
+
+        def names(host: str, port: int) -> Sequence[str] | None:
+            # Without UseTLS, gossip is secured like the server's other RPC traffic.
+            return self.names if area.use_tls or own.names() else own.names()
+
+        tls = own.outgoing(names)
         self.port = RpcPortTransport(
             config.datacenter,
             self.peer,
@@ -318,7 +367,9 @@ class _OpenArea:
             carrier=self.port,
         )
         self._id = area.id
-        self._retry_join = [*area.retry_join, *met]
+        self._addresses: list[str] = []
+        self._departed: set[str] = set()
+        """The addresses of the peer's servers that left since one of them joined."""
         self._neighbours = neighbours
         self._on_members = on_members
         self._tasks = Tasks()
@@ -336,13 +387,28 @@ class _OpenArea:
         await self._tasks.stop()
         await self.pool.stop()
 
-    def peers(self) -> list[str]:
-        """Return the addresses of the peer datacenter's live servers in this area."""
-        return [
-            join_host_port(member.host, member.port)
-            for member in self.pool.members()
-            if member.tags.get("dc") == self.peer and member.status is Status.ALIVE
-        ]
+    def use_addresses(self, addresses: Sequence[str]) -> None:
+        """Set the addresses to join while no server of the peer is alive."""
+        unique = list(dict.fromkeys(addresses))
+        if unique != self._addresses:
+            self._addresses = unique
+            self.again.set()
+
+    def peer_servers(self, stored: Sequence[str]) -> list[str]:
+        """Return the addresses of the peer's servers, given the ``stored`` ones.
+
+        Only a live server proves that the member list is current. Otherwise, the stored
+        addresses stay until their servers leave, however long they have failed.
+        """
+        peers = self._peers(self.pool.members())
+        if any(member.status is Status.ALIVE for member in peers):
+            return sorted(
+                _address(one) for one in peers if one.status is not Status.LEFT
+            )
+        return [address for address in stored if address not in self._departed]
+
+    def _peers(self, members: Iterable[Member]) -> list[Member]:
+        return [member for member in members if member.tags.get("dc") == self.peer]
 
     def end_paths(self) -> None:
         """Stop routing RPC calls to other datacenters through this area's members."""
@@ -368,6 +434,11 @@ class _OpenArea:
     def _on_event(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
             log_members(event, f"area.{self.peer}")
+            for member in self._peers(event.members):
+                if event.kind == "leave":
+                    self._departed.add(_address(member))
+                elif event.kind == "join":
+                    self._departed.clear()
             self._on_members(self._id, event)
 
     async def join(self, address: str) -> AreaJoin:
@@ -428,11 +499,10 @@ class _OpenArea:
         are tried in order. Nothing is done if a server of that datacenter is already a
         live member. Return ``""`` on success, and otherwise the last join error.
         """
-        for member in self.pool.members():
-            if member.tags.get("dc") == self.peer and member.status is Status.ALIVE:
-                return ""
+        if any(one.status is Status.ALIVE for one in self._peers(self.pool.members())):
+            return ""
         reason = ""
-        for address in self._retry_join:
+        for address in self._addresses:
             joined = await self.join(address)
             if joined.joined:
                 return ""

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -118,6 +118,8 @@ class Pools:
                 wan_options(config), on_wan, gateways and gateways.transport
             )
             self._shared.append((self.wan, in_wan))
+        self.area_pools: Callable[[], Iterable[GossipPool]] = tuple
+        """Returns the pools of the network areas, which the server manages."""
         self._not_joined: dict[str, Sequence[str]] = {}
         """The ``start_join`` addresses that failed at startup, by pool name."""
         self.found_servers: Sequence[str] = ()
@@ -181,14 +183,19 @@ class Pools:
                 self.lan.set_tags(tags if is_synced else tags | {UNSYNCED_TAG: "1"})
 
     def is_consul_server(self, address: str) -> bool:
-        """Return whether the live server with this RPC address runs Consul."""
+        """Return whether the live local server with this RPC address runs Consul."""
         return any(
-            runs_consul(member.tags)
-            for pool in self.all()
-            for member in pool.members()
-            if member.status is Status.ALIVE
-            and (server := server_info(member))
-            and address in (join_host_port(*server.address), self.wan_address(server))
+            address == join_host_port(*server.address)
+            for pool in self.segments.pools.values()
+            for server in _consul_servers(pool)
+        )
+
+    def is_remote_consul_server(self, address: str) -> bool:
+        """Return whether another datacenter's live server at an address runs Consul."""
+        return self.wan is not None and any(
+            server.datacenter != self._config.datacenter
+            and address == self.wan_address(server)
+            for server in _consul_servers(self.wan)
         )
 
     def wan_address(self, server: ServerInfo) -> str:
@@ -301,17 +308,23 @@ class Pools:
             left -= round(delay_s * SECOND)
             await asyncio.sleep(delay_s)
 
-    def _live_datacenters(self) -> set[str]:
-        members = self.wan.members() if self.wan is not None else ()
-        return {one.tags.get("dc", "") for one in members if one.status is Status.ALIVE}
+    def federated_members(self) -> list[Member]:
+        """Return the members of the WAN pool and of each network area."""
+        pools = (*filter(None, [self.wan]), *self.area_pools())
+        return [member for pool in pools for member in pool.members()]
 
     def lacks_wan_join(self) -> bool:
-        """Return whether this primary server knows its WAN peers only from its disk."""
+        """Return whether this primary server knows a datacenter only from its disk.
+
+        A network area does not count, because snapshots contain its addresses.
+        """
         config = self.next_config
+        in_areas = _live_datacenters(self.area_pools())
+        in_wan_pool = _live_datacenters(filter(None, [self.wan]))
         return (
             config.primary_datacenter == config.datacenter
             and not (config.retry_join_wan or config.start_join_wan or self.gateways)
-            and bool(self._live_datacenters() - {config.datacenter})
+            and bool(in_wan_pool - in_areas - {config.datacenter})
         )
 
     async def flood(self) -> None:
@@ -331,34 +344,34 @@ class Pools:
                 found = await join_neighbours(self.lan.members(), pool, find)
                 missing |= {f"{name} server={each}": found[each] for each in found}
             joins.report_round(missing)
-            if self.wan is not None:
-                self._warn_of_duplicate_datacenter(self.wan)
+            self._warn_of_duplicate_datacenter()
             await wait_for_event(self.servers_changed, FLOOD_S)
 
     def report_datacenters(self) -> None:
-        """Report the datacenters in which WAN gossip finds only failed servers."""
+        """Report the datacenters with failed servers, and no live one in any pool."""
         statuses: dict[str, set[Status]] = {}
-        for member in self.wan.members() if self.wan is not None else ():
+        for member in self.federated_members():
             statuses.setdefault(member.tags.get("dc", ""), set()).add(member.status)
         down = {
-            name: "all of its servers have failed in the WAN gossip pool"
+            name: "all of its servers have failed in WAN gossip or its network area"
             for name, seen in statuses.items()
             if Status.FAILED in seen and Status.ALIVE not in seen
         }
         self._datacenters.report_round(down, is_final=True)
 
-    def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
-        """Log a warning if another cluster in the WAN pool uses this datacenter's name.
+    def _warn_of_duplicate_datacenter(self) -> None:
+        """Log a warning if another federated cluster uses this datacenter's name.
 
         Other datacenters could then send requests to either cluster. The sign is a
-        server that has this datacenter's name in the WAN pool but is missing from the
-        LAN pool. A new or restarted server needs time to appear in both pools, so it
-        must stay missing for ``FLOOD_S``. Each server is reported once.
+        server that has this datacenter's name in the WAN pool or a network area but is
+        missing from the LAN pool. A new or restarted server needs time to appear in
+        both pools, so it must stay missing for ``FLOOD_S``. Each server is reported
+        once.
         """
         own = self._config.datacenter
         foreign = {
             member.name
-            for member in wan.members()
+            for member in self.federated_members()
             if member.status is Status.ALIVE
             and member.tags.get("dc") == own
             and self.lan.member(member.name.removesuffix(f".{own}")) is None
@@ -369,7 +382,7 @@ class Pools:
         for name in sorted(confirmed - self._warned):
             log.warning(
                 "Another cluster also uses the datacenter name %s: its server is in "
-                "the WAN pool, but not in this datacenter: server=%s",
+                "the WAN pool or a network area, but not in this datacenter: server=%s",
                 own,
                 name,
             )
@@ -406,6 +419,18 @@ class Pools:
         """Stop all gossip pools and close their sockets, without announcing a leave."""
         for pool in self.all():
             await pool.stop()
+
+
+def _live_datacenters(pools: Iterable[GossipPool]) -> set[str]:
+    members = (member for pool in pools for member in pool.members())
+    return {one.tags.get("dc", "") for one in members if one.status is Status.ALIVE}
+
+
+def _consul_servers(pool: GossipPool) -> Iterator[ServerInfo]:
+    for member in pool.members():
+        is_live = member.status is Status.ALIVE
+        if is_live and (server := server_info(member)) and runs_consul(member.tags):
+            yield server
 
 
 _MEMBER_WORDS = {

@@ -24,6 +24,7 @@ import msgspec
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import is_authenticated
 from pyconsul.agent.cluster import older_recovery, session_snapshots, way_back
+from pyconsul.agent.cluster.area_records import AreaRecords
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
 from pyconsul.agent.cluster.bootstrap_guard import (
@@ -230,6 +231,7 @@ class ServerDelegate:
         self.areas = Areas(
             config, self.state, pools.lan.members, self._on_other_servers, own
         )
+        pools.area_pools = self.area_pools
         self.server = Server(
             self.driver,
             self.state,
@@ -276,6 +278,7 @@ class ServerDelegate:
             self.driver, self.state, pools.lan, self.rpc_pool, config.datacenter
         )
         self.server.leader_routines.append(self._log_rules)
+        self.server.leader_routines.append(AreaRecords(self.server, self.areas))
         gateways = pools.gateways
         everywhere = msgspec.structs.replace(
             own.outgoing(self._names_at), gateways=gateways and gateways.dialer
@@ -299,14 +302,15 @@ class ServerDelegate:
             self.server,
             self.driver,
             SnapshotClient(
-                datacenter=config.datacenter,
-                tls=everywhere,
-                is_consul=pools.is_consul_server,
+                datacenter=config.datacenter, tls=tls, is_consul=pools.is_consul_server
             ),
             folder=folder,
             hold_s=hold_s,
         )
         self.snapshots.remote_server = self.wan.address_in
+        self.snapshots.remote_client = SnapshotClient(
+            tls=everywhere, is_consul=pools.is_remote_consul_server
+        )
         self.rpc_server = RpcServer(
             self.server,
             raft=self.transport,
@@ -357,11 +361,7 @@ class ServerDelegate:
         return any(
             address.startswith(prefix)
             for address in (*self.driver.addresses.values(), *peers)
-        ) or any(
-            member.host == ip
-            for pool in self.server.cluster.wan_pools().values()
-            for member in pool.members()
-        )
+        ) or any(member.host == ip for member in self._pools.federated_members())
 
     def _raft_names(self) -> Sequence[str]:
         """Return the names that Raft peers must present in their certificates."""
@@ -389,22 +389,22 @@ class ServerDelegate:
                 pool.set_tags(others | wanted)
 
     def _names_at(self, host: str, port: int) -> Sequence[str] | None:
-        """Return the TLS certificate names to accept from the server at an address.
+        """Return the certificate names to accept from another datacenter's server.
 
-        The names depend on the datacenter that the server belongs to. An empty result
-        means that the name is not verified. ``None`` means that outgoing connections do
-        not use TLS.
+        An empty result means that the name is not verified. ``None`` means that
+        outgoing connections do not use TLS.
         """
         if names := self.areas.names_at(host, port):
             return names
         if self._pools.gateways and self._pools.gateways.dialer.routes(host):
             return (host,)
-        datacenter = self._config.datacenter
-        for member in () if self._pools.wan is None else self._pools.wan.members():
+        for member in self._pools.federated_members():
             info = server_info(member)
-            if info is not None and (info.host, info.port) == (host, port):
-                datacenter = info.datacenter
-        return self._tls.names(datacenter)
+            if info is None or info.datacenter == self._config.datacenter:
+                continue
+            if (info.host, info.port) == (host, port):
+                return self._tls.names(info.datacenter)
+        return self._tls.names()
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
         """Open the server's RPC port, or raise ``StartError`` if it cannot be opened.
@@ -610,7 +610,7 @@ class ServerDelegate:
             )
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Apply reloaded RPC limits, Raft snapshot settings and primary gateways."""
+        """Apply reloaded RPC limits, Raft snapshot settings, areas and gateways."""
         limits = config.limits
         self._times.reply_s = rpc_timeouts(config).reply_s
         requests = request_limits(limits)
@@ -622,6 +622,7 @@ class ServerDelegate:
             max_conns_per_client=limits.rpc_max_conns_per_client,
         )
         self.driver.limit_snapshots(snapshot_limits(config))
+        self.areas.reconfigure(config)
         if self._pools.gateways is not None:
             self._pools.gateways.reconfigure(config)
 
@@ -680,6 +681,7 @@ class ServerDelegate:
         any pool.
         """
         own = self._config.datacenter
+        self._pools.report_datacenters()
         if event.kind == "join" and path != WAN:
             self._wan_pool.retire_connections()  # the area might require TLS
         for member in event.members:

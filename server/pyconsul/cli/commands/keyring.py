@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
@@ -72,18 +73,24 @@ def _keyring(flags: Flags) -> int:
         if wants_json(flags):
             return print_json(client.get(_PATH, query, failing="error").records())
         line(f"==> {text}")
-        for pool in client.get(_PATH, query, failing="error").records():
-            _show(pool, field)
+        pools = client.get(_PATH, query, failing="error").records()
+        for pool in pools:
+            _show(pool, field, own=pools[0].get("Datacenter"))
         return 0
     text, method = _CHANGES[action]
     line(f"==> {text}")
     body = json.dumps({"Key": flags.text(action)}).encode()
-    client.send(method, _PATH, query, body, failing="error")
+    response = client.send(method, _PATH, query, body, failing="error")
+    for pool in response.records() if response.body else ():
+        name, reason = pool.get("Datacenter"), pool.get("Skipped")
+        print(f"Warning: {name} was left out: {reason}", file=sys.stderr)
     return 0
 
 
-def _show(pool: Record, field: str) -> None:
-    name = "WAN" if pool.get("WAN") else f"{pool.get('Datacenter')} (LAN)"
+def _show(pool: Record, field: str, own: object) -> None:
+    name = f"{pool.get('Datacenter')} ({'WAN' if pool.get('WAN') else 'LAN'})"
+    if pool.get("WAN") and pool.get("Datacenter") == own:
+        name = "WAN"
     if pool.get("Segment"):
         name += f" [{pool['Segment']}]"
     line("")
@@ -91,8 +98,8 @@ def _show(pool: Record, field: str) -> None:
     messages = cast("dict[str, str] | None", pool.get("Messages")) or {}
     for node, text in sorted(messages.items()):
         line(f"  ===> {node}: {text}")
-    if pool.get("Error"):
-        line(f"  ===> {pool['Error']}")
+    if problem := pool.get("Error") or pool.get("Skipped"):
+        line(f"  ===> {problem}")
     keys = cast("dict[str, int] | None", pool.get(field)) or {}
     for key, holders in sorted(keys.items()):
         line(f"  {key} [{holders}/{pool.get('NumNodes')}]")

@@ -3,6 +3,8 @@
 Areas are stored as KV entries under ``.pyconsul/``, which listings hide. Consul servers
 in the same cluster do not support areas, but they store and replicate these keys like
 any other. Each key ends with the peer datacenter's name, so there is one area per peer.
+The addresses that an area remembers have a separate key, so that the leader's updates
+never conflict with an operator's change of the area.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.lib.futures import then
 from pyconsul.serf.consul import server_info, wan_name
 from pyconsul.serf.member import Member
+from pyconsul.state.store import StateStore
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.areas import (
     Area,
@@ -45,6 +48,8 @@ from pyconsul.types.records import DirEntry
 
 _log = logging.getLogger("server.areas")
 PREFIX = HIDDEN_PREFIX + "areas/"
+SERVERS_PREFIX = HIDDEN_PREFIX + "area-servers/"
+"""The prefix of the keys that list the peer's RPC addresses, by area ID."""
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 
 
@@ -64,6 +69,26 @@ def read_areas(rows: Iterable[Row]) -> list[Area]:
             continue
         areas.append(replace(area, modify_index=entry.modify_index))
     return areas
+
+
+def stored_areas(state: StateStore) -> list[Area]:
+    """Return the areas in a server's own state."""
+    return read_areas(state.kv_list(PREFIX).value)
+
+
+def remembered_servers(state: StateStore, area_id: str) -> list[str]:
+    """Return the last known RPC addresses of the servers in an area's peer."""
+    row = state.get_key(SERVERS_PREFIX + area_id)
+    return row.record.value.decode(errors="replace").split() if row else []
+
+
+def area_entry(area: Area) -> DirEntry:
+    """Return the KV entry that replaces an area's record by check-and-set."""
+    return DirEntry(
+        key=PREFIX + area.peer_datacenter,
+        value=msgspec.json.encode(replace(area, modify_index=0)),
+        modify_index=area.modify_index,
+    )
 
 
 def list_areas(
@@ -108,12 +133,15 @@ async def _apply(server: FederationContext, args: AreaRequest) -> Reply:
     if args.op == "create":
         _check_peer(area.peer_datacenter, server.options.datacenter)
         area = replace(area, id=str(uuid.uuid4()), modify_index=0)
+        if args.default_tls:
+            area = replace(area, use_tls=server.cluster.areas.requires_tls)
         if not await _write(server, "cas", area, args.token):
             raise ConsulError(
                 f'Area with peer datacenter "{area.peer_datacenter}" already exists'
             )
         return Reply(area.id)
     stored = await _stored(server, area.id, args.token)
+    _check_undeclared(server, stored.peer_datacenter, args)
     if args.op == "delete":
         done = await _write(server, "delete-cas", stored, args.token)
     else:
@@ -122,6 +150,23 @@ async def _apply(server: FederationContext, args: AreaRequest) -> Reply:
     if not done:
         raise ConsulError("The area was changed at the same time, please try again")
     return Reply(stored.id)
+
+
+def _check_undeclared(server: FederationContext, peer: str, args: AreaRequest) -> None:
+    """Reject a change that the leader would undo to match the configuration."""
+    declared = server.cluster.areas.declared.get(peer)
+    if declared is None:
+        return
+    if args.op == "delete":
+        fix = "Remove it from 'areas' on every server, reload them, and then delete it"
+    elif declared.use_tls not in (None, args.area.use_tls):
+        fix = "Change its use_tls in 'areas' on every server, and reload them"
+    else:
+        return
+    raise BadRequestError(
+        f'The area with peer datacenter "{peer}" is declared in the configuration of '
+        f'server "{server.options.node_name}". {fix}'
+    )
 
 
 def _check_peer(peer: str, own: str) -> None:
@@ -146,11 +191,7 @@ async def _stored(server: FederationContext, area_id: str, token: str) -> Area:
 
 async def _write(server: FederationContext, op: str, area: Area, token: str) -> bool:
     """Write or delete an area with check-and-set, and return whether it succeeded."""
-    entry = DirEntry(
-        key=PREFIX + area.peer_datacenter,
-        value=msgspec.json.encode(replace(area, modify_index=0)),
-        modify_index=area.modify_index,
-    )
+    entry = area_entry(area)
     args = KVSRequest(
         datacenter=server.options.datacenter, op=op, dir_ent=entry, token=token
     )

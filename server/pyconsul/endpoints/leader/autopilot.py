@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import Future, TimerHandle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from pyconsul.endpoints.context import Context, Log
@@ -89,7 +89,7 @@ class Autopilot:
         self._server = server
         self.pool = pool
         self.remote = remote
-        self.wan: Pool | None = None
+        self.wan_pools: Callable[[], Mapping[str, Pool]] = dict
         self.changes = RaftChanges(server)
         self.kept_nodes = KeptNodes(server)
         self._clock_ns: Callable[[], int] = server.clock.now_ns
@@ -704,8 +704,8 @@ class Autopilot:
     def _remove_failed(self, name: str) -> None:
         _log.info("Attempting removal of failed server node: name=%s", name)
         self._force_leave(self.pool, name)
-        if self.wan is not None:
-            self._force_leave(self.wan, f"{name}.{self._server.options.datacenter}")
+        for pool in self.wan_pools().values():
+            self._force_leave(pool, f"{name}.{self._server.options.datacenter}")
 
     def _force_leave(self, pool: Pool, name: str) -> None:
         try:

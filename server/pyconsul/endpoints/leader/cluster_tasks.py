@@ -41,7 +41,7 @@ class ClusterTasks:
         self.wan_remote: Remote | None = None
         """Calls the members of the WAN pools. The agent assigns it."""
         self.autopilot = Autopilot(server, self.lan, pools.remote)
-        self.autopilot.wan = self.wan
+        self.autopilot.wan_pools = self.wan_pools
         self.kept_nodes = self.autopilot.kept_nodes
         self.members = MemberReconciler(server, self.segments, self.autopilot)
 

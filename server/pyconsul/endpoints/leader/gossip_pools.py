@@ -11,7 +11,7 @@ import msgspec
 from pyconsul.serf.consul import PYCONSUL_TAG, server_info
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, Status
-from pyconsul.types.areas import AreaJoin
+from pyconsul.types.areas import AreaJoin, DeclaredArea
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.messages import Reply
 from pyconsul_support.formats.host_port import join_host_port
@@ -83,6 +83,16 @@ class AreaPools(Protocol):
     @property
     def pools(self) -> Mapping[str, Pool]:
         """The running gossip pools, by area ID."""
+        ...
+
+    @property
+    def declared(self) -> Mapping[str, DeclaredArea]:
+        """The areas in this server's configuration, by peer datacenter."""
+        ...
+
+    @property
+    def requires_tls(self) -> bool:
+        """Whether this server's RPC port rejects plaintext connections."""
         ...
 
     async def pool(self, area_id: str) -> Pool:

@@ -47,12 +47,13 @@ def add_routes(routes: Routes) -> None:
     )
     """
     GET /v1/operator/area
-    Lists the [network areas](how-to/operate/federation.md).
+    Lists the [network areas](how-to/operate/network-areas.md).
     Shared: blocking, consistency, dc
     Example: /v1/operator/area
 
     POST /v1/operator/area
-    Creates a network area and returns its `ID`.
+    Creates a network area and returns its `ID`. Without `UseTLS`, the area uses TLS if
+    the server has `verify_incoming` for RPC.
     Shared: dc
     Body: _AREA
     Example: /v1/operator/area {"PeerDatacenter": "dc2"}
@@ -77,7 +78,8 @@ def add_routes(routes: Routes) -> None:
     Example: /v1/operator/area/$AREA_ID {"UseTLS": true}
 
     DELETE /v1/operator/area/{id}
-    Leaves a network area and deletes it.
+    Leaves a network area and deletes it. An area that is declared in the server's
+    configuration cannot be deleted.
     Shared: dc
     Example: /v1/operator/area/$AREA_ID
 
@@ -114,7 +116,9 @@ def _area_dicts(areas: list[Area]) -> list[dict[str, Any]]:
 
 def create(request: Request) -> HandlerResult:
     """Create a network area."""
-    return _apply(request, "create", decode_as(request.body, _AREA, Area))
+    area = decode_as(request.body, _AREA, Area)
+    default_tls = "UseTLS" not in decode(request.body, _AREA)
+    return _apply(request, "create", area, default_tls=default_tls)
 
 
 def change(request: Request) -> HandlerResult:
@@ -137,8 +141,12 @@ def delete(request: Request) -> HandlerResult:
     return _apply(request, "delete", Area(id=request.argument))
 
 
-def _apply(request: Request, op: str, area: Area) -> HandlerResult:
-    args = AreaRequest(op=op, area=area, **write_options(request))
+def _apply(
+    request: Request, op: str, area: Area, *, default_tls: bool = False
+) -> HandlerResult:
+    args = AreaRequest(
+        op=op, area=area, default_tls=default_tls, **write_options(request)
+    )
     return call(request, "Area.Apply", args, lambda area_id: {"ID": area_id})
 
 

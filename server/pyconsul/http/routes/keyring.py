@@ -51,7 +51,9 @@ def add_routes(routes: Routes) -> None:
     Example: /v1/operator/keyring
 
     POST /v1/operator/keyring
-    Installs the key in the body's `Key` on all members.
+    Installs the key in the body's `Key` on all members. If a change [leaves out a
+    datacenter](how-to/operate/network-areas.md#rotate-the-gossip-key) behind a network
+    area, the response is an array with its `Datacenter`, and the reason in `Skipped`.
     ?local-only: Must not be `true`, because a change applies to all datacenters.
     Shared: relay-factor
     Example: /v1/operator/keyring {"Key": "$NEW_KEY"}
@@ -93,26 +95,37 @@ def keyring(request: Request) -> HandlerResult:
 
     def done(reply: Reply) -> Response:
         responses: list[KeyringResponse] = reply.value
+        own = request.app.options.datacenter
         if operation == "list":
             # An unreachable datacenter reports its error inline, so other keys still
             # show.
-            own = request.app.options.datacenter
             errors = problems(
                 [
                     response
                     for response in responses
                     if not _is_remote_unreachable(response, own)
-                ]
+                ],
+                own,
             )
         else:
-            errors = problems(responses)
+            errors = problems(responses, own)
         if errors:
+            errors += [
+                f"{response.datacenter} was left out: {response.skipped}"
+                for response in responses
+                if response.skipped
+            ]
             raise ConsulError(multi_error(errors))
         if operation == "list":
             return json_response(
                 request, [_pool_dict(response) for response in responses]
             )
-        return Response()
+        skipped = [
+            {"Datacenter": response.datacenter, "Skipped": response.skipped}
+            for response in responses
+            if response.skipped
+        ]
+        return json_response(request, skipped) if skipped else Response()
 
     return then(request.app.caller.call("Internal.KeyringOperation", args), done)
 
@@ -154,15 +167,18 @@ def _relay_factor(text: str) -> int:
     )
 
 
-def problems(responses: list[KeyringResponse]) -> list[str]:
+def problems(responses: list[KeyringResponse], own: str = "") -> list[str]:
     """Return the error messages in the responses to a keyring operation.
 
     For each gossip pool, the error of the pool as a whole comes first, followed by the
-    errors of its individual members.
+    errors of its individual members. The WAN pools of other datacenters than ``own``
+    are labelled with their names.
     """
     errors: list[str] = []
     for response in responses:
-        pool = "WAN" if response.wan else f"{response.datacenter} (LAN)"
+        pool = f"{response.datacenter} ({'WAN' if response.wan else 'LAN'})"
+        if response.wan and own in ("", response.datacenter):
+            pool = "WAN"
         if response.segment:
             pool += f" [{response.segment}]"
         if response.error:
@@ -176,7 +192,7 @@ def _pool_dict(response: KeyringResponse) -> dict[str, Any]:
     fields: dict[str, Any] = msgspec.to_builtins(response)
     for name in ("Keys", "PrimaryKeys"):
         fields[name] = sorted_map(fields[name] or {})
-    for name in ("Messages", "Error"):
+    for name in ("Messages", "Error", "Skipped"):
         if not fields[name]:
             del fields[name]
     return fields

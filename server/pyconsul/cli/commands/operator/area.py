@@ -15,7 +15,12 @@ _AREAS = "/v1/operator/area"
 _NONE = "(none)"
 
 _PEER = Flag("peer-datacenter", "Name of the peer datacenter.", DATACENTER)
-_TLS = Flag("use-tls", "Use TLS between the area's servers.", explained(BOOL))
+_TLS = Flag(
+    "use-tls",
+    "Require TLS between the area's servers. A new area does so by default if the "
+    "servers have verify_incoming.",
+    explained(BOOL),
+)
 _SELECTOR_FLAGS = (Flag("id", "ID of the area."), _PEER)
 
 
@@ -53,11 +58,9 @@ def _create(flags: Flags) -> int:
     peer = flags.text("peer-datacenter")
     if not peer:
         raise CommandError("Must provide a -peer-datacenter argument")
-    area = {
-        "PeerDatacenter": peer,
-        "RetryJoin": flags.many("retry-join"),
-        "UseTLS": flags.switch("use-tls"),
-    }
+    area: Record = {"PeerDatacenter": peer, "RetryJoin": flags.many("retry-join")}
+    if "use-tls" in flags.given:
+        area["UseTLS"] = flags.switch("use-tls")
     body = json.dumps(area).encode()
     failing = "Error creating area"
     response = AgentClient(flags).send("POST", _AREAS, {}, body, failing=failing)

@@ -27,6 +27,12 @@ if TYPE_CHECKING:
     "  To try a cluster on one Linux machine, use the addresses\n"
     "  127.0.0.1 127.0.0.2 127.0.0.3.",
     Flag(
+        "area",
+        "Connect the new secondary datacenter to the primary through a network area "
+        "instead of the WAN pool.",
+        BOOL,
+    ),
+    Flag(
         "datacenter",
         "Name of the datacenter. For an existing -dir, omit it to change the primary "
         "datacenter, or use a new name to add a secondary datacenter.",
@@ -88,6 +94,11 @@ def _create(directory: Directory, flags: Flags, addresses: list[str]) -> Steps:
         raise ValueError(
             f"Cannot {action}: {directory.path} does not contain a cluster"
         )
+    if flags.switch("area"):
+        raise ValueError(
+            f"-area adds a datacenter, but {directory.path} does not contain a "
+            "cluster. Pass the primary datacenter's directory as -dir."
+        )
     if not addresses:
         raise ValueError(
             "Specify the server addresses, for example: pyconsul secure-init "
@@ -131,6 +142,8 @@ def _update(steps: Steps, flags: Flags, addresses: list[str]) -> None:
     added = [address for address in addresses if address not in homes]
     if name not in homes.values() and not added:
         raise ValueError(f"{path} has no datacenter {name}: specify its servers")
+    if flags.switch("area") and name in homes.values() and name not in primary.areas:
+        raise ValueError(f"-area applies only to a new datacenter, and {name} exists")
     opens_grpc = flags.switch("grpc-tls") and not primary.grpc_tls
     if not (added or removed or opens_grpc or flags.switch("renew")):
         raise ValueError(
@@ -143,7 +156,7 @@ def _update(steps: Steps, flags: Flags, addresses: list[str]) -> None:
         steps.renew()
     cluster = next((dc for dc in primary.datacenters() if dc.datacenter == name), None)
     if cluster is None:
-        steps.add_datacenter(name, added)
+        steps.add_datacenter(name, added, area=flags.switch("area"))
     elif added or removed:
         steps.change_servers(cluster, added, removed)
     steps.repair()

@@ -86,6 +86,8 @@ class Cluster:
     """Whether the servers open ``ports.grpc_tls``."""
     secondaries: dict[str, dict[str, list[str]]] = field(default_factory=lambda: {})
     """The ``founders`` and ``servers`` of each secondary datacenter."""
+    areas: list[str] = field(default_factory=list[str])
+    """The secondaries that reach the primary through a network area."""
     primary: Cluster | None = None
     """The primary datacenter, if this is a secondary. It is not stored."""
 
@@ -117,7 +119,17 @@ class Cluster:
         Both sides must join: a server stops after its first success, so a datacenter
         that has lost its data must find the others itself.
         """
+        return [peer for peer in self._peers() if not self._shares_area(peer)]
+
+    def area_peers(self) -> list[Cluster]:
+        """Return the datacenters with which this one has a network area."""
+        return [peer for peer in self._peers() if self._shares_area(peer)]
+
+    def _peers(self) -> list[Cluster]:
         return [self.primary] if self.primary else self.datacenters()[1:]
+
+    def _shares_area(self, peer: Cluster) -> bool:
+        return (self if self.primary else peer).datacenter in self.areas
 
     @property
     def wan_servers(self) -> list[str]:
@@ -145,8 +157,9 @@ class Cluster:
         """Serialize the cluster as the contents of ``cluster.json``."""
         stored = asdict(self)
         del stored["primary"]
-        if not self.secondaries:
-            del stored["secondaries"]  # Older releases reject the key.
+        for key in ("secondaries", "areas"):
+            if not stored[key]:
+                del stored[key]  # Older releases reject the key.
         return json.dumps(stored, indent=2).encode() + b"\n"
 
     @classmethod
@@ -200,6 +213,9 @@ def certificate(
         names.update(found.get_values_for_type(x509.DNSName))
         names.update(map(str, found.get_values_for_type(x509.IPAddress)))
     role = f"{kind}.{cluster.datacenter}.{cluster.domain}"
+    if kind == "server":
+        # Mesh gateways address a server by its node name, which is not known yet.
+        names.add(f"*.{role}")
     extra = sorted(names - {"", "localhost", "127.0.0.1", role})
     pair = issue_certificate(
         authority,
@@ -247,6 +263,23 @@ def grpc_config(cluster: Cluster, address: str) -> Files:
         f"addresses {{ grpc_tls = {_text(_listening(address))} }}",
     ]
     return {"grpc.hcl": _joined(lines)} if cluster.grpc_tls else {}
+
+
+def area_file(peer: Cluster) -> str:
+    """Return the name of the file that declares the network area with ``peer``."""
+    return f"area-{peer.datacenter}.hcl"
+
+
+def area_config(peer: Cluster) -> Files:
+    """Return the file with which a server declares its network area with ``peer``."""
+    lines = [
+        f"# The network area with {peer.datacenter}, which uses only the RPC port.",
+        "areas = [{",
+        f"  peer_datacenter = {_text(peer.datacenter)}",
+        f"  retry_join = {json.dumps(peer.servers)}",
+        "}]",
+    ]
+    return {area_file(peer): _joined(lines)}
 
 
 def recovery_config(removed: Sequence[str]) -> bytes:

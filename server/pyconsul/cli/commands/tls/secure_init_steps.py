@@ -66,8 +66,12 @@ class Steps:
             f"To add a server later, run here: pyconsul secure-init -dir={path} IP"
         )
 
-    def add_datacenter(self, name: str, addresses: Sequence[str]) -> None:
-        """Create a secondary datacenter that federates with the primary."""
+    def add_datacenter(
+        self, name: str, addresses: Sequence[str], *, area: bool = False
+    ) -> None:
+        """Create a secondary that joins the WAN pool, or an area with the primary."""
+        if area:
+            self.primary.areas.append(name)
         cluster, path = self.primary.add_secondary(name, addresses), self.directory.path
         self.directory.say(
             f"Added the datacenter {name} to {path}, with a directory for each server, "
@@ -77,7 +81,13 @@ class Steps:
         self._create_datacenter(cluster)
         self.directory.say("")
         for folder in map(self.primary.server_folder, self.primary.servers):
-            if config := self.directory.read(f"{folder}/{_CONFIG}"):
+            if area:
+                self.directory.create(folder, files.area_config(cluster))
+                self.directory.say(
+                    f"Added {files.area_file(cluster)} to {path}/{folder}. Copy it to "
+                    "that server, and reload the server."
+                )
+            elif config := self.directory.read(f"{folder}/{_CONFIG}"):
                 self.directory.replace(folder, {_CONFIG: edits.with_wan_joins(config)})
         self._update_wan_joins(cluster, addresses, ())
         self._say_ports(cluster)
@@ -113,6 +123,7 @@ class Steps:
             del self.primary.secondaries[cluster.datacenter]
             say(f"Removed the datacenter {cluster.datacenter}, which has no servers.")
         self._update_wan_joins(cluster, added, removed)
+        self._update_areas(cluster, added, removed)
         for address in removed:
             when = "Once the new servers are voters, run" if added else "Run"
             folder = f"{path}/{cluster.server_folder(address)}"
@@ -226,6 +237,8 @@ class Steps:
             config = files.server_config(cluster, address, replication)
             directory.create(folder, {_CONFIG: config, CA: self._ca})
             directory.create(folder, files.grpc_config(cluster, address))
+            for peer in cluster.area_peers():
+                directory.create(folder, files.area_config(peer))
             self._issue(cluster, folder, "server", address)
             name = f"{directory.path}/{folder}"
             if cluster.is_local_trial:
@@ -277,6 +290,23 @@ class Steps:
             for folder in map(peer.server_folder, peer.servers):
                 self._update_joins(folder, "retry_join_wan", cluster, added, removed)
 
+    def _update_areas(
+        self, cluster: Cluster, added: Sequence[str], removed: Sequence[str]
+    ) -> None:
+        """Update the addresses of ``cluster`` in the areas that its peers declare."""
+        file = files.area_file(cluster)
+        for peer in cluster.area_peers():
+            for folder in map(peer.server_folder, peer.servers):
+                self._update_joins(folder, "retry_join", cluster, added, removed, file)
+        if not cluster.servers and cluster.datacenter in self.primary.areas:
+            self.primary.areas.remove(cluster.datacenter)
+            self.directory.say(
+                f"Delete {file} from the directories and the servers of "
+                f"{self.primary.datacenter}, reload those servers, and then run:",
+                "  pyconsul operator area delete "
+                f"-peer-datacenter={cluster.datacenter}",
+            )
+
     def _update_joins(
         self,
         folder: str,
@@ -284,9 +314,10 @@ class Steps:
         cluster: Cluster,
         added: Sequence[str],
         removed: Sequence[str],
+        file: str = _CONFIG,
     ) -> None:
-        directory, name = self.directory, f"{self.directory.path}/{folder}/{_CONFIG}"
-        before = directory.read(f"{folder}/{_CONFIG}")
+        directory, name = self.directory, f"{self.directory.path}/{folder}/{file}"
+        before = directory.read(f"{folder}/{file}")
         if cluster.servers and edits.listed(before, key) is None:
             directory.say(
                 f"Found no {key} in {name}. The agents that use it must join "
@@ -297,7 +328,7 @@ class Steps:
         is_emptied = after != before and not edits.listed(after, key)
         after = edits.with_entries(after, key, cluster.servers if is_emptied else added)
         if after != before:
-            directory.replace(folder, {_CONFIG: after})
+            directory.replace(folder, {file: after})
             directory.say(f"Updated {key} in {name}. Copy it to its machines.")
 
     def _stop_bootstrapping(self, cluster: Cluster, address: str) -> None:
@@ -362,6 +393,11 @@ class Steps:
         say("", "Open these ports:")
         for port in (ports.RPC, ports.LAN, ports.WAN, ports.HTTPS, *grpc):
             say(f"  {port.label:<20}from {port.source} to {port.destination}")
-        if cluster.primary:
+        if cluster.primary and cluster.area_peers():
+            say(
+                f"Also open {ports.RPC.label} in both directions between the servers "
+                f"of {cluster.datacenter} and {cluster.primary.datacenter}."
+            )
+        elif cluster.primary:
             both = f"{ports.RPC.label}, {ports.WAN.label}"
             say(f"Also open {both} between all servers of all datacenters.")

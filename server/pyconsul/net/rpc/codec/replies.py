@@ -299,8 +299,15 @@ def _fired_from_plain(plain: Any, args: Any) -> Reply:
     return reply_from_meta(True, as_map(plain, "reply"), args)
 
 
+def _pool_to_plain(response: KeyringResponse) -> Plain:
+    plain = to_plain(response)
+    if not response.skipped:
+        del plain["Skipped"]  # Consul has no such field.
+    return plain
+
+
 def _keyring_to_plain(reply: Reply, args: Any) -> Plain:
-    plain = with_meta(reply, Responses=plain_list(reply.value, to_plain))
+    plain = with_meta(reply, Responses=plain_list(reply.value, _pool_to_plain))
     # This is not a query, so the index is sent unchanged, even if it is 0.
     plain["Index"] = reply.index
     return plain
