@@ -70,6 +70,7 @@ net/gossip/rejections.py _times
 net/raft/pump.py _callers
 serf/events.py _by_slot
 serf/members.py _recent
+state/memdb/journal.py _marks
 timeline/change_log.py _named
 timeline/history.py _keys _runs since
 pyconsul_client/http/asyncio_connection.py _names

@@ -25,7 +25,7 @@ The node name is set only for service instances, and is otherwise empty.
 """
 Discarded = list[Any] | dict[str, Any] | Generator[None, None, None]
 MARKS_MAX = 20_000
-"""The number of changed items whose indexes are kept, in less than 3 MiB."""
+"""The number of changed items whose indexes are kept, in about 2 MiB."""
 
 
 class Journal:
@@ -53,8 +53,12 @@ class Journal:
     def __init__(self, watch: WatchSet) -> None:
         self.watch = watch
         self.indexes: dict[str, int] = {}
-        self._marks: dict[str, int] = {}
-        """The index of each item's last change. It is not replicated state."""
+        self._marks: dict[int, int] = {}
+        """The index of each item's last change, which is not replicated state.
+
+        Clients choose the length of names, so the key is the item's hash. A collision
+        can only make a change seem more recent.
+        """
         self._marks_since = 0
         """The index up to which any item might have changed, or 0 if it is unknown."""
         self.undo: list[Undo] | None = None
@@ -114,7 +118,7 @@ class Journal:
         if not self._marks_since or len(self._marks) >= MARKS_MAX:
             self._marks.clear()
             self._marks_since = max(index, 2)  # Clients send 1 to get any result.
-        self._marks[item] = index
+        self._marks[hash(item)] = index
         rows = self.watch.rows
         if item in rows.waiting:
             self.watch.touched.append((rows, item))
@@ -127,7 +131,7 @@ class Journal:
         """
         changed, rows = self._marks_since or read.index, self.watch.rows
         for item in items:
-            changed = max(changed, self._marks.get(item, 0))
+            changed = max(changed, self._marks.get(hash(item), 0))
         read.changed_index = min(changed, read.index)
         read.index_cells += read.cells
         read.cells = tuple([ReadCell(rows, item) for item in items])
