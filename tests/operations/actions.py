@@ -129,6 +129,16 @@ def restart_agents(day, which):
 
 
 @action
+def restart_in_place(day, which, delay_s):
+    """Restart client agents while the other actions last. This explains no failure."""
+    day.sleep(int(delay_s))
+    for host in day.clients:
+        if which in (host.name, "all") and host.is_intact:
+            day.run(f"pyconsul restart -config-dir={host.config}", None, host)
+    yield
+
+
+@action
 def power_off(day, name, how):
     """Take a host out of service, and cut its power to repair it."""
     host = day.hosts[name]

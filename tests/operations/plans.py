@@ -155,6 +155,24 @@ def step_with(first, generator, set_up):
     return [first, *[c for c in choices if can_overlap(first, c, set_up)][:1]]
 
 
+def with_restart(step, generator, set_up):
+    """Add a restart in place, mostly to the steps that run commands on the hosts."""
+    names = {name for name, *_ in step}
+    is_long = bool(names & {*DEPLOYMENTS, *ROLLOUT_ACTIONS})
+    # That loop stops the same agents at moments that the restart cannot know.
+    stops_clients = any(
+        action[0] == "restart_agents" and action[1] not in SERVER_TARGETS
+        for action in step
+    )
+    if stops_clients or generator.random() > (0.8 if is_long else 0.25):
+        return step
+    which = generator.choice([*CLIENTS[: set_up.fleet], *["all"] * 2 * is_long])
+    return [
+        *step,
+        ("restart_in_place", which, str(generator.randrange(1 + 6 * is_long))),
+    ]
+
+
 def generate(seed):
     generator, set_up = random.Random(seed), set_up_of(seed)
     while True:
@@ -167,6 +185,7 @@ def generate(seed):
             steps.append(step_with(choose(generator, set_up), generator, set_up))
         if cost(steps) <= MAX_COST_S - REMOTE_COST_S * bool(set_up.link):
             generator.shuffle(steps)
+            steps = [with_restart(step, generator, set_up) for step in steps]
             return [*departure_steps(seed), *steps]
 
 
