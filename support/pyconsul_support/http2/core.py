@@ -166,7 +166,6 @@ class Connection:
         """Whether the peer's first SETTINGS frame has arrived."""
         self.is_closing = False
         """Whether either side has sent GOAWAY, so that no stream can be opened."""
-        self._refuses_streams = False
         self.is_ping_acknowledged = False
         """Whether the peer has acknowledged a PING."""
         self.peer_max_streams = MAX_31_BITS
@@ -329,11 +328,13 @@ class Connection:
         return self._last_stream_id > 0
 
     def go_away(self) -> None:
-        """Send GOAWAY once, finish the open streams, and refuse later ones."""
-        if self._is_reading and not self._refuses_streams:
-            self._refuses_streams = self.is_closing = True
-            last = max(self._last_stream_id, 0)
-            self._output.append(frame(frames.GOAWAY, 0, 0, last.to_bytes(4) + bytes(4)))
+        """Ask the client to open no more streams, but accept those on their way.
+
+        ``close`` later sends the GOAWAY that names the last stream (RFC 9113 §6.8).
+        """
+        if self._is_reading:
+            payload = MAX_31_BITS.to_bytes(4) + bytes(4)
+            self._output.append(frame(frames.GOAWAY, 0, 0, payload))
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
         """Send GOAWAY and discard all streams, without calling the handler."""
@@ -583,9 +584,6 @@ class Connection:
         self, stream_id: int, fields: list[hpack.Field], is_last: bool
     ) -> None:
         self._last_stream_id = stream_id
-        if self._refuses_streams:
-            self._fail_stream(stream_id, ErrorCode.REFUSED_STREAM)
-            return
         if len(self._streams) >= self._max_streams:
             STREAMS_MAX.reached()
             self._fail_stream(stream_id, ErrorCode.REFUSED_STREAM)

@@ -170,7 +170,9 @@ class Http2Connection(asyncio.Protocol):
             exchange.stream is None or exchange.is_running
             for exchange in self._exchanges.values()
         )
-        if now >= self._closes_at and not (is_running or self.core.queued_bytes):
+        is_busy = is_running or self._has_input or self.core.queued_bytes
+        if now >= self._closes_at and not is_busy:
+            self.core.close()
             self._close()
         return True
 
