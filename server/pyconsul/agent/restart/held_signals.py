@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import signal
 from collections.abc import Generator
 
-from pyconsul_support.platform import signals
+from pyconsul_support.platform import child_io, signals
 
 _NUMBERS = (signals.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
@@ -55,7 +56,7 @@ class HeldSignals:
         """
         reader, writer = os.pipe()
         os.set_inheritable(reader, True)
-        os.set_blocking(writer, False)
+        child_io.prepare(io.FileIO(writer, "w", closefd=False))
         signal.set_wakeup_fd(writer)
         try:
             with signals.blocked(_NUMBERS):

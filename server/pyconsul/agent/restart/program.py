@@ -15,7 +15,7 @@ from pyconsul.agent.restart.channel import Channel, HandoverError, PeerEndedErro
 from pyconsul.agent.restart.held_signals import HeldSignals
 from pyconsul.agent.restart.messages import FORMAT, Failed, Stopped
 from pyconsul.types.errors import format_os_error
-from pyconsul_support.platform import processes, signals
+from pyconsul_support.platform import child_io, processes, signals
 
 FLAG = "handover-format"
 """The flag of a bridge. An older release rejects it, but would ignore a variable."""
@@ -113,7 +113,8 @@ class Bridge:
         else:
             return "the new program has closed the handover's connection"
         assert self._process.stderr is not None
-        os.set_blocking(errors := self._process.stderr.fileno(), False)
+        child_io.prepare(self._process.stderr)
+        errors = self._process.stderr.fileno()
         text = ""
         with contextlib.suppress(OSError):
             text = os.read(errors, _ERRORS_BYTES).decode(errors="replace").strip()
