@@ -89,7 +89,8 @@ def test_roll_back_the_package_and_upgrade_again(dc, version):
 
 def test_the_cluster_returns_from_a_power_cut_with_the_clients_first(dc):
     before = dc.node_ids()
-    with dc.procedure(PAGE, "After a power cut", harm={"failed requests"}):
+    page = "operate/outage-recovery.md"
+    with dc.procedure(page, "After a power cut", harm={"failed requests"}):
         for name in before:
             dc.hosts[name].cut_power()
         for host in dc.clients:
