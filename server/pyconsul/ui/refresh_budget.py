@@ -14,6 +14,8 @@ from time import process_time
 
 CPU_SHARE = 0.08
 """The share of one core for renders. The rest of a tenth is for sending the results."""
+_SERVERS_MAX_S = 1.5
+"""A longer wait shows an overload or a retry, and must not stop a page for long."""
 _TIMER_PRECISION_S = 0.002
 
 
@@ -49,10 +51,11 @@ class RefreshBudget:
     def add_remote_work(self, key: Hashable, servers_s: float) -> None:
         """Adjust the debt of a page that has just been rendered from remote reads.
 
-        The slower side sets the pace. Blocking queries then repeat the reads.
+        The slower side sets the pace. This agent decodes the replies again when its
+        blocking queries return.
         """
         own_s = self._debts_s.get(hash(key), 0.0)
-        self._debts_s[hash(key)] = 2 * max(own_s, servers_s)
+        self._debts_s[hash(key)] = max(2 * own_s, min(servers_s, _SERVERS_MAX_S))
 
     def wait_s(self, key: Hashable) -> float:
         """Return the seconds until a page's debt is paid, if no others are added."""

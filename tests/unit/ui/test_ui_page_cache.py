@@ -89,7 +89,11 @@ def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
 def test_a_client_agent_also_waits_for_the_servers_time_but_not_for_the_rtt():
     async def main():
         budget = RefreshBudget()
-        for waits_s, expected_s in ([0.3] * 10, 0), ([0.3, 0.3, 0.7], 10):
+        for waits_s, expected_s in (
+            ([0.3] * 10, 0),
+            ([0.3, 0.3, 0.7], 5),
+            ([0, 60], 18.75),
+        ):
             visit = PageRequest(None, None, "", "", (), None, waits_s=waits_s)
             budget.add_remote_work("key", visit.servers_time_s)
             assert budget.wait_s("key") == pytest.approx(expected_s)
