@@ -186,7 +186,7 @@ def test_a_record_that_only_names_other_keys_cannot_delete_them(scene):
     session = agent.put("/v1/session/create", {})["ID"]
     record = {"Host": "b", "NextSources": {"prefix:billing/": ["wrong", index + 1]}}
     agent.put(f"/v1/kv/{PREFIX}/{session}?acquire={session}", record)
-    assert '"billing/database"' in scene.run(f"rollout revert {PREFIX}", 1)
+    assert "reading billing/database" in scene.run(f"rollout revert {PREFIX}", 1)
     assert agent.get("/v1/kv/billing/database?raw") == "db1"
 
 
