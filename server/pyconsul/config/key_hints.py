@@ -30,14 +30,16 @@ def suggest_key(key: str, block: Obj) -> str:
     if block is SCHEMA:
         word = _FLAG_NAMES.get(word, word)
     # The key can be in the wrong block, or have its block's name as a prefix.
-    paths = [
-        ".".join(path)
-        for path in _paths(SCHEMA, ())
-        if word in (path[-1], "_".join(path))
-    ]
+    paths = [path for path in _paths(SCHEMA, ()) if word in (path[-1], "_".join(path))]
+    if (word,) in paths:  # A top-level key is likelier than a list item's field.
+        paths = [one for one in paths if not _is_in_list(one)]
     if len(paths) == 1 and word not in block.fields:
-        return did_you_mean(word, {word: paths[0]})
+        return did_you_mean(word, {word: ".".join(paths[0])})
     return did_you_mean(word, {name: name for name in block.fields}, _SIMILAR)
+
+
+def _is_in_list(path: tuple[str, ...]) -> bool:
+    return len(path) > 1 and isinstance(SCHEMA.fields[path[0]], ListOf)
 
 
 def _paths(spec: Spec, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:

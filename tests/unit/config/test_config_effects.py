@@ -106,6 +106,7 @@ SAMPLES: dict[str, Any] = {
     "serf_wan": "10.0.0.9",
     "serf_lan_allowed_cidrs": ["10.0.0.0/8"],
     "serf_wan_allowed_cidrs": ["10.0.0.0/8"],
+    "areas": [{"peer_datacenter": "other"}],
     "segments": [{"name": "a", "port": 9999}],
     "services": [{"name": "a"}],
     "check": {"name": "a", "ttl": "9s"},
