@@ -149,6 +149,14 @@ SCENES: dict[str, tuple[Step, ...]] = {
             ('<any>"Changed": 0<any>',),
             ("Warning: The rule matches no registered instance.",),
         ),
+        Step(
+            "override set -no-outage -drain -service=shop out",
+            err=(
+                '<any>No healthy instance of "shop" remains.<any>'
+                "Nothing was changed. To accept the outage, omit -no-outage.",
+            ),
+            status=2,
+        ),
         Step("override delete -dry-run live", ("Would delete <any>",), ("<any>",)),
         Step(
             "override delete -format=json live", ('<any>"Changed": 1<any>',), ("<any>",)
@@ -850,7 +858,8 @@ SCENES: dict[str, tuple[Step, ...]] = {
         ),
         Step(
             "exec -service-name=consul -filter='Node.Node == n1' -batch=25% -drain=10s "
-            "-healthy-for=30s -health-timeout=1m -allow-outage -dry-run uptime",
+            "-healthy-for=30s -health-timeout=1m -allow-outage -skip-departed "
+            "-dry-run uptime",
             out=(
                 "Batch  Node  Health",
                 "1      n1    passing",
