@@ -120,8 +120,7 @@ class Exchange:
             self.respond(request, _outcome(result), None)
         else:
             self.pending, self.is_blocking = result, "index" in request.query
-            waits = self.is_blocking or "hash" in request.query
-            self.blocked = request if waits and request.method == "GET" else None
+            self.blocked = request if _waits_for_change(request) else None
             if key is not None:
                 self.flight = server.begin_coalescing(key, request)
             if type(self.flight) is CoalescedRead:
@@ -249,3 +248,10 @@ def _outcome(result: asyncio.Future[Response]) -> Response:
         return Response(503)
     error = result.exception()
     return result.result() if error is None else error_response(error)
+
+
+def _waits_for_change(request: Request) -> bool:
+    if request.method != "GET":
+        return False
+    has_hash = request.path.startswith("/v1/agent/service/") and "hash" in request.query
+    return has_hash or "index" in request.query
