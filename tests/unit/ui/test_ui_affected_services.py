@@ -8,8 +8,8 @@ from endpoints_fakes import Cluster, run
 from rpc_arguments import args_reader
 from scale import scaled
 
-from pyconsul.endpoints.affected_instances import affected_dump
 from pyconsul.endpoints.catalog import can_read_instance
+from pyconsul.endpoints.dumps.affected_instances import affected_dump
 from pyconsul.lib.timeslice import LazyValue, run_to_end
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.types.catalog_keys import LOCAL

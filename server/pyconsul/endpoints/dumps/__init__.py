@@ -1,0 +1,1 @@
+"""The ``Internal`` reads that return large parts of the catalog, mostly for UIs."""

@@ -1,0 +1,183 @@
+"""Dumps of the nodes, of the instances, and of a gateway's services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.catalog import RECORD_OF_ROW, can_read_instance, scoped
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.dumps.affected_instances import affected_dump
+from pyconsul.filter import compile_filter
+from pyconsul.filter.schema import CHECK_SERVICE_NODE, NODE_INFO
+from pyconsul.lib.timeslice import (
+    LazyValue,
+    SlicedWork,
+    for_each,
+    resolved,
+    value_or_lazy,
+)
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.catalog_keys import service_key
+from pyconsul.types.config_entries import GatewayService
+from pyconsul.types.errors import (
+    ConsulError,
+    PermissionDeniedError,
+)
+from pyconsul.types.internal import NodeInfo, ServiceDump
+from pyconsul.types.mesh import ServiceInfo
+from pyconsul.types.messages import (
+    DCSpecificRequest,
+    NodeSpecificRequest,
+    Row,
+    ServiceSpecificRequest,
+)
+
+T = TypeVar("T")
+
+
+@scoped
+def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.NodeDump``: return all nodes with their services and checks."""
+    return _visible(server.state.node_dump(args.scope), args.filter, authz)
+
+
+@scoped
+def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.NodeInfo``: return one node with its services and checks.
+
+    The result is a list, which is empty if the node is unknown or unreadable.
+    """
+    return _visible(server.state.node_info(args.node_key), args.filter, authz)
+
+
+def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
+    def readable(info: NodeInfo) -> NodeInfo | None:
+        return _filter_node_info(info, authz) if authz.node_read(info.node) else None
+
+    selects = compile_filter(expression, NODE_INFO) if expression else None
+
+    def work(dump: list[NodeInfo] | LazyValue[list[NodeInfo]]) -> SlicedWork[Any]:
+        infos = yield from _readable(dump, readable, authz)
+        return (yield from selects.select(infos)) if selects else infos
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _readable(
+    dump: list[T] | LazyValue[list[T]],
+    readable: Callable[[T], T | None],
+    authz: Authorizer,
+) -> SlicedWork[list[T]]:
+    items = yield from resolved(dump)
+    if authz.allows_all:
+        return items
+    found: list[T | None] = []
+    yield from for_each(items, lambda item: found.append(readable(item)))
+    return [item for item in found if item is not None]
+
+
+def _with_value(read: Read, work: SlicedWork[Any], authz: Authorizer) -> Read:
+    if isinstance(read.value, LazyValue):
+        # The ACL filter of a large catalog runs after the reply's metadata is built.
+        read.filtered = not (authz.allows_all or authz.reads_whole_catalog())
+    read.value = value_or_lazy(work)
+    return read
+
+
+def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
+    return replace(
+        info,
+        services=[s for s in info.services if authz.service_read(s.service)],
+        checks=[
+            check
+            for check in info.checks
+            if not check.service_name or authz.service_read(check.service_name)
+        ],
+    )
+
+
+@scoped
+def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.ServiceDump``: return all service instances.
+
+    The reply also lists the services that are linked to each gateway. With
+    ``only_affected``, it has what ``affected_instances.py`` describes instead.
+    """
+    if args.only_affected and not args.filter:
+        return _affected(server, args, authz)
+    read = server.state.service_dump(args.scope)
+    gateways: list[GatewayService] = read.depend_on(
+        server.state.all_gateway_services(args.scope)
+    )
+    if not authz.allows_all:
+        gateways = [
+            link
+            for link in gateways
+            if authz.service_read(link.service) and authz.service_read(link.gateway)
+        ]
+    selects = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
+
+    def readable(row: Row) -> Row | None:
+        return row if can_read_instance(authz, row.record) else None
+
+    def work(dump: list[Row] | LazyValue[list[Row]]) -> SlicedWork[ServiceDump]:
+        rows = yield from _readable(dump, readable, authz)
+        if selects:
+            rows = yield from selects.select(rows, RECORD_OF_ROW)
+        return ServiceDump(rows, gateways)
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _affected(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    catalog = server.state.catalog(args.scope)
+    failing: list[Row] = server.state.checks_not_passing(None, args.scope).value
+    dump = value_or_lazy(affected_dump(catalog, failing, authz))
+    return catalog.table_read(dump, "nodes", "services", "checks")
+
+
+def gateway_service_dump(
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
+) -> Read:
+    """``Internal.GatewayServiceDump``: return the instances of a gateway's services.
+
+    If a service that is linked to the gateway has no instances, the result has one
+    entry for it. That entry describes only the link between the gateway and the
+    service.
+    """
+    if not args.service_name:
+        raise ConsulError("Must provide gateway name")
+    if not (authz.allows_all or authz.service_read(args.service_name)):
+        raise PermissionDeniedError
+    read = server.state.gateway_services(args.service_name)
+    linked: list[GatewayService] = read.value
+    services: list[ServiceInfo] = []
+    for link in linked:
+        if not (authz.allows_all or authz.service_read(link.service)):
+            continue
+        key = service_key(link.service)
+        instances = read.depend_on(server.state.check_service_nodes(key))
+        services += [
+            ServiceInfo(
+                node=row.record.node,
+                service=row.record.service,
+                checks=row.record.checks,
+                gateway_service=link,
+            )
+            for row in instances
+            if authz.allows_all or can_read_instance(authz, row.record)
+        ] or [ServiceInfo(gateway_service=link)]
+    read.value = services
+    return read
+
+
+HANDLERS = {
+    "Internal.GatewayServiceDump": gateway_service_dump,
+    "Internal.NodeDump": node_dump,
+    "Internal.NodeInfo": node_info,
+    "Internal.ServiceDump": service_dump,
+}
