@@ -10,13 +10,9 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.catalog_totals import health_totals
 from pyconsul.calls.watch import await_call
-from pyconsul.endpoints.federation.datacenters import (
-    FederationContext,
-)
+from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
-from pyconsul.lib.timeslice import (
-    await_sliced,
-)
+from pyconsul.lib.timeslice import await_sliced
 from pyconsul.serf.consul import EVENT_PREFIX
 from pyconsul.types.errors import (
     ConsulError,
@@ -24,13 +20,8 @@ from pyconsul.types.errors import (
     TooLargeError,
     multi_error,
 )
-from pyconsul.types.messages import (
-    DCSpecificRequest,
-    Reply,
-)
-from pyconsul.types.operator import (
-    EventFireRequest,
-)
+from pyconsul.types.messages import DCSpecificRequest, Reply
+from pyconsul.types.operator import EventFireRequest
 
 
 def event_fire(

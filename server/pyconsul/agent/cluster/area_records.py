@@ -22,10 +22,10 @@ from pyconsul.endpoints.federation.areas import (
     remembered_servers,
     stored_areas,
 )
+from pyconsul.lib.operations import Operation
 from pyconsul.lib.tasks import Tasks, wait_for_event
 from pyconsul.state import commands
 from pyconsul.types.areas import Area
-from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import KVSRequest
 from pyconsul.types.records import DirEntry
 
@@ -55,13 +55,14 @@ class AreaRecords:
         self._tasks.cancel()
 
     async def _run(self) -> None:
+        storing = Operation(
+            "area-store", "failed to store a network area", log=_log, reveals=""
+        )
         while True:
             self._areas.updated.clear()
-            try:
+            with storing.attempt():
                 for op, entry in [*self._area_writes(), *self._server_writes()]:
                     await self._write(op, entry)
-            except ConsulError as error:
-                _log.warning('failed to store a network area: error="%s"', error)
             await wait_for_event(self._areas.updated, RECONCILE_S)
 
     def _area_writes(self) -> Iterator[tuple[str, DirEntry]]:

@@ -18,7 +18,6 @@ from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.serf.consul import runs_consul
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import (
-    BadRequestError,
     ConsulError,
     PermissionDeniedError,
     is_unknown_method,
@@ -108,7 +107,7 @@ def keyring_neighbors(
 def next_hop(route: Route, token: str) -> KeyringRelayRequest:
     """Return the request for the first datacenter of a route."""
     if len(route) > _HOPS_MAX:
-        raise BadRequestError(f"it is more than {_HOPS_MAX} network areas away")
+        raise ConsulError(f"it is more than {_HOPS_MAX} network areas away")
     return KeyringRelayRequest(datacenter=route[0], route=list(route[1:]), token=token)
 
 

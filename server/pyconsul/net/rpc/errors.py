@@ -72,6 +72,7 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
 # later in a message are only the cause of a different error.
 _BAD_REQUEST = (
     "Provider State is read-only",
+    "The area with peer datacenter ",
     "cannot set ",
     "Bad request: ",  # From servers that run pyconsul 0.2.
     "A point is either ",
