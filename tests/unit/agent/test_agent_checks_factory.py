@@ -104,6 +104,9 @@ def test_a_thousand_checks_start_spread_out() -> None:
         def __init__(self) -> None:
             self.is_delayed: list[float] = []
 
+        def time(self) -> float:
+            return 0.0
+
         def call_later(self, delay: float, *_: Any) -> None:
             self.is_delayed.append(delay)
 

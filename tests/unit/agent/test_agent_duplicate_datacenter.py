@@ -14,14 +14,14 @@ def test_only_a_server_that_stays_outside_the_lan_is_reported(monkeypatch, caplo
     agent = SimpleNamespace(
         _config=SimpleNamespace(datacenter="dc1"),
         lan=SimpleNamespace(member=lan.get),
+        federated_members=lambda: members,
         _foreign_since={},
         _warned=set(),
     )
 
     def reported_at(now):
         monkeypatch.setattr(pools, "time", SimpleNamespace(monotonic=lambda: now))
-        wan = SimpleNamespace(members=lambda: members)
-        pools.Pools._warn_of_duplicate_datacenter(agent, wan)
+        pools.Pools._warn_of_duplicate_datacenter(agent)
         return [message.partition("server=")[2] for message in caplog.messages]
 
     assert reported_at(0) == reported_at(0.01) == reported_at(5) == []

@@ -398,7 +398,7 @@ def test_streams_are_chunked_and_end_with_either_side() -> None:
 def test_a_taken_port_raises() -> None:
     async def work(room: Room) -> None:
         other = Room()
-        with pytest.raises(OSError, match="address already in use"):
+        with pytest.raises(OSError, match=r"(?i)address already in use"):
             await other.server.start("127.0.0.1", room.port)
         await other.server.stop()
 
