@@ -86,7 +86,7 @@ pyconsul_support/formats/goregex.py _cache
 # The table lives only as long as one request, stream or computation.
 endpoints/advice/cluster_names.py _sorted targets
 state/tables/overrides.py _effects _of_any_id _sets
-endpoints/dumps/affected_instances.py _names chosen
+state/affected_instances.py _names chosen
 endpoints/central_config.py _resolved
 http/wire/request_parser.py _headers
 mesh/entries.py seen

@@ -1,27 +1,194 @@
-"""The ``Internal`` endpoints for user events and the totals of the catalog."""
+"""The ``Internal`` endpoints: catalog dumps for the UI, and user events."""
 
 from __future__ import annotations
 
 import asyncio
 from asyncio import Future
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.catalog_totals import health_totals
 from pyconsul.calls.watch import await_call
-from pyconsul.endpoints.federation.datacenters import FederationContext
+from pyconsul.endpoints.catalog import RECORD_OF_ROW, can_read_instance, scoped
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.datacenters import (
+    FederationContext,
+)
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
-from pyconsul.lib.timeslice import await_sliced
+from pyconsul.filter import compile_filter
+from pyconsul.filter.schema import CHECK_SERVICE_NODE, NODE_INFO
+from pyconsul.lib.timeslice import (
+    LazyValue,
+    SlicedWork,
+    await_sliced,
+    for_each,
+    resolved,
+    value_or_lazy,
+)
 from pyconsul.serf.consul import EVENT_PREFIX
+from pyconsul.state.affected_instances import affected_dump
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.catalog_keys import service_key
+from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
     TooLargeError,
     multi_error,
 )
-from pyconsul.types.messages import DCSpecificRequest, Reply
-from pyconsul.types.operator import EventFireRequest
+from pyconsul.types.internal import NodeInfo, ServiceDump
+from pyconsul.types.mesh import ServiceInfo
+from pyconsul.types.messages import (
+    DCSpecificRequest,
+    NodeSpecificRequest,
+    Reply,
+    Row,
+    ServiceSpecificRequest,
+)
+from pyconsul.types.operator import (
+    EventFireRequest,
+)
+
+T = TypeVar("T")
+
+
+@scoped
+def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.NodeDump``: return all nodes with their services and checks."""
+    return _visible(server.state.node_dump(args.scope), args.filter, authz)
+
+
+@scoped
+def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.NodeInfo``: return one node with its services and checks.
+
+    The result is a list, which is empty if the node is unknown or unreadable.
+    """
+    return _visible(server.state.node_info(args.node_key), args.filter, authz)
+
+
+def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
+    def readable(info: NodeInfo) -> NodeInfo | None:
+        return _filter_node_info(info, authz) if authz.node_read(info.node) else None
+
+    selects = compile_filter(expression, NODE_INFO) if expression else None
+
+    def work(dump: list[NodeInfo] | LazyValue[list[NodeInfo]]) -> SlicedWork[Any]:
+        infos = yield from _readable(dump, readable, authz)
+        return (yield from selects.select(infos)) if selects else infos
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _readable(
+    dump: list[T] | LazyValue[list[T]],
+    readable: Callable[[T], T | None],
+    authz: Authorizer,
+) -> SlicedWork[list[T]]:
+    items = yield from resolved(dump)
+    if authz.allows_all:
+        return items
+    found: list[T | None] = []
+    yield from for_each(items, lambda item: found.append(readable(item)))
+    return [item for item in found if item is not None]
+
+
+def _with_value(read: Read, work: SlicedWork[Any], authz: Authorizer) -> Read:
+    if isinstance(read.value, LazyValue):
+        # The ACL filter of a large catalog runs after the reply's metadata is built.
+        read.filtered = not (authz.allows_all or authz.reads_whole_catalog())
+    read.value = value_or_lazy(work)
+    return read
+
+
+def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
+    return replace(
+        info,
+        services=[s for s in info.services if authz.service_read(s.service)],
+        checks=[
+            check
+            for check in info.checks
+            if not check.service_name or authz.service_read(check.service_name)
+        ],
+    )
+
+
+@scoped
+def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    """``Internal.ServiceDump``: return all service instances.
+
+    The reply also lists the services that are linked to each gateway. With
+    ``only_affected``, it has what ``state/affected_instances.py`` selects instead.
+    """
+    if args.only_affected and not args.filter:
+        return _affected(server, args, authz)
+    read = server.state.service_dump(args.scope)
+    gateways: list[GatewayService] = read.depend_on(
+        server.state.all_gateway_services(args.scope)
+    )
+    if not authz.allows_all:
+        gateways = [
+            link
+            for link in gateways
+            if authz.service_read(link.service) and authz.service_read(link.gateway)
+        ]
+    selects = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
+
+    def readable(row: Row) -> Row | None:
+        return row if can_read_instance(authz, row.record) else None
+
+    def work(dump: list[Row] | LazyValue[list[Row]]) -> SlicedWork[ServiceDump]:
+        rows = yield from _readable(dump, readable, authz)
+        if selects:
+            rows = yield from selects.select(rows, RECORD_OF_ROW)
+        return ServiceDump(rows, gateways)
+
+    return _with_value(read, work(read.value), authz)
+
+
+def _affected(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
+    catalog = server.state.catalog(args.scope)
+    failing: list[Row] = server.state.checks_not_passing(None, args.scope).value
+    dump = value_or_lazy(affected_dump(catalog, failing, authz))
+    return catalog.table_read(dump, "nodes", "services", "checks")
+
+
+def gateway_service_dump(
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
+) -> Read:
+    """``Internal.GatewayServiceDump``: return the instances of a gateway's services.
+
+    If a service that is linked to the gateway has no instances, the result has one
+    entry for it. That entry describes only the link between the gateway and the
+    service.
+    """
+    if not args.service_name:
+        raise ConsulError("Must provide gateway name")
+    if not (authz.allows_all or authz.service_read(args.service_name)):
+        raise PermissionDeniedError
+    read = server.state.gateway_services(args.service_name)
+    linked: list[GatewayService] = read.value
+    services: list[ServiceInfo] = []
+    for link in linked:
+        if not (authz.allows_all or authz.service_read(link.service)):
+            continue
+        key = service_key(link.service)
+        instances = read.depend_on(server.state.check_service_nodes(key))
+        services += [
+            ServiceInfo(
+                node=row.record.node,
+                service=row.record.service,
+                checks=row.record.checks,
+                gateway_service=link,
+            )
+            for row in instances
+            if authz.allows_all or can_read_instance(authz, row.record)
+        ] or [ServiceInfo(gateway_service=link)]
+    read.value = services
+    return read
 
 
 def event_fire(
@@ -55,4 +222,8 @@ def catalog_overview(
 HANDLERS = {
     "Internal.CatalogOverview": catalog_overview,
     "Internal.EventFire": event_fire,
+    "Internal.GatewayServiceDump": gateway_service_dump,
+    "Internal.NodeDump": node_dump,
+    "Internal.NodeInfo": node_info,
+    "Internal.ServiceDump": service_dump,
 }

@@ -104,7 +104,6 @@ from pyconsul.endpoints.connect.intention_migration import IntentionMigration
 from pyconsul.endpoints.connect.rebuilt_primary import reject_rebuilt_primary
 from pyconsul.endpoints.context import Log, ServerOptions
 from pyconsul.endpoints.coordinate import CoordinateBatches
-from pyconsul.endpoints.dumps import handlers as dumps
 from pyconsul.endpoints.federation import areas, federation_state, identities, keyring
 from pyconsul.endpoints.federation.gateway_sync import GatewaySync
 from pyconsul.endpoints.federation.replication import Replication, Replicator
@@ -208,7 +207,6 @@ _HANDLERS: dict[str, Any] = {
     **coordinate.HANDLERS,
     **disabled.HANDLERS,
     **discovery_chain.HANDLERS,
-    **dumps.HANDLERS,
     **federation_state.HANDLERS,
     **health.HANDLERS,
     **history_copies.HANDLERS,

@@ -9,9 +9,9 @@ from rpc_arguments import args_reader
 from scale import scaled
 
 from pyconsul.endpoints.catalog import can_read_instance
-from pyconsul.endpoints.dumps.affected_instances import affected_dump
 from pyconsul.lib.timeslice import LazyValue, run_to_end
 from pyconsul.net.rpc.codec.methods import METHODS
+from pyconsul.state.affected_instances import affected_dump
 from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import DCSpecificRequest, RegisterRequest

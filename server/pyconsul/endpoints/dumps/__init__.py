@@ -1,1 +1,0 @@
-"""The ``Internal`` reads that return large parts of the catalog, mostly for UIs."""
