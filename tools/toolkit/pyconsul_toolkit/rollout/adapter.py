@@ -171,7 +171,7 @@ class Adapter(Generic[T]):
             self._perform,
             self._problem,
         )
-        self._tasks.create_task(self.children.follow_fallback(rollout, self._warn))
+        self._tasks.create_task(self.children.follow_fallback(rollout))
         if held.accepted is not None:
             host.adopt(held.accepted)
         elif self._is_offline:
@@ -278,7 +278,8 @@ class Adapter(Generic[T]):
         children, registration = self.children, self._registration
         if registration is None:
             return
-        children.takes_turns = lambda: self.tool.has_live_data and rollout.has_session
+        host = rollout.host
+        children.takes_turns = lambda: self.tool.has_live_data and bool(host.session)
         while True:
             await wait_for(children.restart_deferred, math.inf)
             failures = rollout.failed_requests
@@ -293,10 +294,6 @@ class Adapter(Generic[T]):
                 else:
                     await asyncio.sleep(POLL_S)
             self.refresh()
-
-    def _warn(self, text: str) -> None:
-        assert self._plan.rollout is not None
-        self.link.log("warn", f"rollout {self._plan.rollout.lock}: {text}")
 
     # Changes
 
@@ -370,7 +367,7 @@ class Adapter(Generic[T]):
             case Start(candidate, warning):
                 if warning and warning != self._warned:
                     self._warned = warning
-                    self._warn(warning)
+                    self.rollout.warn(warning)
                 self.begin(candidate)
             case Accept(candidate):
                 self.accept(candidate)

@@ -141,11 +141,6 @@ class Children:
         """Whether every child is running, and has been notified of all changes."""
         return all(child.is_settled for child in self._children)
 
-    @property
-    def have_crashed(self) -> bool:
-        """Whether a guarded child has exited."""
-        return any(child.core.trial_exit is not None for child in self._children)
-
     def revive(self, *, only_inherited: bool = False) -> None:
         """Start the children that have exited, or those that the fallback has ended."""
         for child in self._children:
@@ -167,9 +162,7 @@ class Children:
                 return child.reload_error
         return ""
 
-    async def follow_fallback(
-        self, rollout: Rollout[Any], warn: Callable[[str], None]
-    ) -> None:
+    async def follow_fallback(self, rollout: Rollout[Any]) -> None:
         """Restart a fallback that crashes, for as long as a newer version is pending.
 
         If the tool exited with its child, it would never reach that version's trial.
@@ -177,15 +170,16 @@ class Children:
         crashes = 0
         while True:
             await wait_for(self._exited, math.inf)
-            if self._fallback_at is None or not self.have_crashed:
+            exits = {child.core.trial_exit for child in self._children} - {None}
+            if self._fallback_at is None or not exits:
                 continue
             is_young = self._now() - self._fallback_at < STEADY_S
-            has_failed = any(child.core.trial_exit for child in self._children)
-            if not (has_failed and rollout.host.has_next(is_start=is_young)):
+            if not (any(exits) and rollout.host.has_next(is_start=is_young)):
                 self.release()
                 continue
             crashes = crashes + 1 if is_young else 1
-            warn("the child fails with the previous version; waiting for the next one")
+            text = "the child fails with the previous version; waiting for the next one"
+            rollout.warn(text)
             rollout.host.own.set_crashes(crashes)
             rollout.wake()
             await asyncio.sleep(backoff_delay(crashes, RESTART_S, RESTART_MAX_S))

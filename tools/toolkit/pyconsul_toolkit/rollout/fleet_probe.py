@@ -39,12 +39,6 @@ class _Response(msgspec.Struct, rename="camel"):
     is_partial: bool = False
     """VictoriaMetrics sets this field instead of a warning."""
 
-    @property
-    def is_complete(self) -> bool:
-        # Prometheus 2 also lists its advice on the style of a query as warnings.
-        is_advice = all(each.startswith("PromQL info") for each in self.warnings or ())
-        return is_advice and not self.is_partial
-
 
 async def fleet_problem(block: FleetProbeBlock) -> str:
     """Run the probe; return why it has failed, or ``""``. Raises NoResultError."""
@@ -91,9 +85,7 @@ async def _prometheus(block: FleetProbeBlock) -> str:
         raise NoResultError("cannot query Prometheus") from None
     if response.status != 200:
         raise NoResultError(f"Prometheus returned status {response.status}")
-    (values, is_complete), limit = _values(response.body), block.max or 0.0
-    if not is_complete:  # A ratio of partial sums can be too high or too low.
-        raise NoResultError("Prometheus warns that the result is incomplete")
+    values, limit = _values(response.body), block.max or 0.0
     if above := [value for value in values if value > limit]:
         return f"the fleet-wide query returned {max(above):g}, above {limit:g}"
     if not values or any(map(math.isnan, values)):
@@ -112,14 +104,19 @@ def _bearer(path: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-def _values(body: bytes) -> tuple[list[float], bool]:
-    """Return the query's values, and whether they come from all of the data."""
+def _values(body: bytes) -> list[float]:
     try:
         response = msgspec.json.decode(body, type=_Response)
         result = response.data.result
         if response.data.result_type == "scalar":
             result = [{"value": result}]
         series = msgspec.convert(result, list[_Series])
-        return [float(each.value[1]) for each in series], response.is_complete
+        values = [float(each.value[1]) for each in series]
     except (ValueError, RecursionError):
         raise NoResultError("the query returned no instant vector or scalar") from None
+    # Prometheus 2 also lists its advice on the style of a query as warnings.
+    is_advice = all(each.startswith("PromQL info") for each in response.warnings or ())
+    # A ratio of partial sums can be too high or too low.
+    if response.is_partial or not is_advice:
+        raise NoResultError("Prometheus warns that the result is incomplete")
+    return values

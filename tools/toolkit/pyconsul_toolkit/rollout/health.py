@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from urllib.parse import quote
 
 import msgspec
@@ -64,9 +65,8 @@ class AgentChecks:
         block, is_stale, self.lag_s = self._block, False, 0.0
         instances = {k for k, s in services.items() if block.service in (k, s.service)}
         for key, check in checks.items():
-            if key != block.check and (
-                block.check or check.service_id not in instances
-            ):
+            is_of_service = not block.check and check.service_id in instances
+            if key != block.check and not is_of_service:
                 continue
             if check.status != PASSING:
                 self._failing.add(key)
@@ -86,23 +86,19 @@ class AgentChecks:
         return interval + (_seconds(check.timeout) or CHECK_TIMEOUT_S)
 
 
+@dataclass(eq=False, repr=False)
 class Health:
     """Probes the host after one change, or before it."""
 
-    def __init__(
-        self,
-        block: RolloutHealthBlock,
-        link: AgentLink,
-        registration: Registration | None,
-        now: Callable[[], float],
-        applied_at: float,
-    ) -> None:
-        self._block = block
-        self._link = link
-        self._registration = registration
-        self._now = now
-        own_check = registration.check_id if registration else ""
-        self._checks = AgentChecks(block, applied_at, own_check)
+    _block: RolloutHealthBlock
+    _link: AgentLink
+    _registration: Registration | None
+    _now: Callable[[], float]
+    _applied_at: float
+
+    def __post_init__(self) -> None:
+        own_check = self._registration.check_id if self._registration else ""
+        self._checks = AgentChecks(self._block, self._applied_at, own_check)
         self.problem = ""
         """The result of the last failed probe, for the log."""
         self.lag_s = 0.0

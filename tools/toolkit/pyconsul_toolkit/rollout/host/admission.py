@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Set
+from dataclasses import dataclass
 from typing import Generic
 
 from msgspec.structs import replace
@@ -18,34 +19,25 @@ _NO_VERSION = 2**63
 """The version of data from before a halt, which older hosts cannot express."""
 
 
+@dataclass(eq=False, repr=False)
 class Admission(Generic[T]):
     """A start or a reload that is not decided yet."""
 
-    def __init__(
-        self,
-        rules: Rules,
-        numbering: Numbering,
-        accepted: Inputs | None,
-        fallback: Candidate[T] | None,
-        *,
-        is_reload: bool,
-        problem_of: Callable[[Candidate[T]], str],
-    ) -> None:
-        self.accepted = accepted
-        """The inputs that the host last accepted, if it knows them."""
-        self.fallback = fallback
-        self.has_read = False
-        self.is_waiting = False
-        """Whether the host has found nothing to run, except for a trial."""
-        self.has_output = False
-        """Whether a child runs on the files of an earlier process."""
-        self.is_due = False
-        """Whether the host needs a version now, even an unreleased one."""
-        self._recalls: list[tuple[Recall, Candidate[T] | None]] = []
-        self._rules = rules
-        self._is_reload = is_reload
-        self._problem_of = problem_of
-        self._numbering = numbering
+    _rules: Rules
+    _numbering: Numbering
+    accepted: Inputs | None
+    """The inputs that the host last accepted, if it knows them."""
+    fallback: Candidate[T] | None
+    is_reload: bool
+    problem_of: Callable[[Candidate[T]], str]
+    has_read: bool = False
+    is_waiting: bool = False
+    """Whether the host has found nothing to run, except for a trial."""
+    has_output: bool = False
+    """Whether a child runs on the files of an earlier process."""
+    is_due: bool = False
+    """Whether the host needs a version now, even an unreleased one."""
+    _recalls: tuple[tuple[Recall, Candidate[T] | None], ...] = ()
 
     def next(
         self, shared: Shared, wanted: Candidate[T], live: Set[str] | None
@@ -55,7 +47,7 @@ class Admission(Generic[T]):
         decision, is_brief = self._decide(shared, wanted), self._rules.is_brief
         fallback = self._usable(shared, self.fallback)
         is_frozen = shared.state.paused and decision.action != "keep"
-        defect = self._problem_of(wanted)
+        defect = self.problem_of(wanted)
         if decision.may_run and not (defect or (is_frozen and fallback)):
             first = first_readings(wanted, decision.unproven)
             if first and not is_brief:
@@ -91,10 +83,10 @@ class Admission(Generic[T]):
     ) -> Start[T] | Stop | None:
         """Return what the host does if ``problem`` keeps it from its newest data."""
         if fallback := self._usable(shared, self.fallback):
-            keys = "previous keys" if self._is_reload else "cached keys"
-            verb = "keeping" if self._is_reload else "starting with"
+            keys = "previous keys" if self.is_reload else "cached keys"
+            verb = "keeping" if self.is_reload else "starting with"
             return Start(fallback, f"{problem}; {verb} the {keys}")
-        if self._problem_of(wanted):
+        if self.problem_of(wanted):
             return None  # The tool has its own timeout for missing data.
         if self._rules.starts_unproven:
             return Start(wanted, f"{problem}; starting with it anyway")
@@ -102,7 +94,7 @@ class Admission(Generic[T]):
 
     def recalled(self, request: Recall, candidate: Candidate[T] | None) -> None:
         """Report what the tool has built for a request."""
-        self._recalls = [*self._recalls[-1:], (request, candidate)]
+        self._recalls = (*self._recalls[-1:], (request, candidate))
 
     def _found(self, request: Recall) -> Candidate[T] | Recall | None:
         """Return the result of a request, or the request until it has been made."""
@@ -116,15 +108,14 @@ class Admission(Generic[T]):
         is_untried = shared.release.command == "release" and shared.is_forced(marks)
         if not is_untried or self._rules.is_brief or chosen.is_incomplete:
             return start
-        earlier = self._usable(shared, self.fallback)
-        if isinstance(
-            earlier := earlier or self._before(shared, chosen, marks), Recall
-        ):
+        cached = self._usable(shared, self.fallback)
+        earlier = cached or self._before(shared, chosen, marks)
+        if isinstance(earlier, Recall):
             return earlier
         if earlier is None or chosen.differences(earlier.inputs).isdisjoint(marks):
             return start
         self._numbering.label(earlier.inputs)
-        return Start(earlier) if self._is_reload else replace(start, earlier=earlier)
+        return Start(earlier) if self.is_reload else replace(start, earlier=earlier)
 
     def _before(
         self, shared: Shared, chosen: Candidate[T], marks: Marks
@@ -146,7 +137,7 @@ class Admission(Generic[T]):
         marks = {name: m for name, m in fallback.marks.items() if key_source(name)}
         if not marks:
             return any(map(key_source, wanted.marks))
-        is_kept = self._is_reload or shared.state.paused
+        is_kept = self.is_reload or shared.state.paused
         return not is_kept and bool(shared.ledger.unreleased(marks))
 
     def _needed(self, shared: Shared, wanted: Candidate[T]) -> Recall | None:
@@ -162,7 +153,7 @@ class Admission(Generic[T]):
         self, shared: Shared, earlier: Candidate[T] | None
     ) -> Candidate[T] | None:
         """Return earlier keys if the host may run them with its newest secrets."""
-        if earlier is None or self._problem_of(earlier):
+        if earlier is None or self.problem_of(earlier):
             return None
         self._numbering.label(earlier.inputs)
         decision = self._decide(shared, replace(earlier, version=_NO_VERSION))

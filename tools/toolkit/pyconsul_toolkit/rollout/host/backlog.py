@@ -30,11 +30,6 @@ class Backlog(Generic[T]):
         self._earlier: deque[Candidate[T]] = deque(maxlen=VERSIONS)
         self._counts: Counter[str] = Counter()
 
-    @property
-    def has_busy_keys(self) -> bool:
-        """Whether any key has changed too often since the host was last up to date."""
-        return any(count > REPLACEMENTS for count in self._counts.values())
-
     def add(self, candidate: Candidate[T], *, is_during_trial: bool) -> None:
         """Record the newest data."""
         if candidate is not self.newest:
@@ -62,7 +57,8 @@ class Backlog(Generic[T]):
     ) -> Candidate[T]:
         """Return the version to apply next; ``chosen`` is the previous result."""
         newest, ledger, trial = self.newest, shared.ledger, shared.trial
-        if not (self.has_busy_keys or shared.has_release):
+        has_busy_keys = any(count > REPLACEMENTS for count in self._counts.values())
+        if not (has_busy_keys or shared.has_release):
             return newest
         before, on_trial = accepted.marks, newest
         is_undone = not newest.differences(accepted.inputs)

@@ -56,14 +56,8 @@ class _Failing(Struct, Generic[T], frozen=True):
     shared: Shared
     turn: Turn[T]
     census: Census | None
-
-    @property
-    def is_outage(self) -> bool:
-        return self.census is not None and not self.census.healthy
-
-    @property
-    def is_alone(self) -> bool:
-        return self.census is not None and not self.census.others
+    is_outage: bool
+    is_alone: bool
 
 
 class _Tried(Struct, frozen=True):
@@ -160,9 +154,8 @@ class Recovery(Generic[T]):
 
     def _is_broken(self, now: float) -> bool:
         condition = self._own.condition
-        return condition.crashes >= DOWN_CRASHES or bool(
-            condition.is_unhealthy and now >= condition.failing_since + PATIENCE_S
-        )
+        is_late = condition.is_unhealthy and now >= condition.failing_since + PATIENCE_S
+        return condition.crashes >= DOWN_CRASHES or bool(is_late)
 
     def _is_failing(self, now: float) -> bool:
         """Return whether the host is unhealthy, or still fails long after its start."""
@@ -180,9 +173,8 @@ class Recovery(Generic[T]):
                 decision.failure
                 or still_written(shared, failures, each, decision.unproven, {})
             )
-            if (self._is_broken(now) or (start.is_due and not is_worse)) and any(
-                map(shared.ledger.knows, decision.unproven)
-            ):
+            is_due = self._is_broken(now) or (start.is_due and not is_worse)
+            if is_due and any(map(shared.ledger.knows, decision.unproven)):
                 return Attempt(self._turn(shared, each, decision), needs_slot=False)
         return None
 
@@ -230,7 +222,9 @@ class Recovery(Generic[T]):
         """End a failing turn that only delays a repair, or return its successor."""
         if not turn.is_failing or self._own.failure:
             return None
-        failing = _Failing(now, shared, turn, census)
+        is_outage = census is not None and not census.healthy
+        is_alone = census is not None and not census.others
+        failing = _Failing(now, shared, turn, census, is_outage, is_alone)
         rules = (
             self._end_recheck,
             self._end_rollback,
