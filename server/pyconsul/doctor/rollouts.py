@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
-from pyconsul_client.errors import LockConflictError
 from pyconsul_toolkit.rollout.shared.next_step import next_step
 from pyconsul_toolkit.rollout.shared.overview import Overview
 from pyconsul_toolkit.rollout.shared.records import prefixes_of
@@ -21,9 +20,7 @@ def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
     for prefix in prefixes_of(
         (each.name for each in cluster.sessions), cluster.key_names
     ):
-        try:
-            overview = Overview.of(prefix, cluster.keys(f"{prefix}/"))
-        except LockConflictError:
+        if (overview := Overview.find(prefix, cluster.keys(f"{prefix}/"))) is None:
             continue  # Another program has named its session like a rollout's.
         if overview.exists:
             yield from _problems(overview)

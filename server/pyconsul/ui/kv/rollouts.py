@@ -23,7 +23,6 @@ from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.page import PageRequest
 from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found
-from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair
 from pyconsul_toolkit.rollout.shared.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.shared.overview import Overview, may_be_halted
@@ -63,11 +62,8 @@ def entry_of(pair: KVPair | None) -> DirEntry | None:
 
 def overview_of(prefix: str, rows: Iterable[Row]) -> Overview | None:
     """Return the rollout in the keys under ``prefix``, if they hold one."""
-    try:
-        overview = Overview.of(prefix, (pair_of(row.record) for row in rows))
-    except LockConflictError:
-        return None
-    return overview if overview.exists else None
+    overview = Overview.find(prefix, (pair_of(row.record) for row in rows))
+    return overview if overview and overview.exists else None
 
 
 async def find_prefixes(visit: PageRequest, sessions: Sequence[Session]) -> list[str]:
@@ -80,12 +76,10 @@ async def find_prefixes(visit: PageRequest, sessions: Sequence[Session]) -> list
 
 async def halted_rollouts(visit: PageRequest) -> list[Overview]:
     """Return the halted rollouts that the token can read."""
-    no_sessions: Sequence[Session] = ()
-    no_rows: Sequence[Row] = ()
-    sessions = await visit.read_or(no_sessions, "Session.List", follow=False)
+    sessions = await visit.read_or(list[Session](), "Session.List", follow=False)
     halted: list[Overview] = []
     for prefix in (await find_prefixes(visit, sessions))[:LISTED]:
-        rows = await visit.read_or(no_rows, "KVS.List", key=shared_keys(prefix))
+        rows = await visit.read_or(list[Row](), "KVS.List", key=shared_keys(prefix))
         overview = await in_thread(partial(overview_of, prefix, rows))
         if overview is None or not may_be_halted(overview.shared):
             continue
@@ -120,8 +114,7 @@ class PageBackend:
 
     async def sessions(self) -> list[tuple[str, str]]:
         """Return the name and the node of each session that the token can read."""
-        nothing: Sequence[Session] = ()
-        found = await self._visit.read_or(nothing, "Session.List", follow=False)
+        found = await self._visit.read_or(list[Session](), "Session.List", follow=False)
         return [(session.name, session.node) for session in found]
 
     async def compute(self, job: Callable[[], T]) -> T:

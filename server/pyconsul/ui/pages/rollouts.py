@@ -60,9 +60,8 @@ async def show_all(request: PageRequest) -> Outcome:
         "Session.List", rule='session_prefix "" { policy = "read" }'
     )
     prefixes = await find_prefixes(request, sessions)
-    nothing: Sequence[Row] = ()
     rows = {
-        prefix: await request.read_or(nothing, "KVS.List", key=f"{prefix}/")
+        prefix: await request.read_or(list[Row](), "KVS.List", key=f"{prefix}/")
         for prefix in prefixes[:LISTED]
     }
 

@@ -218,11 +218,10 @@ class Adapter(Generic[T]):
         early_at = math.inf
         while not self.is_admitted:
             if (newest := tool.newest()) is not None and host.accepted is None:
-                state = newest, tool.problem_of(newest)
-                if proposed != (proposed := state):
+                problem = tool.problem_of(newest)
+                if proposed != (proposed := (newest, problem)):
                     # A host without output would only exit after such a trial.
-                    is_usable = not tool.problem_of(newest)
-                    host.propose(newest, tool.held.fallback(), is_quiet=is_usable)
+                    host.propose(newest, tool.held.fallback(), is_quiet=not problem)
                     rollout.wake()
             start = host.own.start
             if start and start.is_waiting and not is_waiting:

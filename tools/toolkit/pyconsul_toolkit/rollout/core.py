@@ -121,19 +121,9 @@ class Host(Generic[T]):
         return bool(runs) and not self.rules.is_brief
 
     @property
-    def is_behind(self) -> bool:
-        """Whether the host has other data to try, so that its health matters soon."""
-        return self.wanted is not self.accepted
-
-    @property
     def needs_fleet_probe(self) -> bool:
         """Whether the caller must keep reporting results to ``fleet_probed``."""
         return self.rules.has_probe and (self._awaits_probe or self.is_leading)
-
-    @property
-    def needs_peers(self) -> bool:
-        """Whether the caller must keep reporting the serving peers to ``own.hold``."""
-        return self.own.hold.needs_count(len(self.shared.state.holders))
 
     @property
     def is_deciding(self) -> bool:

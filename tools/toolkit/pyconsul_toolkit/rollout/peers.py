@@ -60,7 +60,8 @@ class Peers:
                 how = Read(index=index, wait=WAIT_S)
                 found = await self._link.client.health.service(name, how=how)
                 index, is_complete = found.index, found.trust is Trust.COMPLETE
-                if not is_complete and self._registration.is_in_rotation:
+                is_hidden = not is_complete and self._registration.is_in_rotation
+                if is_hidden and not self._has_warned:
                     self._warn()
                 report(await self._count(found.value) if is_complete else Count())
             except ClientError as error:
@@ -74,14 +75,12 @@ class Peers:
             await asyncio.sleep(PAUSE_S)
 
     def _warn(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            self._link.log(
-                "warn",
-                f"ACLs hide instances of {self._registration.service}, so the rollout "
-                "can drain the last one that serves; the token needs node:read on "
-                "their nodes",
-            )
+        self._has_warned = True
+        self._link.log(
+            "warn",
+            f"ACLs hide instances of {self._registration.service}, so the rollout can "
+            "drain the last one that serves; the token needs node:read on their nodes",
+        )
 
     async def _count(self, entries: list[ServiceEntry]) -> Count:
         client, registration = self._link.client, self._registration

@@ -12,7 +12,7 @@ import anyio
 
 from pyconsul_client.caller import Read
 from pyconsul_client.client import Client
-from pyconsul_client.errors import ClientError, LockConflictError
+from pyconsul_client.errors import ClientError
 from pyconsul_toolkit.rollout.shared.ledger import shared_keys
 from pyconsul_toolkit.rollout.shared.overview import Overview, may_be_halted
 from pyconsul_toolkit.rollout.shared.records import prefixes_of, state_key
@@ -67,20 +67,19 @@ class RolloutSource(Source):
         conditions: dict[str, Condition | None] = {}
         unreadable: set[str] = set()
         for prefix in sorted(known):
+            key = f"rollout/{prefix}"
             try:
                 overview = await self._read(prefix)
             except ClientError as error:
                 if error.retryable:
                     raise
-                overview, conditions[f"rollout/{prefix}"] = None, None
+                overview, conditions[key] = None, None
             if overview is None or not overview.exists:
                 unreadable.add(prefix)
                 if overview is not None and await self._is_hidden(prefix):
-                    conditions[f"rollout/{prefix}"] = None
+                    conditions[key] = None
             elif overview.halt:
-                conditions[f"rollout/{prefix}"] = Condition(
-                    problem=overview.explanation
-                )
+                conditions[key] = Condition(problem=overview.explanation)
         # A new rollout's session appears just before its keys.
         for prefix in unreadable & self._unreadable - self._warned:
             self._warn(
@@ -99,11 +98,8 @@ class RolloutSource(Source):
         return False
 
     async def _read(self, prefix: str) -> Overview | None:
-        kv = self._client.kv
-        try:
-            pairs = (await kv.list(shared_keys(prefix), self._how)).value
-            if may_be_halted(Overview.of(prefix, pairs).shared):
-                pairs = (await kv.list(f"{prefix}/", self._how)).value
-            return Overview.of(prefix, pairs)
-        except LockConflictError:
-            return None
+        kv, how = self._client.kv, self._how
+        found = Overview.find(prefix, (await kv.list(shared_keys(prefix), how)).value)
+        if found and may_be_halted(found.shared):
+            return Overview.find(prefix, (await kv.list(f"{prefix}/", how)).value)
+        return found

@@ -33,7 +33,6 @@ from pyconsul_replicate.sync.rollouts import (
 )
 from pyconsul_toolkit.rollout.shared.control import (
     Control,
-    ControlError,
     PauseDeniedError,
     check_version,
 )
@@ -201,7 +200,8 @@ def _rollout_revert(flags: Flags) -> int:
     if previous and not overview.has_previous:
         raise CommandError(f"The rollout {prefix} has no previous version")
     if not (previous or to or overview.unreleased):
-        _warn_of_pause(overview)
+        if overview.state.paused:
+            warn(f"The rollout is paused; run '{command_line('resume', prefix)}'.")
         # Someone who reverts after a release must not believe that it was undone.
         raise CommandError(
             f"Nothing to revert: {prefix} has no unreleased change. "
@@ -280,11 +280,6 @@ def _write_revert(flags: Flags, overview: Overview, revert: Revert) -> None:
         warn("If a pipeline writes these keys, correct its source before its next run.")
 
 
-def _warn_of_pause(overview: Overview) -> None:
-    if overview.state.paused:
-        warn(f"The rollout is paused; run '{command_line('resume', overview.prefix)}'.")
-
-
 def _read(flags: Flags) -> Overview:
     prefix = require_arguments(flags, 1, "Missing PREFIX argument")[0].strip("/")
     return read_overview(AgentClient(flags), prefix)
@@ -294,21 +289,15 @@ def _check(flags: Flags, label: str) -> None:
     # An unset shell variable must not turn the check off.
     if "version" in flags.given and not flags.text("version"):
         raise WrongUsageError("-version cannot be empty")
-    try:
-        check_version(flags.text("version"), label)
-    except ControlError as error:
-        raise CommandError(str(error)) from None
+    check_version(flags.text("version"), label)
 
 
 def _control(
     flags: Flags, overview: Overview, use: Callable[[Control, Client], Awaitable[T]]
 ) -> T:
-    try:
-        return run_with_client(
-            flags, lambda client: use(Control(ClientBackend(client), overview), client)
-        )
-    except ControlError as error:
-        raise CommandError(str(error)) from None
+    return run_with_client(
+        flags, lambda client: use(Control(ClientBackend(client), overview), client)
+    )
 
 
 def _change(

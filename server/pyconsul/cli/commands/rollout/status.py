@@ -34,7 +34,6 @@ from pyconsul_client.commandline import (
     Flags,
     WrongUsageError,
 )
-from pyconsul_client.errors import LockConflictError
 from pyconsul_client.options import from_flags
 from pyconsul_client.records import KVPair
 from pyconsul_replicate.sync.cli import WAIT_TIMEOUT_S
@@ -177,8 +176,9 @@ def warn(text: str) -> None:
     print(printable(f"Warning: {text}"), file=sys.stderr)
 
 
-def _pairs(client: AgentClient, key: str, query: dict[str, str]) -> list[KVPair]:
-    response = client.get(f"/v1/kv/{key}", query, failing=_FAILING, absent_ok=True)
+def _pairs(client: AgentClient, prefix: str) -> list[KVPair]:
+    path, query = f"/v1/kv/{prefix}/", {"recurse": ""}
+    response = client.get(path, query, failing=_FAILING, absent_ok=True)
     if response.status == 404:
         return []
     return msgspec.convert(response.records(), list[KVPair])
@@ -186,7 +186,7 @@ def _pairs(client: AgentClient, key: str, query: dict[str, str]) -> list[KVPair]
 
 def read_overview(client: AgentClient, prefix: str) -> Overview:
     """Read the rollout at ``prefix``; raise CommandError if there is none."""
-    overview = Overview.of(prefix, _pairs(client, f"{prefix}/", {"recurse": ""}))
+    overview = Overview.of(prefix, _pairs(client, prefix))
     if not overview.exists:
         raise CommandError(
             f"No rollout at {prefix}, or the token cannot read its keys",
@@ -204,27 +204,23 @@ def _list(client: AgentClient, *, as_json: bool) -> int:
     overviews: list[Overview] = []
     for prefix in prefixes_of((str(session.get("Name")) for session in sessions), keys):
         try:
-            pairs = _pairs(client, f"{prefix}/", {"recurse": ""})
-            overviews.append(Overview.of(prefix, pairs))
-        except LockConflictError:
-            continue  # Another program uses the same names.
+            overview = Overview.find(prefix, _pairs(client, prefix))
+            if overview and overview.exists:
+                overviews.append(overview)
         except CommandError as error:
             if not error.lacks_permission:  # See acl.enable_key_list_policy.
                 raise
-    overviews = [overview for overview in overviews if overview.exists]
     if as_json:
         return print_json([_as_json(overview) for overview in overviews])
     if not overviews:
         line("No rollouts have hosts, or the token lacks session:read or key:read.")
         return 0
+    rows = [("Rollout", "Status", "Version", "Updated hosts")]
     for each in overviews:
         if each.alarm:
             warn(f"{each.prefix}: {each.alarm}")
-    rows = [("Rollout", "Status", "Version", "Updated hosts")]
-    rows += [
-        (row.prefix, row.word, str(row.version), f"{row.current} of {row.total}")
-        for row in overviews
-    ]
+        updated = f"{each.current} of {each.total}"
+        rows.append((each.prefix, each.word, str(each.version), updated))
     table(rows, {1: _COLOURS})
     return 0
 
@@ -250,9 +246,7 @@ def _watch(client: AgentClient, prefix: str, *, is_quiet: bool) -> Overview:
             return overview
         if is_live:
             height = _show(overview, shutil.get_terminal_size())
-        elif (
-            not (is_quiet or has_ended or overview.halt) and overview.progress != shown
-        ):
+        elif not (is_quiet or has_ended or overview.halt or overview.progress == shown):
             line(shown := overview.progress)
         sys.stdout.flush()
         time.sleep(POLL_S)
@@ -277,15 +271,10 @@ def _show(overview: Overview, screen: tuple[int, int] | None = None) -> int:
     rows = [["Host", "Status", "Version", "Next", "Detail"]]
     shown = hosts[: max(height - len(heading) - 3, 1)]
     for host, detail in ((each.record, each.detail) for each in shown):
-        rows.append(
-            [
-                printable(host.host)[: max(width - 40, 10)],
-                host.word,
-                "-" if host.running_version is None else str(host.running_version),
-                "" if host.next_version is None else str(host.next_version),
-                printable(detail),
-            ]
-        )
+        name = printable(host.host)[: max(width - 40, 10)]
+        running = "-" if host.running_version is None else str(host.running_version)
+        following = "" if host.next_version is None else str(host.next_version)
+        rows.append([name, host.word, running, following, printable(detail)])
     # A line that wraps would leave a part of a live frame on the screen.
     used = sum(max(len(row[column]) for row in rows) + 2 for column in range(4))
     left = max(width - used - 1, 0) if any(row[4] for row in rows[1:]) else 0
@@ -300,15 +289,9 @@ def show_changes(client: AgentClient, changes: Sequence[ChangedKey]) -> None:
     shown = changes[:KEYS_SHOWN]
     tokens = {id: _token(client, id) for id in {each.accessor_id for each in shown}}
     rows = [("Changed key", "Operation", "Time", "Token")]
-    rows += [
-        (
-            printable(each.key),
-            each.operation,
-            f"{each.time[:19]}Z" if each.time else "-",
-            tokens[each.accessor_id],
-        )
-        for each in shown
-    ]
+    for each in shown:
+        key, written_at = printable(each.key), each.time and f"{each.time[:19]}Z"
+        rows.append((key, each.operation, written_at or "-", tokens[each.accessor_id]))
     line("")
     table(rows)
     if more := len(changes) - len(shown):

@@ -12,7 +12,7 @@ from typing import Generic
 
 from msgspec.structs import replace
 
-from ..shared.ledger import Shared, differ
+from ..shared.ledger import Shared, is_part
 from ..shared.records import FAILED_VERSIONS, RECHECK
 from ..shared.stamps import Candidate, Mark, Marks, T, secrets_among
 from .census import Census
@@ -83,12 +83,12 @@ class Recheck(Generic[T]):
         failures = [
             failed
             for failed in failed_among(shared, own.early)
-            if _tag(failed) not in self._needed and not _is_part(failed, retried)
+            if _tag(failed) not in self._needed and not is_part(failed, retried)
         ]
         versions = own.previous, (own.regular, dict[str, Mark]())
         for earlier, early in filter(None, versions):
             for failed in failures:
-                is_left = not _is_part(failed, early)
+                is_left = not is_part(failed, early)
                 if earlier and is_left and not own.problem_of(earlier):
                     return failed, earlier, early
         return None
@@ -99,11 +99,7 @@ def failed_among(shared: Shared, marks: Marks) -> list[Marks]:
     ledger = shared.ledger
     failures = (each for each in ledger.failures if not each.is_aborted)
     changes = (ledger.unreleased(each.changed) for each in failures)
-    return [failed for failed in changes if failed and _is_part(failed, marks)]
-
-
-def _is_part(some: Marks, marks: Marks) -> bool:
-    return some.keys() <= marks.keys() and not differ(some, marks)
+    return [failed for failed in changes if failed and is_part(failed, marks)]
 
 
 def _tag(failed: Marks) -> str:

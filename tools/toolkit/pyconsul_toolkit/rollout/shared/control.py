@@ -215,9 +215,7 @@ class Control:
         return shared.failed(replace(failure, version=version, changed=changed))
 
     def _as_before(self, shared: Shared) -> Shared:
-        return shared.with_state(
-            replace(shared.state, paused=self._overview.state.paused)
-        )
+        return shared.paused(self._overview.state.paused)
 
     async def _read(self) -> Shared:
         # Hosts write often, and reading all of their records would lose every race.

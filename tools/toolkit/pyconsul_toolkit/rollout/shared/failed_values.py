@@ -6,8 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from pyconsul_client.records import KVPair
-
 from .keys import Backend, earlier_keys, read_source
 from .ledger import Failure
 from .overview import Overview
@@ -57,10 +55,6 @@ async def _failed_keys(
     if before is None or after is None:
         return {pair.key for pair in pairs if since < pair.modify_index <= failed.index}
     # KV history also shows a deletion, and a value that was written again.
-    old, bad, now = map(_values, (before, after, pairs))
+    old, bad, now = ({p.key: p.raw for p in each} for each in (before, after, pairs))
     changed = (key for key in old.keys() | bad.keys() if old.get(key) != bad.get(key))
     return {key for key in changed if now.get(key) == bad.get(key)}
-
-
-def _values(pairs: list[KVPair]) -> dict[str, bytes]:
-    return {pair.key: pair.raw for pair in pairs}

@@ -250,9 +250,8 @@ class Shared(Struct, frozen=True):
         shared = cls(decode_state(lock), ledger, *indexes, stored=ledger).imported()
         if (last := keys.get(release_key(prefix))) is None:
             return shared
-        return replace(
-            shared, release=decode_release(last), release_index=last.modify_index
-        )
+        release = decode_release(last)
+        return replace(shared, release=release, release_index=last.modify_index)
 
     def records(self, prefix: str) -> list[tuple[str, bytes, int]]:
         """Return the key, value and check-and-set index of each write to make.
@@ -345,12 +344,8 @@ class Shared(Struct, frozen=True):
     def with_member(self, key: str, member: Member | None) -> Shared:
         """Return the record in which a host has joined or left the trial."""
         assert self.ledger.trial is not None
-        members = dict(self.ledger.trial.members)
-        if member is None:
-            del members[key]
-        else:
-            members[key] = member
-        return self.with_trial(members=members)
+        members = {**self.ledger.trial.members, key: member}
+        return self.with_trial(members={k: each for k, each in members.items() if each})
 
     def begun(self, trial: Trial) -> Shared:
         """Return the record at the start of a trial, which ends any halt."""
@@ -542,15 +537,15 @@ class Shared(Struct, frozen=True):
         state = replace(self.state.started(version), proven=True)
         return self._repaired().with_state(state)
 
-    def paused(self) -> Shared:
-        """Return the record after an operator's pause."""
-        return self.with_state(replace(self.state, paused=True))
+    def paused(self, is_paused: bool = True) -> Shared:
+        """Return the record with or without an operator's pause."""
+        return self.with_state(replace(self.state, paused=is_paused))
 
     def resumed(self) -> Shared:
         """Return the record without its pause or, if it has none, its failures."""
         state = self.state
         if state.paused:
-            return self.with_state(replace(state, paused=False))
+            return self.paused(False)
         state = replace(state.started(state.version), failed_versions=())
         return self.with_state(state).with_ledger(failures=(), stops=0)
 
@@ -566,11 +561,14 @@ class Shared(Struct, frozen=True):
         if state.halt and not halt:
             failed = [*(v for v in failed if v != state.version), state.version]
         for version in failed:
-            is_aborted = state.halt == "aborted"
-            host, reason = state.failed_host, state.reason
-            failure = Failure(version=version, host=host, reason=reason)
-            shared = shared.failed(replace(failure, is_aborted=is_aborted))
+            shared = shared.failed(self.halt_as_failure(version))
         return shared.with_state(state)
+
+    def halt_as_failure(self, version: int) -> Failure:
+        """Return what ``.lock`` says about the halt, as a failure of ``version``."""
+        host, reason = self.state.failed_host, self.state.reason
+        is_aborted = self.state.halt == "aborted"
+        return Failure(version=version, host=host, reason=reason, is_aborted=is_aborted)
 
     @property
     def _summary(self) -> tuple[int, str, tuple[int, ...]]:
@@ -601,6 +599,11 @@ def differ(some: Marks, others: Marks) -> bool:
         name in others and others[name].stamp != mark.stamp
         for name, mark in some.items()
     )
+
+
+def is_part(some: Marks, marks: Marks) -> bool:
+    """Return whether ``marks`` has all stamps of ``some``."""
+    return some.keys() <= marks.keys() and not differ(some, marks)
 
 
 def _bounded(ledger: Ledger) -> bytes:

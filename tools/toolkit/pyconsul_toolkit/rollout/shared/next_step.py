@@ -39,13 +39,15 @@ def next_step(overview: Overview) -> NextStep:
     def step(purpose: str, words: str, label: str = label) -> NextStep:
         return NextStep(purpose, command_line(words, overview.prefix, label))
 
+    def undo(purpose: str) -> NextStep:
+        return step(purpose, "revert -previous")
+
     # After a release of secrets, a revert would undo the earlier keys instead.
-    is_rotated = bool(overview.shared.ledger.rotated)
-    can_undo = not is_rotated and any(map(key_source, overview.before_release))
+    ledger = overview.shared.ledger
+    can_undo = not ledger.rotated and any(map(key_source, ledger.before_release))
     if overview.can_promote and not overview.state.paused:
-        return step(
-            "If the change works, let it continue", "promote", overview.trial_label
-        )
+        purpose = "If the change works, let it continue"
+        return step(purpose, "promote", overview.trial_label)
     early, regular = _healthy_hosts(overview)
     if overview.halt == "failed" and early and not regular:
         purpose = "Only hosts that run the failed change are healthy"
@@ -67,29 +69,19 @@ def next_step(overview: Overview) -> NextStep:
     if overview.state.paused:
         return step("To continue", "resume")
     if not overview.hosts and can_undo:
-        return step(
-            "Start the hosts. If the last change has stopped them, undo it",
-            "revert -previous",
-        )
+        return undo("Start the hosts. If the last change has stopped them, undo it")
     if not overview.hosts:
-        return step(
-            "Start the hosts. If they need a fix, write it and release it",
-            "release",
-            "",
-        )
+        purpose = "Start the hosts. If they need a fix, write it and release it"
+        return step(purpose, "release", "")
     if overview.is_down and can_undo:
-        return step(
-            "If the hosts keep restarting, write a fix or undo the last change",
-            "revert -previous",
-        )
+        return undo("If the hosts keep restarting, write a fix or undo the last change")
     if overview.is_down:
         return step("If the hosts keep restarting, write a fix. Then run", "wait", "")
     if overview.is_only_failed and not overview.current and can_undo:
-        return step("No host can run the version. To undo it", "revert -previous")
+        return undo("No host can run the version. To undo it")
     if overview.is_only_failed:
-        return step(
-            "Repair those hosts, and let them try again", overview.retry_command
-        )
+        purpose = "Repair those hosts, and let them try again"
+        return step(purpose, overview.retry_command)
     if any(overview.failure_among(host.next_sources) for host in overview.hosts):
         return step("A failed change gets another trial. To undo it", "revert")
     if overview.last_serving:
@@ -100,29 +92,23 @@ def next_step(overview: Overview) -> NextStep:
         purpose = "This version is not proven. Its trial continues automatically"
         return step(f"{purpose}. Wait for the result", "status -watch", "")
     if overview.phase == "running" and overview.unavailable and overview.unreleased:
-        return step(
-            "Hosts are unhealthy. If this version is the fix, release it", "release"
-        )
+        purpose = "Hosts are unhealthy. If this version is the fix, release it"
+        return step(purpose, "release")
     if overview.phase == "running" and overview.obstacle:
         return step("If you know that the version is good, release it", "release")
     if overview.phase == "running":
         return step("To follow the rollout", "status -watch", "")
     is_unhealthy = bool(overview.unavailable)
     if is_unhealthy and can_undo:
-        return step(
-            "Repair the unhealthy hosts. If this version is the cause, undo it",
-            "revert -previous",
-        )
-    if is_rotated:
+        return undo("Repair the unhealthy hosts. If this version is the cause, undo it")
+    if ledger.rotated:
         first = "Repair the unhealthy hosts" if is_unhealthy else "No action is needed"
         purpose = f"{first}. If the new secret is wrong, correct it in Vault, and run"
         return step(purpose, "status", "")
     if is_unhealthy:
         return step("Repair the unhealthy hosts, and check again", "status", "")
     if can_undo:
-        return step(
-            "No action is needed. If this version is bad, undo it", "revert -previous"
-        )
+        return undo("No action is needed. If this version is bad, undo it")
     return step("No action is needed. After the next change, run", "wait", "")
 
 

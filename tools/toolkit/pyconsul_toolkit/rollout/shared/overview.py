@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
 from msgspec import Struct
 
+from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import KVPair
 
-from .ledger import Failure, Shared, Trial, differ, text_of
+from .ledger import Failure, Shared, Trial, is_part, text_of
 from .records import HostRecord, State, decode_host
 from .releases import tag_of
 from .stamps import TEMPLATES, Mark, Marks, key_source, secrets_among
@@ -58,6 +59,14 @@ class Overview(Struct, frozen=True):
         is_busy = any(pair.session in shared.state.holders for pair in pairs)
         return cls(prefix, shared, hosts, is_busy)
 
+    @classmethod
+    def find(cls, prefix: str, pairs: Iterable[KVPair]) -> Overview | None:
+        """Like ``of``, but return ``None`` if another program uses the same names."""
+        try:
+            return cls.of(prefix, pairs)
+        except LockConflictError:
+            return None
+
     @property
     def state(self) -> State:
         """The content of ``.lock``."""
@@ -87,8 +96,7 @@ class Overview(Struct, frozen=True):
     def failure_among(self, marks: Marks) -> Failure | None:
         """Return a failed change that is part of ``marks``, even during its retry."""
         for each in reversed(self.shared.ledger.failures):
-            is_part = each.changed and each.changed.keys() <= marks.keys()
-            if is_part and not differ(each.changed, marks):
+            if each.changed and is_part(each.changed, marks):
                 return each
         return None
 
@@ -300,11 +308,6 @@ class Overview(Struct, frozen=True):
         return found.union(ledger.released.get(source, ()))
 
     @property
-    def before_release(self) -> dict[str, Mark | None]:
-        """The sources of the last released change, and their marks before it."""
-        return {**self.shared.ledger.before_release}
-
-    @property
     def last_command(self) -> str:
         """The operator's command that made the last change, or ``""``."""
         shared = self.shared
@@ -314,15 +317,15 @@ class Overview(Struct, frozen=True):
     @property
     def has_previous(self) -> bool:
         """Whether the last release can be undone, even if it has since failed."""
-        latest = self.shared.ledger.latest
-        return bool(self.before_release or self.unreleased.keys() & latest)
+        ledger = self.shared.ledger
+        return bool(ledger.before_release or self.unreleased.keys() & ledger.latest)
 
     @property
-    def change(self) -> dict[str, Mark | None]:
+    def change(self) -> Mapping[str, Mark | None]:
         """The sources of the newest change, and their marks before it."""
         ledger = self.shared.ledger
         rotated = {name: ledger.previous.get(name) for name in ledger.rotated}
-        return self.unreleased or rotated or self.before_release
+        return self.unreleased or rotated or ledger.before_release
 
     @property
     def releases(self) -> list[int]:
@@ -368,15 +371,8 @@ class Overview(Struct, frozen=True):
     @property
     def cause(self) -> Failure | None:
         """The version, host and reason of the halt."""
-        state = self.state
-        if not state.halt:
-            return self.failure
-        return Failure(
-            version=state.version,
-            host=state.failed_host,
-            reason=state.reason,
-            is_aborted=state.halt == "aborted",
-        )
+        shared, state = self.shared, self.state
+        return shared.halt_as_failure(state.version) if state.halt else self.failure
 
     @property
     def can_retry(self) -> bool:

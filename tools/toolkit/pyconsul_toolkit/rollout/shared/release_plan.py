@@ -69,15 +69,11 @@ class ReleasePlan(Struct, frozen=True):
             "off the hosts, run 'pyconsul rollout revert' first."
             for each in self.failed
         ]
-        if unread := ", ".join([n for n in self.unconfirmed if n in self.marks][:5]):
-            text = (
-                f"The hosts do not report the keys that your token reads in {unread}."
-            )
+        if names := ", ".join([n for n in self.unconfirmed if n in self.marks][:5]):
+            text = f"The hosts do not report the keys that your token reads in {names}."
             texts.append(text)
-        if (
-            secrets := secrets_among(_reported(self.overview)).keys()
-            - self.marks.keys()
-        ):
+        read = secrets_among(_reported(self.overview))
+        if secrets := read.keys() - self.marks.keys():
             texts.append(
                 f"No host has read a new value of {', '.join(sorted(secrets)[:5])}. "
                 "Hosts read Vault at their refresh interval and at a restart. If you "
@@ -88,12 +84,9 @@ class ReleasePlan(Struct, frozen=True):
 
 async def read_present(keys: Backend, overview: Overview) -> Present:
     """Read the hosts' KV sources, or the ledger's if no host is running."""
-    names = {
-        *(_reported(overview) or overview.shared.ledger.released),
-        *overview.unreleased,
-    }
+    known = _reported(overview) or overview.shared.ledger.released
     present: dict[str, Mark | None] = {}
-    for source in filter(None, map(key_source, sorted(names))):
+    for source in filter(None, map(key_source, sorted({*known, *overview.unreleased}))):
         try:
             mark, pairs = await read_source(keys, overview.prefix, source)
             if source.is_prefix and source.path and not pairs:

@@ -50,9 +50,8 @@ def release_key(prefix: str) -> str:
     return f"{prefix}/.last-release"
 
 
-def decode_release(pair: KVPair | None) -> Release:
+def decode_release(pair: KVPair) -> Release:
     """Decode the record. A damaged one must not prevent the next release."""
     with suppress(msgspec.MsgspecError):
-        if pair is not None:
-            return msgspec.json.decode(pair.raw, type=Release)
+        return msgspec.json.decode(pair.raw, type=Release)
     return Release()

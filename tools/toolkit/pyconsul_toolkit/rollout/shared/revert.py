@@ -93,7 +93,7 @@ async def plan_revert(
     Raises RevertError unless all of its changed keys can be restored.
     """
     prefix, ledger = overview.prefix, overview.shared.ledger
-    earlier = overview.before_release if previous else ledger.marks_at(to)
+    earlier = ledger.before_release if previous else ledger.marks_at(to)
     targets = {**overview.unreleased, **earlier}
     wanted: dict[KeySource, list[KVPair]] = {}
     restores: dict[tuple[str, str], Restore] = {}
@@ -109,9 +109,8 @@ async def plan_revert(
         released = await _find(keys, prefix, source, marks, current, recorded)
         wanted[source] = released
         writes = {each.key: each for each in differences(source, current, released)}
-        if unread := await _unread(
-            keys, overview, source, {*writes}, current, released
-        ):
+        unread = await _unread(keys, overview, source, {*writes}, current, released)
+        if unread:
             raise RevertError(
                 f"no host has reported reading {name_list(unread)}; use a token that "
                 "reads the same keys as the hosts' token"
@@ -144,24 +143,24 @@ async def _find(
     for pairs in recorded(source, current) if recorded else ():
         if stamp_of_pairs(pairs) in stamps:
             return pairs
-    # Renewals and locks change a key's index, but are not versions in the history.
-    if not source.group and kept is not None and _has_renewals(kept, current):
-        exact = await keys.entries(source, marks[-1].index)
-        if exact is not None:
-            return source.without_records(exact, prefix)
-    if kept is not None and source.group:
+    if kept is None:
+        places = "neither KV history nor an undo record of kv sync has"
+        raise RevertError(
+            f"{places if recorded else 'KV history does not have'} the released keys "
+            f'of "{source.path}"'
+        )
+    if source.group:
         raise RevertError(
             f'the hosts read too many separate keys of "{source.path}" to report which'
         )
-    if kept is not None:
-        raise RevertError(
-            f'the keys of "{source.path}" in KV history differ from those that the '
-            "hosts ran; use a token that reads the same keys as the hosts' token"
-        )
-    places = "neither KV history nor an undo record of kv sync has"
+    # Renewals and locks change a key's index, but are not versions in the history.
+    if any(pair.ttl or pair.lock_index for pair in (*kept, *current)):
+        exact = await keys.entries(source, marks[-1].index)
+        if exact is not None:
+            return source.without_records(exact, prefix)
     raise RevertError(
-        f"{places if recorded else 'KV history does not have'} the released keys of "
-        f'"{source.path}"'
+        f'the keys of "{source.path}" in KV history differ from those that the '
+        "hosts ran; use a token that reads the same keys as the hosts' token"
     )
 
 
@@ -185,10 +184,6 @@ async def _unread(
         if not (names and indexes):
             return names
         state = await earlier_keys(keys, overview.prefix, source, indexes.pop())
-
-
-def _has_renewals(kept: list[KVPair], current: list[KVPair]) -> bool:
-    return any(pair.ttl or pair.lock_index for pair in (*kept, *current))
 
 
 def differences(

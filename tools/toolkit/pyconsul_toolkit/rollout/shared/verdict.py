@@ -47,13 +47,10 @@ def judge(overview: Overview, marks: Marks, index: int) -> Verdict:
         # The host on which the change has failed might no longer be running.
         failure = overview.failure
         failures = [failure if failure and _is_about(failure.changed, marks) else None]
-    if lagging and all(
-        h.has_failed_alone and _is_about(_newest(h), marks) for h in lagging
-    ):
-        host = lagging[0]
-        failures = [
-            Failure(version=host.next_version or 0, host=host.host, reason=host.reason)
-        ]
+    have_failed = (h.has_failed_alone and _is_about(_newest(h), marks) for h in lagging)
+    if lagging and all(have_failed):
+        host, version = lagging[0], lagging[0].next_version or 0
+        failures = [Failure(version=version, host=host.host, reason=host.reason)]
     hosts, names = len({h.host for h in readers}), sorted({h.host for h in lagging})
     if failure := next(filter(None, failures), None):
         return Verdict("halted", hosts, names, failure)
@@ -86,9 +83,8 @@ def _runs(overview: Overview, host: HostRecord, marks: Marks, index: int) -> boo
         return False
     trial = overview.shared.ledger.trial
     # After a new key is deleted again, a canary still runs it under the earlier stamp.
-    if host.status == "canary" and not (
-        trial and marks.keys().isdisjoint(trial.changed)
-    ):
+    is_other_trial = trial and marks.keys().isdisjoint(trial.changed)
+    if host.status == "canary" and not is_other_trial:
         return False
     for name in filter(is_group, marks.keys() & host.sources.keys()):
         # A group's index can be that of the read of an absent key; a version cannot.

@@ -106,7 +106,7 @@ class _Watch:
         self._trees = tuple(filter(_is_prefix, self._paths or [""]))
         self._expected = dict(written)
         self._is_pinned = bool(written)
-        self._states: dict[str, _State] = {}
+        self._states: dict[KeySource, _State] = {}
         self._index = 0
         self._reported: object = None
         self._shown = self._obstacle = ""
@@ -179,7 +179,7 @@ class _Watch:
         failed = overview.failure.changed if overview.failure else ()
         names = {name for name, _ in reported} | {*filter(self._selects, failed)}
         sources = filter(None, map(key_source, sorted(names)))
-        self._states = {source.name: await self._read(source) for source in sources}
+        self._states = {source: await self._read(source) for source in sources}
         if has_older:
             self._index = await self._version()
         if not self._is_pinned:
@@ -188,7 +188,7 @@ class _Watch:
         return self._verdict(overview)
 
     def _verdict(self, overview: Overview) -> Verdict:
-        marks = {name: state.mark for name, state in self._states.items()}
+        marks = {source.name: state.mark for source, state in self._states.items()}
         return judge(overview, marks, self._index)
 
     def _selects(self, name: str) -> bool:
@@ -228,13 +228,11 @@ class _Watch:
         """Note the values that some hosts do not run yet, which make up the change."""
         self._is_pinned = True
         keys = {path for path in self._paths if not _is_prefix(path)}
-        for name, state in self._states.items():
-            accepted = (h.sources[name] for h in overview.hosts if name in h.sources)
-            oldest = min((mark.index for mark in accepted), default=0)
-            source = key_source(name)
-            assert source is not None
+        for source, state in self._states.items():
             if source.datacenter:
                 continue
+            accepted = (host.sources.get(source.name) for host in overview.hosts)
+            oldest = min((mark.index for mark in accepted if mark), default=0)
             self._expected |= dict.fromkeys(filter(source.covers, keys))
             for key, pair in state.pairs.items():
                 is_new = pair.modify_index > oldest and key.startswith(self._trees)
@@ -243,9 +241,7 @@ class _Watch:
 
     def _superseded(self) -> str | None:
         """Return a key of the change that hosts read, if it has another value now."""
-        for name, state in self._states.items():
-            source = key_source(name)
-            assert source is not None
+        for source, state in self._states.items():
             keys = self._expected if source.is_prefix else [source.path]
             for key in () if source.datacenter else keys:
                 if key in self._expected and source.covers(key):
