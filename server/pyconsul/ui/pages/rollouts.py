@@ -126,7 +126,6 @@ async def show(request: PageRequest) -> Outcome:
 async def _changes(
     request: PageRequest, overview: Overview, sources: Mapping[str, Mark | None]
 ) -> dict[str, Any]:
-    """Return the variables of the table of changed keys."""
     changes = await changed_keys(PageBackend(request), overview.prefix, sources)
     shown = changes[:KEYS_SHOWN]
     return {
@@ -142,7 +141,6 @@ async def _changes(
 
 
 async def _preview_release(request: PageRequest, overview: Overview) -> Outcome:
-    """Show what a release would send to the hosts."""
     plan = await Control(PageBackend(request), overview).plan_release()
     context = await _changes(request, overview, plan.change)
     context |= {"rollout": overview, "plan": plan, "live": False}

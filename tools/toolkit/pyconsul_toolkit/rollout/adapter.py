@@ -1,7 +1,6 @@
 """Connect a tool to its rollout and its registration.
 
-The adapter owns the start, the reload, the quiet period, the cache and the trial. A
-missing key, an invalid template and an unreachable agent are inputs of its decisions.
+A missing key, an invalid template and an unreachable agent are inputs of its decisions.
 """
 
 from __future__ import annotations
@@ -446,7 +445,6 @@ class Adapter(Generic[T]):
         return Progress(True, has_effect or progress.has_effect)
 
     async def _problem(self) -> str:
-        """Return how the output or a child has failed its trial, or ``""``."""
         if not self.children.is_on_trial:
             return ""
         progress = self.tool.progress()

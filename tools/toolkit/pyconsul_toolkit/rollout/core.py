@@ -1,11 +1,5 @@
 """The rollout protocol of one host. This module does no I/O.
 
-A *change* is new configuration. A host applies it while it holds a slot, and rolls it
-back and halts the rollout if it does not become healthy. A change that is not released
-needs a *trial*, which the host records before it applies anything. A *refresh* is data
-that must not be held back, such as a new credential. It also waits for a slot, but only
-until a deadline. It ignores halts and is never rolled back.
-
 A slot is free when its holder releases it, or when the holder's session has ended and
 the slot's reservation has passed. The holder counts its timeout from before the claim,
 and the others count the reservation from after it. A host that is cut off therefore has
@@ -222,10 +216,7 @@ class Host(Generic[T]):
             self.own.finish(turn)
 
     def measured(self, now: float, is_healthy: bool | None, lag_s: float = 0.0) -> None:
-        """Report the host's health; ``None`` if it is unknown.
-
-        A failure can be up to ``lag_s`` seconds old.
-        """
+        """Report the host's health, as ``Condition.measured`` takes it."""
         if not self.needs_health:
             return
         if (turn := self.turn) is None:
@@ -441,7 +432,6 @@ class Host(Generic[T]):
         return None
 
     def _pursue(self, now: float, plan: Plan[T]) -> Request | None:
-        """Return the next request on the way to the plan's write."""
         view, is_write = self._view, plan.goal != self.shared
         needs_probe = plan.needs_probe and now > self._steps.baseline_until
         self._awaits_probe &= needs_probe

@@ -129,10 +129,7 @@ class Store:
         return source.without_records(pairs, self._prefix)
 
     async def recall(self, request: Recall) -> Mapping[str, list[KVPair]] | None:
-        """Return the keys that KV sources had at their marks, if KV history has them.
-
-        The host must check the stamps, because ACLs can hide keys.
-        """
+        """Return the ``earlier_keys`` of KV sources at their marks, or ``None``."""
         found: dict[str, list[KVPair]] = {}
         for name, mark in request.marks.items():
             if (source := key_source(name)) is None:

@@ -1,7 +1,6 @@
 """Choose another version for a host whose own does not work, or that has none.
 
-In an *outage*, no host is healthy. A host learns that from a ``Census``. Slots then
-protect nothing, so one host tries each version immediately.
+In an outage, slots protect nothing, so one host tries each version immediately.
 """
 
 from __future__ import annotations
@@ -50,8 +49,6 @@ class Attempt(Struct, Generic[T], frozen=True):
 
 
 class _Failing(Struct, Generic[T], frozen=True):
-    """A turn whose probes fail, and what the host knows about the others."""
-
     now: float
     shared: Shared
     turn: Turn[T]
@@ -235,10 +232,9 @@ class Recovery(Generic[T]):
         result = next(filter(None, (rule(failing) for rule in rules)), None)
         return result if isinstance(result, Attempt) else None
 
-    # The rules for a failing turn. ``False`` and ``None`` pass it to the next one.
+    # The rules in docs/design/rollouts.md. A false result passes the turn to the next.
 
     def _end_recheck(self, failing: _Failing[T]) -> bool:
-        """Let a recheck run, unless it fails while no other host is healthy."""
         own, turn = self._own, failing.turn
         is_overdue = turn.failing_s >= own.boot_s + CONFIRM_S
         if turn.rechecks and failing.is_outage and is_overdue:
@@ -254,7 +250,6 @@ class Recovery(Generic[T]):
         return True
 
     def _avoid_duplicate(self, failing: _Failing[T]) -> Attempt[T] | None:
-        """In an outage, leave an attempt that all hosts might be making."""
         if failing.is_alone or not _is_unseen(failing.turn):
             return None
         return self._urgent(failing.now, failing.shared, failing.census)
@@ -264,7 +259,6 @@ class Recovery(Generic[T]):
         return self._replacements >= REPLACEMENTS or not self._own.is_settled
 
     def _replace_turn(self, failing: _Failing[T]) -> Attempt[T] | None:
-        """Give the turn's slot to newer data, or to what has repaired another host."""
         own, now, shared, turn = self._own, failing.now, failing.shared, failing.turn
         successor = self._repair(now, shared, turn)
         if failing.is_alone and self._is_outdated(turn):

@@ -1,5 +1,4 @@
 """The stored records of rollouts, and the operations of the CLI, UI and ``doctor``.
 
-The server imports this package, so it uses nothing else of the toolkit. The protocol
-that each host runs is in the parent package.
+The server imports this package, so it uses nothing else of the toolkit.
 """
