@@ -541,12 +541,9 @@ class Shared(Struct, frozen=True):
         """Return the record with or without an operator's pause."""
         return self.with_state(replace(self.state, paused=is_paused))
 
-    def resumed(self) -> Shared:
-        """Return the record without its pause or, if it has none, its failures."""
-        state = self.state
-        if state.paused:
-            return self.paused(False)
-        state = replace(state.started(state.version), failed_versions=())
+    def retried(self) -> Shared:
+        """Return the record without its halt and its failures."""
+        state = replace(self.state.started(self.state.version), failed_versions=())
         return self.with_state(state).with_ledger(failures=(), stops=0)
 
     def imported(self) -> Shared:

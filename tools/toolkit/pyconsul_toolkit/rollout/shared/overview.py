@@ -401,7 +401,7 @@ class Overview(Struct, frozen=True):
         """Return the record after an operator's resume; raises UnchangedError."""
         shared, number = self.shared, self.state.number
         if self.state.paused and self.can_retry:
-            return shared.resumed().with_ledger(unpaused=number)
+            return shared.paused(False).with_ledger(unpaused=number)
         if self.can_retry and shared.ledger.unpaused == number:
             raise UnchangedError("is already resumed")
         return self.retried()
@@ -410,8 +410,8 @@ class Overview(Struct, frozen=True):
         """Return the record after ``resume -retry``; raises UnchangedError."""
         if not (self.state.paused or self.can_retry):
             raise UnchangedError("is not paused, and has not failed")
-        shared = self.shared.resumed() if self.state.paused else self.shared
-        return shared.resumed() if self.can_retry else shared
+        shared = self.shared.paused(False)
+        return shared.retried() if self.can_retry else shared
 
     @property
     def retry_command(self) -> str:

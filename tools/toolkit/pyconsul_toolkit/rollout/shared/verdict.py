@@ -6,7 +6,6 @@ that has not yet read the change therefore does not count, although it is ``curr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Literal
 
 from msgspec import Struct
@@ -63,7 +62,7 @@ def _newest(host: HostRecord) -> dict[str, Mark]:
     return host.sources | host.next_sources
 
 
-def _is_about(own: Mapping[str, Mark], marks: Marks) -> bool:
+def _is_about(own: Marks, marks: Marks) -> bool:
     """Return whether ``own`` has some of ``marks``, and differs from none of them."""
     # ACLs can show a host other keys, and so another stamp, but the index is the same.
     # A group can lack any keys, so a later index also shows that it has the change.
