@@ -92,9 +92,12 @@ def test_a_change_is_promoted_and_a_failed_one_is_reverted(browser, agent, tmp_p
         assert "two" in page.locator(".diff .plus").inner_text()
         inspect(browser, preview := page.url)
         put(agent, app__OTHER="y")
+        # A revert changes only keys that a host has reported reading.
+        assert agent.run("rollout", "wait", PREFIX).returncode == 2
         page.get_by_role("button", name="Revert 2 keys").click()
         page.get_by_text("The keys have changed since the preview").wait_for()
         put(agent, **{f"app__K{number}": "z" for number in range(130)})
+        assert agent.run("rollout", "wait", PREFIX).returncode == 2
         page.goto(preview)
         page.get_by_text("This page omits 83 keys.").wait_for()
         page.get_by_role("button", name="Revert 133 keys").click()
