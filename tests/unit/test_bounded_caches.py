@@ -36,6 +36,7 @@ pyconsul_support/outbound.py _warn_once
 pyconsul_client/queries.py _decoder
 pyconsul_client/transport.py _contexts
 pyconsul_toolkit/agent_link.py _logged_at
+pyconsul_toolkit/rollout/driver.py _jobs
 
 # A limit caps the number of failing operations, and their errors are shortened.
 lib/operations/__init__.py _failed
