@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,8 +21,10 @@ from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.mesh.certificates import make_root
 from pyconsul.mesh.settings import Settings
 from pyconsul.net.rpc.client_caller import ClientCaller
+from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.testing import run_agent
+from pyconsul.types.errors import StartError
 from pyconsul.types.mesh import CARoot, CARoots
 from pyconsul.types.messages import Reply
 
@@ -106,3 +109,26 @@ def test_a_removed_root_is_no_longer_trusted():
         trusting.cancel()
 
     asyncio.run(act())
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_rejected"),
+    [
+        ("No cluster leader", "CSR rate limit exceeded, try again later", False),
+        ("x509: certificate has expired", "", False),
+        ("connection refused", "ACL not found", True),
+    ],
+)
+def test_a_restart_fails_only_after_a_rejection_and_no_certificate(
+    monkeypatch, first, second, is_rejected
+):
+    async def call(address, *_):
+        if text := {"127.0.0.1:1": first, "127.0.0.1:2": second}[address]:
+            raise error_from_text(text)
+
+    monkeypatch.setattr(auto_encrypt, "call_without_certificate", call)
+    monkeypatch.setattr(auto_encrypt, "VERIFY_S", 0.05)
+    config = build(parse_flags(["-dev"], AGENT_FLAGS), HostFacts("box", list))
+    client = AutoEncryptClient(config, AgentTls(config), str, list)
+    with pytest.raises(StartError, match="token") if is_rejected else nullcontext():
+        asyncio.run(client.verify_settings(["127.0.0.1:1", "127.0.0.1:2"]))

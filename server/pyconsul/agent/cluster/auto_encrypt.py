@@ -9,6 +9,8 @@ the server in the same way for every request.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import json
 import logging
 import ssl
@@ -31,7 +33,7 @@ from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.net.tls import IssuedCertificate, OutgoingTls, connect_streams, tls_error
 from pyconsul.types.durations import HOUR, SECOND
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, PermissionDeniedError, StartError
 from pyconsul.types.mesh import CARoots, CASignRequest, SignedResponse
 from pyconsul.types.messages import Caller
 from pyconsul_client.mesh.names import AgentName
@@ -58,6 +60,9 @@ _RETRY_S_MAX = 300.0
 PROBE_SPREAD_S = 5.0
 """The maximum random delay, in seconds, before testing for a rejected certificate."""
 _ALERT_WAIT_S = 5.0
+VERIFY_S = 10.0
+"""Seconds for which a restart waits for a server to accept or reject its settings."""
+_VERIFY_CALL_S = 3.0
 
 
 @hide_secrets
@@ -164,6 +169,45 @@ class AutoEncryptClient:
             self._root = state.root
             left_s = (self.due - time.time_ns()) / SECOND
             self._due_on_loop = asyncio.get_running_loop().time() + left_s
+
+    async def verify_settings(self, servers: Sequence[str]) -> None:
+        """Raise ``StartError`` if the CA files or the token cannot get a certificate.
+
+        A restored certificate and its CAs would hide that until the next ordinary
+        start. Other failures, such as a rate limit, would only delay that start.
+        """
+        tls = AgentTls(self._config).outgoing()
+        request = await make_request(self._config)
+        args = CASignRequest(
+            csr=request.csr, datacenter=self._config.datacenter, token=self._token()
+        )
+        rejections: dict[str, str] = {}
+        failure = "no server has responded"
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(VERIFY_S):
+                for address in itertools.cycle(servers):
+                    try:
+                        async with asyncio.timeout(_VERIFY_CALL_S):
+                            await call_without_certificate(
+                                address, tls, "AutoEncrypt.Sign", args
+                            )
+                        return
+                    except TimeoutError:
+                        continue
+                    except ConsulError as error:
+                        failure = str(error)
+                        if reason := _rejection(error):
+                            rejections[address] = reason
+                    if rejections.keys() == set(servers):
+                        break
+                    if address == servers[-1]:
+                        await asyncio.sleep(self._random.uniform(0.5, 1.5))
+        for address, reason in rejections.items():
+            raise StartError(
+                f"the new configuration cannot get a certificate from {address}: "
+                f"{reason}"
+            )
+        log.warning('could not verify the CA file and agent token: error="%s"', failure)
 
     async def fetch_initial(self) -> None:
         """Obtain the first certificate, retrying until a server signs it."""
@@ -320,6 +364,14 @@ class AutoEncryptClient:
         raise ConsulError(
             "No servers successfully responded to the auto-encrypt request"
         )
+
+
+def _rejection(error: ConsulError) -> str:
+    """Return why a retry of a certificate request would fail too, or ``""``."""
+    if isinstance(error, PermissionDeniedError):
+        # The server's text would give status 403, which blames the caller's token.
+        return "the agent token does not exist or lacks node:write; correct it"
+    return f"{error}; check the CA file" if "x509: " in str(error) else ""
 
 
 async def _tls_alert(address: str, tls: OutgoingTls) -> str:

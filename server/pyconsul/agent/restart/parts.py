@@ -132,6 +132,8 @@ class Parts:
         self._reserve_ports(offer)
         self.agent.tokens.restore(offer.tokens)
         if self.certificate is not None:
+            if is_bridge:
+                await self.certificate.verify_settings(offer.servers)
             if offer.certificate is not None:
                 self.certificate.restore(offer.certificate)
             await self.certificate.fetch_initial()

@@ -159,6 +159,8 @@ class Restarter:
     def _fail(self, reason: str) -> None:
         log.error('Restart failed; the agent keeps serving: error="%s"', reason)
         error = f"{reason}. The agent keeps serving"
+        if self._phase is Phase.BRIDGING:
+            error += ", but runs no watches or exec jobs until a retry succeeds"
         self.status = replace(self.status, status="failed", error=error)
 
     # -- the successor
