@@ -33,7 +33,8 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
 
     ``operation`` is ``list``, ``install``, ``use`` or ``remove``. ``forwarded`` marks a
     request that came from another datacenter. With ``skip_areas``, the operation covers
-    only the WAN pool and its datacenters, as it does in Consul.
+    only the WAN pool and its datacenters, as it does in Consul. ``without`` names
+    the datacenters behind areas that are left out if they are unreachable.
     """
 
     operation: str = ""
@@ -42,6 +43,7 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
     relay_factor: int = 0
     local_only: bool = False
     skip_areas: bool = False
+    without: list[str] = msgspec.field(default_factory=list[str])
 
 
 class KeyringRelayRequest(QueryOptions, frozen=True, kw_only=True):

@@ -218,6 +218,7 @@ def test_a_flag_has_its_text_recorded(command: str) -> None:
         "external-checks",
         "intention",
         "keygen",
+        "keyring",
         "kv",
         "login",
         "migrate",

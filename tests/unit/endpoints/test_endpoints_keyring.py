@@ -127,9 +127,9 @@ class World:
     def keys(self, name):
         return self.lan[name].keys, self.wan[name].keys
 
-    async def ask(self, operation, key):
+    async def ask(self, operation, key, without=()):
         request = KeyringRequest(
-            operation=operation, key=base64.b64encode(key).decode()
+            operation=operation, key=base64.b64encode(key).decode(), without=[*without]
         )
         cluster = self.clusters[self.names[0]]
         return (await cluster.ask("Internal.KeyringOperation", request)).value
@@ -207,5 +207,25 @@ def test_no_key_is_removed_while_a_branch_is_cut_off(groups, areas, victim, step
                 one.error or one.skipped for one in await world.ask(*operation)
             )
         assert all(world.keys(name) == ([NEW], [NEW]) for name in connected)
+
+    run(main)
+
+
+def test_a_rotation_leaves_out_only_the_unreachable_branches_that_it_is_told_to():
+    async def main():
+        world = await build([SHARED] * 4, [(0, 1), (0, 2), (0, 3)])
+        hub, live, dead, other = world.names
+        world.cut = {dead, other}
+        for step in STEPS:
+            responses = await world.ask(*step, without=[live, dead])
+            [error] = [one.error for one in responses if one.error]
+            assert f"add -without={other}" in error
+        assert all(OLD in ring for name in world.names for ring in world.keys(name))
+
+        for step in STEPS:
+            responses = await world.ask(*step, without=[live, dead, other])
+            assert not any(one.error for one in responses)
+            assert {one.datacenter for one in responses if one.skipped} == world.cut
+        assert world.keys(hub) == world.keys(live) == ([NEW], [NEW])
 
     run(main)

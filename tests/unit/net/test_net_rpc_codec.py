@@ -286,7 +286,7 @@ WIRE_NAMES = {
 # Fields of ours that have no place, or another one, on the wire.
 OURS_ALONE = {
     "PreparedQueryExecuteRequest": {"Weighted"},
-    "KeyringRequest": {"SkipAreas"},
+    "KeyringRequest": {"SkipAreas", "Without"},
     "KeyringResponse": {"Skipped"},
     # The ACL fields are those of Consul 1.11 and later.
     "ACLBindingRule": {"BindVars"},

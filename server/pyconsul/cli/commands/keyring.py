@@ -43,6 +43,11 @@ _CHANGES = {
         "Remove this key from every member. The primary key cannot be removed.",
     ),
     Flag("use", "Make this installed key the primary key on every member."),
+    Flag(
+        "without",
+        "Leave these datacenters behind network areas out of a change if they are "
+        "unreachable. Separate the names with commas.",
+    ),
     listing=True,
 )
 def _keyring(flags: Flags) -> int:
@@ -67,6 +72,8 @@ def _keyring(flags: Flags) -> int:
     query = {"relay-factor": str(relays)} if relays else {}
     if local_only:
         query["local-only"] = "true"
+    if without := flags.text("without"):
+        query["without"] = without
     client = AgentClient(flags)
     if action in _LISTS:
         text, field = _LISTS[action]

@@ -43,6 +43,10 @@ _log = logging.getLogger("server.keyring")
 _THERE = "Run the command in that datacenter"
 _NO_COMMON_KEY = f"it has no gossip key in common with this datacenter. {_THERE}"
 _DENIED = f"it does not accept this token. {_THERE}"
+_GIVEN_UP = (
+    "it is unreachable, and -without names it. Run the command in that datacenter, "
+    "and in any that are behind it"
+)
 _LEFT_OUT = {
     Link.UNJOINED: f"its servers have left the network area or never joined. {_THERE}",
     Link.UNKNOWN: f"it is behind servers that are older than pyconsul 0.10. {_THERE}",
@@ -102,7 +106,7 @@ async def _everywhere(server: FederationContext, args: KeyringRequest) -> Respon
     routes = {server.options.datacenter: (), **found.routes}
     # A datacenter of a WAN pool that is down does not stop a removal in Consul either.
     absent = [
-        _failure(name, error)
+        _behind_area(args, name, error)
         for name, error in found.errors.items()
         if found.links[name] is Link.AREA
     ]
@@ -196,6 +200,18 @@ def _failure(name: str, error: ConsulError) -> KeyringResponse:
     if isinstance(error, PermissionDeniedError):
         return KeyringResponse(datacenter=name, skipped=_DENIED)
     return KeyringResponse(datacenter=name, error=str(error))
+
+
+def _behind_area(
+    args: KeyringRequest, name: str, error: ConsulError
+) -> KeyringResponse:
+    """Return the entry for an area's peer that has not responded to the survey."""
+    failure = _failure(name, error)
+    if failure.skipped or args.operation == "list":
+        return failure
+    if name in args.without:
+        return KeyringResponse(datacenter=name, skipped=_GIVEN_UP)
+    return replace(failure, error=f"{error} (to leave it out, add -without={name})")
 
 
 def _merged(results: Iterable[Responses]) -> Responses:

@@ -55,18 +55,24 @@ def add_routes(routes: Routes) -> None:
     datacenter](how-to/operate/network-areas.md#rotate-the-gossip-key) behind a network
     area, the response is an array with its `Datacenter`, and the reason in `Skipped`.
     ?local-only: Must not be `true`, because a change applies to all datacenters.
+    ?without: Datacenters behind network areas to leave out if they are unreachable,
+        separated by commas.
     Shared: relay-factor
     Example: /v1/operator/keyring {"Key": "$NEW_KEY"}
 
     PUT /v1/operator/keyring
     Makes an installed key the primary key, which encrypts messages.
     ?local-only: Must not be `true`, because a change applies to all datacenters.
+    ?without: Datacenters behind network areas to leave out if they are unreachable,
+        separated by commas.
     Shared: relay-factor
     Example: /v1/operator/keyring {"Key": "$INSTALLED_KEY"}
 
     DELETE /v1/operator/keyring
     Removes a key from all members. The primary key cannot be removed.
     ?local-only: Must not be `true`, because a change applies to all datacenters.
+    ?without: Datacenters behind network areas to leave out if they are unreachable,
+        separated by commas.
     Shared: relay-factor
     Example: /v1/operator/keyring {"Key": "$OLD_KEY"}
     """
@@ -90,6 +96,7 @@ def keyring(request: Request) -> HandlerResult:
         key=key,
         relay_factor=relays,
         local_only=local_only,
+        without=[name for name in request.query.get("without").split(",") if name],
         token=token_of(request),
     )
 

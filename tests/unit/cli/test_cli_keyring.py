@@ -1,0 +1,35 @@
+"""``keyring`` with a datacenter behind a network area."""
+
+from pyconsul.cli.main import main
+from pyconsul.testing import run_agent
+
+AREA = "/v1/operator/area"
+KEYRING = "/v1/operator/keyring"
+
+
+def test_a_key_is_removed_without_a_dead_peer_that_is_no_longer_a_member(
+    capsys,
+) -> None:
+    settings, spare = {"encrypt": "A" * 22 + "=="}, "B" * 21 + "A=="
+    with (
+        run_agent(name="n1", settings=settings) as first,
+        run_agent(name="n3", settings={"datacenter": "dc3", **settings}) as third,
+    ):
+        third.request("POST", AREA, {"PeerDatacenter": "dc1"})
+        area = first.request("POST", AREA, {"PeerDatacenter": "dc3"})["ID"]
+        peer = f"127.0.0.1:{third.ports['server']}"
+        assert first.request("PUT", f"{AREA}/{area}/join", [peer])[0]["Joined"]
+        first.request("PUT", "/v1/kv/later", b"")
+        archive = first.save_snapshot()
+    # Like a restarted server, this one has the peer's addresses, but no member.
+    with run_agent(name="n1", settings=settings) as hub:
+        hub.request("POST", KEYRING, {"Key": spare})
+        hub.restore_snapshot(archive)
+        address = f"-http-addr=127.0.0.1:{hub.ports['http']}"
+        remove = ["keyring", address, f"-remove={spare}"]
+        assert main(remove) == 1
+        assert "add -without=dc3" in capsys.readouterr().err
+        assert spare in str(hub.request("GET", KEYRING))
+        assert main([*remove, "-without=dc2,dc3"]) == 0
+        assert "dc3 was left out: it is unreachable" in capsys.readouterr().err
+        assert spare not in str(hub.request("GET", KEYRING))
