@@ -113,7 +113,7 @@ async def plan_revert(
         if unread:
             raise RevertError(
                 f"no host has reported reading {name_list(unread)}; use a token that "
-                "reads the same keys as the hosts' token"
+                "reads the same keys as the hosts' token, or retry if the key is new"
             )
         restores |= {(source.datacenter, key): each for key, each in writes.items()}
     for restore in restores.values():
