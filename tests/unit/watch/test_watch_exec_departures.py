@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from functools import partial
 from random import Random
 
 import pytest
@@ -80,12 +81,90 @@ def test_a_release_that_kills_its_hosts_stops_after_two_batches(scene, how, when
     run(main)
 
 
-def test_a_scale_in_of_two_finished_hosts_does_not_stop_the_run(scene):
+@pytest.mark.parametrize("how", ["leave", "shut_down"])
+@pytest.mark.parametrize("at", [30, 42, 50])
+def test_one_scale_in_of_two_batches_does_not_stop_the_run(scene, how, at):
     async def main():
         world = await scene.world(4)
-        for name in "h0", "h1":
-            later(50, world.hosts[name].leave)
+        later(at, getattr(world.hosts["h0"], how))
+        later(at + 2, getattr(world.hosts["h1"], how))
         assert await scene.call(**SKIPPING) == (0, ["departed"] * 2 + ["ok"] * 2)
+
+    run(main)
+
+
+@pytest.mark.parametrize("how", ["leave", "shut_down"])
+@pytest.mark.parametrize("delay", [1, 8, 16])
+def test_a_release_whose_hosts_leave_after_they_pass_stops_the_run(scene, how, delay):
+    async def main():
+        world = await scene.world(5)
+        for host in world.hosts.values():
+            fail_under_traffic(world, host, partial(later, delay, getattr(host, how)))
+        assert (await scene.call(**SKIPPING))[0] == 2
+        assert starts(world)[3:] == [0, 0]
+        assert "might be killing the hosts" in scene.report["Error"]
+
+    run(main)
+
+
+@pytest.mark.parametrize("then", ["nothing", "maintenance", "replacement", "stop"])
+def test_a_finished_host_that_fails_a_check_and_leaves_has_failed(scene, then):
+    async def main():
+        world = await scene.world(3)
+        give_id(host := world.hosts["h0"])
+
+        def on_start(one):
+            if one.name == "h1" and then == "stop":
+                later(1, host.set_status, "critical")
+                later(4, host.deregister, "web")
+                later(25, host.leave)
+            elif one.name == "h1":
+                later(1, host.shut_down)
+                if then == "maintenance":
+                    later(4, host.set_node_check, "_node_maintenance", "critical")
+                elif then == "replacement":
+                    later(10, lambda: give_id(world.join("h0")))
+
+        world.on_start = on_start
+        assert await scene.call(**ONE_BY_ONE) == (2, ["unhealthy", "ok", "skipped"])
+        reason = "is missing" if then == "stop" else "the check up is critical"
+        assert reason in scene.report["Nodes"][0]["Reason"]
+
+    run(main)
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(8, "ok"), (35, "unhealthy")])
+def test_an_orderly_stop_during_another_batch_has_30_seconds(scene, seconds, state):
+    async def main():
+        world = await scene.world(3)
+        world.hosts["h1"].seconds = 40
+        later(30, world.hosts["h0"].deregister, "web")
+        later(30 + seconds, world.hosts["h0"].leave)
+        assert (await scene.call(**ONE_BY_ONE))[1][0] == state
+
+    run(main)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_finished_host_that_recovers_during_a_batch_gets_a_warning(scene, leaves):
+    async def main():
+        world = await scene.world(3)
+        later(29, world.hosts["h0"].set_status, "critical")
+        later(32, world.hosts["h0"].set_status, "passing")
+        if leaves:
+            later(35, world.hosts["h0"].leave)
+        assert await scene.call(**ONE_BY_ONE) == (0, ["ok"] * 3)
+        assert scene.errors.count("Warning: h0 was down after it had passed") == 1
+
+    run(main)
+
+
+def test_a_run_whose_nodes_have_all_departed_says_why_it_fails(scene):
+    async def main():
+        world = await scene.world(1)
+        later(12, world.hosts["h0"].leave)
+        assert await scene.call(**SKIPPING) == (2, ["departed"])
+        assert "needs at least one passing node" in scene.report["Error"]
 
     run(main)
 
@@ -139,6 +218,7 @@ def test_a_departed_host_loses_the_drain_of_an_earlier_run(scene, how):
         assert [node["Node"] for node in scene.report["Nodes"]] == ["h1"]
         assert len(world.read("overrides")) == 1
         assert await scene.call(**SKIPPING) == (0, ["departed", "ok"])
+        assert "lifts the drain if it has departed" in scene.errors
         assert world.read("overrides") == []
 
     run(main)

@@ -38,8 +38,8 @@ class Departures:
     def is_replaced(self, result: NodeResult, survey: Survey) -> bool:
         """Return whether a new host has taken the name of one that got the command."""
         is_settled = result.state is State.OK or self._plan.skips_departed
-        ids = {result.node_id, survey.node_id(result.node)} - {""}
-        return result.might_have_run and is_settled and len(ids) > 1
+        is_other = survey.has_other_host(result.node, result.node_id)
+        return result.might_have_run and is_settled and is_other
 
     def retire(self, result: NodeResult) -> None:
         """Record that a replaced host has departed, even if no survey showed that."""
@@ -55,6 +55,27 @@ class Departures:
         for first, second in pairwise(self._batches):
             both = first + second
             departed = [one.node for one in both if one.excuse]
-            if departed and not any(one.state is State.OK for one in both):
+            is_lost = departed and not any(map(self._passes, both))
+            if is_lost and not self._is_one_scale_in(first, second):
                 return departed
         return []
+
+    def _passes(self, result: NodeResult) -> bool:
+        state = result.outcome if self._plan.skips_departed else result.state
+        return state is State.OK
+
+    def _is_one_scale_in(
+        self, first: list[NodeResult], second: list[NodeResult]
+    ) -> bool:
+        """Return whether two batches went down together, and left the cluster.
+
+        If the first had passed, their commands were more than ``-healthy-for`` apart.
+        So are the deaths of hosts that a release kills after any fixed delay.
+        """
+        times: list[float] = []
+        for one in first + second:
+            if one.presence is not Presence.LEFT or one.down_since is None:
+                return False
+            times.append(one.down_since)
+        is_together = max(times) - min(times) <= (self._plan.healthy_for or 0.0)
+        return is_together and all(one.has_passed for one in first)

@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
-
-from pyconsul_client.caller import Read
-from pyconsul_client.errors import ClientError
-
 from .drains import Drains
 from .guard import Guard
 from .report import NodeResult, Report, State
 from .selection import Selection
 from .survey import Survey
-
-OUTAGE_POLL_S = 1.0
-"""Seconds between reads of the whole service while a node is drained after its command.
-"""
 
 
 class EarlyResume:
@@ -28,20 +18,14 @@ class EarlyResume:
         self._report = report
         self._resumed: set[str] = set()
 
-    async def run(self) -> None:
-        """Check the service until the task is cancelled."""
-        while True:
-            await asyncio.sleep(OUTAGE_POLL_S)
-            with suppress(ClientError):  # The run's own reads report a lasting error.
-                await self.check()
-
-    async def check(self) -> None:
-        """Resume the nodes that the service needs; raises ClientError."""
+    def candidates(self) -> list[NodeResult]:
+        """Return the nodes whose command has ended, unless none of them is drained."""
         ended = [one for one in self._report.results.values() if one.code is not None]
-        if not any(one.override for one in ended):
-            return
+        return ended if any(one.override for one in ended) else []
+
+    async def check(self, ended: list[NodeResult], survey: Survey) -> None:
+        """Resume the candidates that a later survey needs; raises ClientError."""
         succeeded = [one for one in ended if not one.code]
-        survey = (await self._selection.survey(Read(consistent=True))).value
         # A node whose command failed is the last resort.
         needed = self._needed(succeeded, survey) or self._needed(
             [one for one in ended if one.code], survey

@@ -27,7 +27,8 @@ def review_earlier_drains(plan: Plan, selection: Selection, report: Report) -> N
         if plan.drain is None:
             continue
         if result:
-            report.note(f"{drained}. This run resumes it if it passes.")
+            departed = ", and lifts the drain if it has departed" * plan.skips_departed
+            report.note(f"{drained}. This run resumes it if it passes{departed}.")
         else:
             delete = " && ".join(map(report.delete_command, rules))
             report.note(

@@ -71,6 +71,10 @@ class Survey:
         """Return a node's ID, or ``""`` if that is unknown."""
         return self.targets[node].node_id if node in self.targets else ""
 
+    def has_other_host(self, node: str, node_id: str) -> bool:
+        """Return whether a node is known to have an ID other than ``node_id``."""
+        return len({node_id, self.node_id(node)} - {""}) > 1
+
     def checks(self, node: str) -> list[Check]:
         """Return the checks that count for a node."""
         target = self.targets.get(node)
