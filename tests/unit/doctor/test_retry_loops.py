@@ -22,6 +22,7 @@ EXEMPT = {
     "agent/restart/restarter.py:_bridge": "The restart's status has the error.",
     "agent/restart/restarter.py:_hand_over": "The restart fails with the reason.",
     "agent/api/remote_exec.py:call": "It copies the output of one job.",
+    "agent/cluster/auto_encrypt.py:verify_settings": _REQUEST,
     "agent/cluster/older_recovery.py:ask": _RECOVERY,
     "agent/cluster/older_recovery.py:match_peers": _RECOVERY,
     "agent/cluster/pools.py:retry_delay_s": _HELPER,
