@@ -91,12 +91,13 @@ def keyring(request: Request) -> HandlerResult:
         raise BadRequestError(
             "Invalid use of local-only: local-only can only be set for list requests"
         )
+    without = "" if operation == "list" else request.query.get("without")
     args = KeyringRequest(
         operation=operation,
         key=key,
         relay_factor=relays,
         local_only=local_only,
-        without=[name for name in request.query.get("without").split(",") if name],
+        without=[name for name in without.split(",") if name],
         token=token_of(request),
     )
 
