@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -176,7 +177,8 @@ def test_holders_that_sleep(cluster: Cluster, tmp_path: Path) -> None:
     # alone must be gone before another gets the lock; the other one's cannot run.
     until(tmp_path / "alone" / "second", "1")
     out, _ = second["alone"].communicate(timeout=60)
-    assert (second["alone"].returncode, out) == (0, "")
+    assert second["alone"].returncode == 0
+    assert re.fullmatch(r"(Waiting for the lock at asleep/alone: .*\n)?", out)
     assert not (tmp_path / "alone" / "overlap").exists()
     first["alone"].send_signal(signal.SIGCONT)
     out, _ = first["alone"].communicate(timeout=20)

@@ -155,4 +155,4 @@ def _template(contents):
 def test_each_setting_was_considered():
     """If a new setting needs the event loop, add it to ``once.is_simple``."""
     counts = len(Settings.keys), len(Settings.__annotations__)
-    assert (*counts, len(TemplatePlan.__struct_fields__)) == (46, 16, 20)
+    assert (*counts, len(TemplatePlan.__struct_fields__)) == (46, 16, 21)
