@@ -21,6 +21,7 @@ from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import CHECK_SERVICE_NODE, NODE_INFO
 from pyconsul.lib.timeslice import (
+    LazyFilter,
     LazyValue,
     SlicedWork,
     await_sliced,
@@ -97,11 +98,31 @@ def _readable(
 
 
 def _with_value(read: Read, work: SlicedWork[Any], authz: Authorizer) -> Read:
-    if isinstance(read.value, LazyValue):
-        # The ACL filter of a large catalog runs after the reply's metadata is built.
-        read.filtered = not (authz.allows_all or authz.reads_whole_catalog())
-    read.value = value_or_lazy(work)
+    if isinstance(read.value, LazyValue) and not authz.allows_all:
+        read.value = _FilteredDump(work, authz)
+        read.filtered = True  # The server corrects this when the filter has run.
+    else:
+        read.value = value_or_lazy(work)
     return read
+
+
+class _FilteredDump(LazyFilter[Any]):
+    """A large dump, whose ACL filter runs after the reply's metadata is built."""
+
+    def __init__(self, work: SlicedWork[Any], authz: Authorizer) -> None:
+        self.removed_any = authz.read_denied
+        super(LazyFilter, self).__init__(self._run(work, authz))
+
+    def _run(self, work: SlicedWork[Any], authz: Authorizer) -> SlicedWork[Any]:
+        while True:
+            authz.read_denied = False  # Other requests use it between the steps.
+            try:
+                next(work)
+            except StopIteration as end:
+                return end.value
+            finally:
+                self.removed_any |= authz.read_denied
+            yield
 
 
 def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
