@@ -72,12 +72,14 @@ class ListeningSockets:
 
 def tcp_listener(host: str, port: int) -> socket.socket:
     """Return a listening TCP socket, dual-stack for ``::``; raises ``OSError``."""
-    return socket.create_server(
+    sock = socket.create_server(
         (host, port),
         family=socket.AF_INET6 if ":" in host else socket.AF_INET,
         backlog=BACKLOG,
         dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
     )
+    # asyncio sets TCP_NODELAY only if the listener has this protocol number.
+    return socket.socket(sock.family, sock.type, socket.IPPROTO_TCP, sock.detach())
 
 
 def listen_arguments(host: str, port: int) -> dict[str, Any]:
