@@ -192,6 +192,22 @@ def test_a_taken_port_is_one_line_and_exit_1() -> None:
     )
 
 
+def test_a_client_agent_does_not_share_a_port_between_grpc_and_grpc_tls(
+    tmp_path: Path,
+) -> None:
+    port = free_port()
+    ports = f"http = -1, dns = -1, serf_lan = {free_port()}"
+    settings = f"-hcl=ports {{ {ports}, grpc = {port}, grpc_tls = {port} }}"
+    done = subprocess.run(
+        [*COMMAND, "agent", "-bind=127.0.0.1", f"-data-dir={tmp_path}", settings],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert done.returncode == 1
+    assert f"127.0.0.1:{port}: bind: address already in use" in done.stderr
+
+
 def test_an_unknown_flag_is_refused_with_the_usage() -> None:
     done = subprocess.run(
         [*COMMAND, "agent", "-nope"], capture_output=True, text=True, timeout=20

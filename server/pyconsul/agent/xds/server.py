@@ -108,20 +108,20 @@ class XdsServer:
     def reserve(self) -> None:
         """Bind a client agent's ports without serving them; raises ``StartError``."""
         config = self._config
-        for port, addresses in (
-            (config.ports.grpc, config.grpc_addrs),
-            (config.ports.grpc_tls, config.grpc_tls_addrs),
+        for role, port, addresses in (
+            ("grpc", config.ports.grpc, config.grpc_addrs),
+            ("grpc-tls", config.ports.grpc_tls, config.grpc_tls_addrs),
         ):
             for address in addresses if port > 0 and is_installed() else ():
                 host = address.strip("[]")
                 with explain_bind_errors("tcp", host, port):
-                    self._bind(host, port).close()
+                    self._bind(Listener(role, host, port)).close()
 
-    def _bind(self, host: str, port: int) -> socket.socket:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    def _bind(self, key: Listener) -> socket.socket:
+        family = socket.AF_INET6 if ":" in key.host else socket.AF_INET
+        address = key.host, key.port
         return self.sockets.open(
-            Listener("grpc", host, port),
-            lambda: socket.create_server((host, port), family=family, backlog=_BACKLOG),
+            key, lambda: socket.create_server(address, family=family, backlog=_BACKLOG)
         )
 
     def start(self) -> None:
@@ -134,12 +134,15 @@ class XdsServer:
                 allow_local_plaintext=True,
                 allow_remote_plaintext=not grpc_requires_tls(config.raw),
             )
-        self._start(ports.grpc, config.grpc_addrs, tls_mode)
+        self._start("grpc", ports.grpc, config.grpc_addrs, tls_mode)
         tls_mode = TlsMode(self._tls, allow_local_plaintext=False)
-        self._start(ports.grpc_tls, config.grpc_tls_addrs, tls_mode, self._peers)
+        self._start(
+            "grpc-tls", ports.grpc_tls, config.grpc_tls_addrs, tls_mode, self._peers
+        )
 
     def _start(
         self,
+        role: str,
         port: int,
         addresses: Iterable[str],
         tls_mode: TlsMode | None,
@@ -159,7 +162,7 @@ class XdsServer:
             host = address.strip("[]")
             try:
                 with explain_bind_errors("tcp", host, port):
-                    self._listen(host, port, tls_mode, peers)
+                    self._listen(Listener(role, host, port), tls_mode, peers)
             except StartError as error:
                 if not config.dev_mode:
                     raise
@@ -171,9 +174,9 @@ class XdsServer:
             )
 
     def _listen(
-        self, host: str, port: int, tls_mode: TlsMode | None, peers: PeerAcceptor | None
+        self, key: Listener, tls_mode: TlsMode | None, peers: PeerAcceptor | None
     ) -> None:
-        sock = self._bind(host, port)
+        sock = self._bind(key)
         sock.setblocking(False)
         serve = partial(self._adopt, tls_mode)
         if peers is not None:
