@@ -30,6 +30,7 @@ from pyconsul.ui.refresh_budget import RefreshBudget
 from pyconsul.ui.rendering import Rendered
 from pyconsul_support.bounded import estimate_bytes
 from pyconsul_support.limits import Limit
+from pyconsul_support.platform.host import cpu_wait_s
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 MIN_RENDER_INTERVAL_S = 0.5
@@ -280,6 +281,7 @@ class CachedPage(CacheEntry):
         version = None
         if self.cache is not None:
             version = self._version = Version(on_fire=self._on_change)
+        waited_s = cpu_wait_s()
         try:
             with self._budget.rendering(self.key):
                 visit, made = await self._make(strict, version)
@@ -295,7 +297,9 @@ class CachedPage(CacheEntry):
                 future.cancel()
             raise
         if visit.waits_s:
-            self._budget.add_remote_work(self.key, visit.servers_time_s)
+            # On a busy host, reads are also slow because this agent gets no CPU.
+            waited_s = cpu_wait_s() - waited_s
+            self._budget.add_remote_work(self.key, visit.servers_time_s - waited_s)
         old, self.content = self.content, made
         self._task = None
         self._watch(visit)

@@ -77,6 +77,15 @@ def usable_cores() -> int:
     return os.cpu_count() or 1
 
 
+def cpu_wait_s() -> float:
+    """Return how long this thread has waited for a CPU, or 0 if that is unknown."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb") as file:
+            return int(file.read().split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
+
+
 def raise_thread_priority() -> str:
     """Give the calling thread real-time priority, which new threads do not inherit.
 

@@ -99,3 +99,23 @@ def test_a_client_agent_also_waits_for_the_servers_time_but_not_for_the_rtt():
             assert budget.wait_s("key") == pytest.approx(expected_s)
 
     jumping_time.run(main)
+
+
+@pytest.mark.parametrize(("waited_s", "expected_s"), [(0, 5), (0.3, 1.25), (0.5, 0)])
+def test_a_busy_host_does_not_count_as_the_servers_time(
+    monkeypatch, waited_s, expected_s
+):
+    monkeypatch.setattr(refresh_budget, "process_time", lambda: 0.0)
+    monkeypatch.setattr(page_cache, "cpu_wait_s", iter([7, 7 + waited_s]).__next__)
+
+    async def render(strict, version):
+        visit = PageRequest(None, None, "", "", (), None, waits_s=[0.01, 0.41])
+        return visit, Rendered(200, "", b"", b"", False)
+
+    async def main():
+        budget = RefreshBudget()
+        source = PageSource(None, AllowAllResolver(), "", render)
+        await PageCache(budget).show("key", source)
+        assert budget.wait_s("key") == pytest.approx(expected_s)
+
+    jumping_time.run(main)
