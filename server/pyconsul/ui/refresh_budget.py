@@ -8,7 +8,7 @@ expensive page is therefore refreshed rarely, and does not starve a cheap one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Hashable
+from collections.abc import Callable, Generator, Hashable
 from contextlib import contextmanager
 from time import process_time
 
@@ -22,7 +22,9 @@ _TIMER_PRECISION_S = 0.002
 class RefreshBudget:
     """The debts of one agent's pages, by their cache keys."""
 
-    def __init__(self) -> None:
+    def __init__(self, exempt_s: Callable[[], float] = float) -> None:
+        """``exempt_s`` returns the total CPU time of work that no refresh repeats."""
+        self._exempt_s = exempt_s
         self._debts_s: dict[int, float] = {}
         """Hashes stand in for the keys, which can be long and contain tokens."""
         self._paid_at = 0.0
@@ -46,7 +48,7 @@ class RefreshBudget:
             cost_s = self._split_cpu_time() - began_s
             self._running -= 1
             self._pay()
-            self._debts_s[hash(key)] = cost_s
+            self._debts_s[hash(key)] = max(cost_s, 0.0)
 
     def add_remote_work(self, key: Hashable, servers_s: float) -> None:
         """Adjust the debt of a page that has just been rendered from remote reads.
@@ -70,7 +72,7 @@ class RefreshBudget:
             await asyncio.sleep(seconds)
 
     def _split_cpu_time(self) -> float:
-        before_s, self._cpu_s = self._cpu_s, process_time()
+        before_s, self._cpu_s = self._cpu_s, process_time() - self._exempt_s()
         if self._running:
             self._share_s += (self._cpu_s - before_s) / self._running
         return self._share_s

@@ -13,10 +13,10 @@ from importlib import import_module
 from importlib.resources import files
 from pkgutil import iter_modules
 from secrets import token_hex
-from time import time
+from time import thread_time, time
 from typing import Any
 
-from jinja2 import Environment, FunctionLoader, StrictUndefined
+from jinja2 import Environment, FunctionLoader, StrictUndefined, Template
 
 from pyconsul import __version__
 from pyconsul.ui import pages as pages_package
@@ -67,6 +67,19 @@ class Rendered:
     has_form: bool
 
 
+class TimedLoader(FunctionLoader):
+    """Adds up the CPU time of compiling templates, which happens once for each."""
+
+    cpu_s = 0.0
+
+    def load(self, *args: Any, **kwargs: Any) -> Template:
+        """Read and compile a template."""
+        began_s = thread_time()
+        template = super().load(*args, **kwargs)
+        self.cpu_s += thread_time() - began_s
+        return template
+
+
 class Library:
     """Holds the UI's page definitions, templates and static files.
 
@@ -96,10 +109,11 @@ class Library:
         for path in static:
             if path not in styles:
                 self._add(path.name, path.read_bytes())
+        self.loader = TimedLoader(
+            lambda name: (package / "templates" / name).read_text("utf-8")
+        )
         self._templates = Environment(
-            loader=FunctionLoader(
-                lambda name: (package / "templates" / name).read_text("utf-8")
-            ),
+            loader=self.loader,
             autoescape=True,
             auto_reload=False,
             undefined=StrictUndefined,

@@ -61,7 +61,7 @@ class Site:
 
     def __init__(self) -> None:
         self._library = Library()
-        budget = RefreshBudget()
+        budget = RefreshBudget(lambda: self._library.loader.cpu_s)
         self.pages = PageCache(budget)
         self._diagnoses = Diagnoses(budget)
 

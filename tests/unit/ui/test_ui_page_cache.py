@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import jumping_time
 import pytest
+from jinja2 import Environment
 
 from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.types.messages import DCSpecificRequest, Reply
-from pyconsul.ui import page_cache, refresh_budget
+from pyconsul.ui import page_cache, refresh_budget, rendering
 from pyconsul.ui.page import PageRequest
 from pyconsul.ui.page_cache import CachedPage, PageCache, PageSource
 from pyconsul.ui.refresh_budget import RefreshBudget
@@ -84,6 +85,26 @@ def test_all_open_pages_use_a_tenth_of_a_core(monkeypatch, costs_s, cached):
     assert min(renders.values()) > 10
     if min(costs_s) < 0.01:
         assert max(renders.values()) > seconds
+
+
+def test_compiling_a_template_does_not_delay_the_first_refresh(monkeypatch):
+    cpu = [0.0]
+    monkeypatch.setattr(refresh_budget, "process_time", lambda: cpu[0])
+    monkeypatch.setattr(rendering, "thread_time", lambda: cpu[0])
+
+    def source(_):
+        cpu[0] += 0.4
+        return "text"
+
+    async def main():
+        loader = rendering.TimedLoader(source)
+        budget = RefreshBudget(lambda: loader.cpu_s)
+        with budget.rendering("key"):
+            Environment(loader=loader, autoescape=True).get_template("page.html")
+            cpu[0] += 0.008
+        assert budget.wait_s("key") == pytest.approx(0.1)
+
+    jumping_time.run(main)
 
 
 def test_a_client_agent_also_waits_for_the_servers_time_but_not_for_the_rtt():
