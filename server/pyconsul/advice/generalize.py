@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from pyconsul.acl.rules import Level
 from pyconsul.advice.uses import EXAMPLES, Fold, Kind, Use, segments
@@ -35,8 +36,7 @@ A name is unused if it exists in the cluster and the token has not accessed it.
 _SECRET = re.compile("secret|password|token|private", re.IGNORECASE)
 
 
-@dataclass(slots=True)
-class Proposal:
+class Proposal(msgspec.Struct):
     """A proposed ACL rule, with a summary of the recorded requests that it allows.
 
     Bit ``n`` of ``days`` is set if there was such a request ``n`` days ago.
@@ -50,7 +50,7 @@ class Proposal:
     count: int = 0
     days: int = 0
     names: int = 0
-    examples: list[str] = field(default_factory=list[str])
+    examples: list[str] = msgspec.field(default_factory=list[str])
     opens: int = 0
     opens_secret: bool = False
 
@@ -62,11 +62,12 @@ class Proposal:
         self.examples = list(dict.fromkeys(self.examples + other.examples))[:EXAMPLES]
 
 
-@dataclass(slots=True)
-class _Directory:
+class _Directory(msgspec.Struct):
     path: str
-    children: dict[str, _Directory] = field(default_factory=dict[str, "_Directory"])
-    own: list[Proposal] = field(default_factory=list[Proposal])
+    children: dict[str, _Directory] = msgspec.field(
+        default_factory=dict[str, "_Directory"]
+    )
+    own: list[Proposal] = msgspec.field(default_factory=list[Proposal])
     days: int = 0
 
 

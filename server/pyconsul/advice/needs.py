@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Final
+
+import msgspec
 
 from pyconsul.acl.envoy_overrides import envoy_overrides
 from pyconsul.acl.record_writes import (
@@ -69,8 +70,7 @@ _IMPORTS: Final = (IMPORTS, "")
 _CSR_BYTES_MAX: Final = 8192
 
 
-@dataclass(frozen=True, slots=True)
-class Named:
+class Named(msgspec.Struct, frozen=True):
     """A ``Derive`` function for a request whose permissions depend on at most one name.
 
     Such a request can be recorded by buffering only that name.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.rules import Rule
@@ -32,8 +33,7 @@ _Uses = list[tuple[Kind, str, Use]]
 _ONE_SERVER = ServerCoverage(asked=1, answered=1)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Advisor:
+class Advisor(msgspec.Struct, frozen=True, kw_only=True):
     """Answers one request for least-privilege advice about ACL tokens.
 
     The advice is based on the permissions that a token has used and on the resources

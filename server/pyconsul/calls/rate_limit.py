@@ -12,7 +12,8 @@ in the current time.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+
+import msgspec
 
 from pyconsul.types.errors import TooManyRequestsError, TryLaterError
 from pyconsul_support.limits import Limit
@@ -31,8 +32,7 @@ RETRY_LATER_ERROR = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class RequestLimits:
+class RequestLimits(msgspec.Struct, frozen=True):
     """The ``limits.request_limits`` settings.
 
     ``mode`` is ``disabled``, ``permissive`` (log only) or ``enforcing``. Rates are in

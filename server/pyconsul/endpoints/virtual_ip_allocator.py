@@ -22,10 +22,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Log
@@ -77,24 +77,23 @@ _RETRY_S = 10.0
 _IDLE_S = 3600.0
 
 
-@dataclass(slots=True)
-class _Survey:
+class _Survey(msgspec.Struct):
     """The services that need a virtual IP, and the addresses that are already in use.
 
     One scan of the mesh's services fills in this record. Service names that are used as
     keys are in lower case.
     """
 
-    wanted: dict[ServiceKey, str] = field(default_factory=dict[ServiceKey, str])
+    wanted: dict[ServiceKey, str] = msgspec.field(default_factory=dict[ServiceKey, str])
     """The services that need an address, with their names as registered."""
-    tagged: dict[ServiceKey, int] = field(default_factory=dict[ServiceKey, int])
+    tagged: dict[ServiceKey, int] = msgspec.field(default_factory=dict[ServiceKey, int])
     """The virtual IP that each service can recover from its instances' tagged address.
 
     Each IP is stored as its offset in the range.
     """
-    contested: set[int] = field(default_factory=set[int])
+    contested: set[int] = msgspec.field(default_factory=set[int])
     """The offsets in ``tagged`` that several services claim, and none recovers."""
-    manual: dict[int, ServiceKey] = field(default_factory=dict[int, ServiceKey])
+    manual: dict[int, ServiceKey] = msgspec.field(default_factory=dict[int, ServiceKey])
     """Maps each IP that a user set as the tagged address ``virtual`` to its service.
 
     Each IP is stored as its offset in the range.

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
@@ -75,8 +74,7 @@ class SettingsError(ValueError):
 
 
 @hide_secrets
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Validated settings of the built-in CA; durations are in nanoseconds."""
 
     leaf_ttl: int = LEAF_TTL

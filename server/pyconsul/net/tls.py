@@ -19,7 +19,6 @@ import contextlib
 import ssl
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from ipaddress import ip_address
@@ -112,8 +111,7 @@ def server_context_without_tickets() -> ssl.SSLContext:
 
 
 @hide_secrets
-@dataclass(frozen=True, slots=True)
-class IssuedCertificate:
+class IssuedCertificate(msgspec.Struct, frozen=True):
     """An in-memory certificate and key that the servers issued for this agent."""
 
     certificate: str

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import itemgetter
+
+import msgspec
 
 from pyconsul.lib.timeslice import SlicedWork, for_each
 from pyconsul.state.tables.catalog import Catalog
@@ -49,8 +50,7 @@ Place = tuple[str, str]
 """A node's key and the lowercase ID of an instance, or ``""`` for the node itself."""
 
 
-@dataclass(frozen=True, slots=True)
-class Slots:
+class Slots(msgspec.Struct, frozen=True):
     """A period that is divided into equal parts."""
 
     since: int
@@ -67,12 +67,11 @@ class Slots:
         return self.since <= at < self.until
 
 
-@dataclass(slots=True)
-class _Instance:
+class _Instance(msgspec.Struct):
     name: str
     node: str
     is_registered: bool = False
-    changes: list[Change] = field(default_factory=list[Change])
+    changes: list[Change] = msgspec.field(default_factory=list[Change])
 
 
 class Health:

@@ -10,8 +10,9 @@ import asyncio
 import os
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from pyconsul import BUILD_DATE, __version__
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
@@ -53,8 +54,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 """Maps machine names to Go's architecture names, which ``consul info`` prints."""
 
 
-@dataclass(slots=True)
-class Process:
+class Process(msgspec.Struct):
     """The parts of the running agent process that the ``/v1/agent`` endpoints use.
 
     Examples are the gossip pools, the log, and the functions that reload the

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Any
+
+import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL
 from pyconsul.agent.checks.alias import GetAuthorizer, LocalAlias, RemoteAlias
@@ -36,8 +37,7 @@ SCRIPT_TIMEOUT_S = 30.0
 log = logging.getLogger("agent")
 
 
-@dataclass(slots=True)
-class RunnerFactory:
+class RunnerFactory(msgspec.Struct):
     """Creates check runners and holds the dependencies that they share."""
 
     local: LocalState
@@ -45,8 +45,10 @@ class RunnerFactory:
     random: Random
     gate: ProbeLimiter
     output_max: int
-    tls: ClientTls = field(default_factory=ClientTls)
-    exposed: Mapping[str, tuple[str, int]] = field(default_factory=dict[str, Any])
+    tls: ClientTls = msgspec.field(default_factory=ClientTls)
+    exposed: Mapping[str, tuple[str, int]] = msgspec.field(
+        default_factory=dict[str, Any]
+    )
     """The proxy host and port of each exposed check, by check ID."""
     get_authorizer: GetAuthorizer = lambda token: ALLOW_ALL
 

@@ -7,8 +7,9 @@ import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Generator
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from pyconsul.agent.restart.channel import HandoverError
 from pyconsul.agent.restart.messages import Offer, State, Status
@@ -36,8 +37,7 @@ class BusyError(HandoverError):
     """Some work has not finished in time."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Parts:
+class Parts(msgspec.Struct, kw_only=True):
     """The components whose sockets or state outlast a restart."""
 
     agent: Agent

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from asyncio import Future, shield, sleep
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.rules import Level
@@ -32,8 +33,7 @@ class _Need(NamedTuple):
     """Whether the watch gets no data at all without this permission."""
 
 
-@dataclass(frozen=True)
-class TokenChoice:
+class TokenChoice(msgspec.Struct, frozen=True):
     """Compares the permissions of the agent's default token and agent token."""
 
     tokens: AgentTokens

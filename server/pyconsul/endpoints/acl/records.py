@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.kinds import AclKind
@@ -26,8 +27,7 @@ from pyconsul.state.memdb.watch import Read
 from pyconsul.types.messages import Reply
 
 
-@dataclass(frozen=True, slots=True)
-class RecordEndpoints:
+class RecordEndpoints(msgspec.Struct, frozen=True):
     """The handlers that read, list and delete the records of one kind."""
 
     kind: AclKind

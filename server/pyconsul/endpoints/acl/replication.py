@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.endpoints.acl.resolver import ANONYMOUS_ID
@@ -59,8 +59,7 @@ class _ListEntry(Protocol):
         ...
 
 
-@dataclass(frozen=True)
-class _CommandBuilder(Generic[R]):
+class _CommandBuilder(msgspec.Struct, Generic[R], frozen=True):
     """Builds the Raft commands that replicate one type of ACL record."""
 
     kind: Schema[R]
@@ -190,8 +189,7 @@ def _unless_deferred(commands: list[bytes], deferred: int) -> list[bytes]:
     return commands
 
 
-@dataclass(frozen=True)
-class PolicyReplicator:
+class PolicyReplicator(msgspec.Struct, frozen=True):
     """The ``Replicator`` for ACL policies."""
 
     replicates_tokens: bool = False
@@ -218,8 +216,7 @@ class PolicyReplicator:
         return _unless_deferred(changes, deferred)
 
 
-@dataclass(frozen=True)
-class RoleReplicator:
+class RoleReplicator(msgspec.Struct, frozen=True):
     """Replicates ACL roles from the primary datacenter.
 
     The primary's role list has the complete records, so no further request is needed.

@@ -6,10 +6,10 @@ import asyncio
 import logging
 import time
 from asyncio import Task
-from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.jwts import JwtConfig, UnknownKeyError, read_key_set, verify
@@ -62,16 +62,17 @@ class KeysUnavailableError(ProviderError):
     """An issuer's keys cannot be fetched, so a token is neither valid nor invalid."""
 
 
-@dataclass(slots=True)
-class Issuer:
+class Issuer(msgspec.Struct):
     """The public keys of a JWT issuer, and what its discovery document says."""
 
     discovery_url: str = ""
-    urls: dict[str, str] = field(default_factory=dict[str, str])
+    urls: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     accepts_basic_auth: bool = True
     names_itself: bool = False
     """Whether authorization responses have the ``iss`` parameter of RFC 9207."""
-    keys: list[AllowedPublicKeys] = field(default_factory=list["AllowedPublicKeys"])
+    keys: list[AllowedPublicKeys] = msgspec.field(
+        default_factory=list["AllowedPublicKeys"]
+    )
 
     def endpoint(self, name: str) -> str:
         """Return a URL of the discovery document; raises ``ConsulError``."""
@@ -84,8 +85,7 @@ class Issuer:
         return url
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(msgspec.Struct):
     """An issuer's last good keys, and the state of the fetches since then."""
 
     issuer: Issuer | None = None

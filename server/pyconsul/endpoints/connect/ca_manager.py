@@ -13,9 +13,9 @@ import logging
 import uuid
 from asyncio import Future
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from msgspec.structs import replace
 
 from pyconsul.endpoints.connect.ca_token_renewal import TokenRenewal
@@ -67,8 +67,7 @@ _ROOT_NAME = "Consul CA Primary Cert"
 
 
 @hide_secrets
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Signer:
+class Signer(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate and private key that currently sign leaf certificates."""
 
     trust_domain: str

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
-from dataclasses import dataclass, field
+
+import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.watch import await_call
@@ -31,15 +32,16 @@ Route = tuple[str, ...]
 """The datacenters from this one, exclusive, to the destination."""
 
 
-@dataclass(slots=True)
-class Federation:
+class Federation(msgspec.Struct):
     """The datacenters that are connected to this one through any others."""
 
-    routes: dict[str, Route] = field(default_factory=dict[str, Route])
+    routes: dict[str, Route] = msgspec.field(default_factory=dict[str, Route])
     """The route to one datacenter of each WAN pool other than this server's."""
-    links: dict[str, Link] = field(default_factory=dict[str, Link])
+    links: dict[str, Link] = msgspec.field(default_factory=dict[str, Link])
     """Every other datacenter, with the most usable link that leads to it."""
-    errors: dict[str, ConsulError] = field(default_factory=dict[str, ConsulError])
+    errors: dict[str, ConsulError] = msgspec.field(
+        default_factory=dict[str, ConsulError]
+    )
     """The datacenters that did not respond on any route."""
 
 

@@ -12,8 +12,9 @@ import asyncio
 import logging
 from asyncio import Future
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from itertools import islice
+
+import msgspec
 
 from pyconsul.acl.authorizer import ALLOW_ALL
 from pyconsul.endpoints.catalog_writes import propose_deregister, propose_register
@@ -37,14 +38,13 @@ _BATCH = 64
 """The number of deletions that are proposed without yielding to the event loop."""
 
 
-@dataclass(slots=True)
-class _Kept:
+class _Kept(msgspec.Struct):
     name: str
     since: float
     marking: Future[object] | None = None
     """The latest proposal of ``KEPT_OUTPUT``."""
     needs_emptying: bool = False
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     @property
     def is_marking(self) -> bool:

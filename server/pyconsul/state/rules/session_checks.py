@@ -6,7 +6,7 @@ instead of the command. ``docs/design/log-rules.md`` lists the differences.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import msgspec
 
 from pyconsul.state.memdb.schema import Table
 from pyconsul.types.gomsgpack import Plain
@@ -21,8 +21,7 @@ KEY = "pyconsul-session-checks"
 CONSUL, OWN = "consul", "pyconsul"
 
 
-@dataclass(slots=True)
-class SessionCheckRules:
+class SessionCheckRules(msgspec.Struct):
     """The rules that are in force in one state store."""
 
     metadata: Table[Plain] | None = None
