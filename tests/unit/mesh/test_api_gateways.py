@@ -2,6 +2,8 @@
 
 import json
 from datetime import UTC, datetime
+from itertools import product
+from types import SimpleNamespace
 
 import pytest
 from captured_consul import snapshot_state
@@ -17,12 +19,12 @@ from pyconsul.endpoints.server_features import OlderServers
 from pyconsul.entry_kinds.api_gateway import APIGateway
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import UNUSABLE
-from pyconsul.entry_kinds.registry import written_fields
+from pyconsul.entry_kinds.registry import decoded, written_fields
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.lib.timeslice import run_to_end
 from pyconsul.mesh import guards
 from pyconsul.mesh.api_gateways import reconcile
-from pyconsul.mesh.envoy.api_gateway import _Port
+from pyconsul.mesh.envoy.api_gateway import _Port, _ports
 from pyconsul.serf.member import MemberEvent
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.store import StateStore
@@ -98,6 +100,38 @@ def test_an_http_route_is_bound_if_any_service_has_an_http_protocol(services, ex
     leader.write("api-gateway", "edge", Listeners=[HTTP])
     leader.route("r", *services)
     assert leader.reasons("http-route", "r") == expected
+
+
+def routes_by_port(entries, bindings):
+    """Return what an agent serves if it has read the bindings at another time."""
+
+    def of_kind(kind):
+        source = bindings if kind.KIND == "bound-api-gateway" else entries
+        return {one.name: decoded(one) for one in source if one.kind == kind.KIND}
+
+    inputs = SimpleNamespace(
+        entries=of_kind, entry=lambda kind, name: of_kind(kind)[name]
+    )
+    return {number: [*port.routes] for number, port in _ports(inputs, "edge").items()}
+
+
+def test_a_route_keeps_its_requests_if_its_status_and_binding_arrive_in_any_order():
+    leader = Leader()
+    other = {"Name": "other", "Port": 81, "Protocol": "http"}
+    named = {"Name": "named", "Port": 82, "Protocol": "http", "Hostname": "b"}
+    leader.write("api-gateway", "edge", Listeners=[HTTP, other, named])
+    rules = [{"Services": [{"Name": "old"}]}]
+    for name, section in (("all", ""), ("one", "other"), ("none", "missing")):
+        parents = [{"Name": "edge", "SectionName": section}]
+        leader.write("http-route", name, Parents=parents, Rules=rules, Hostnames=["a"])
+    leader.write("http-route", "far", Parents=[{"Name": "far"}], Rules=rules)
+    leader.write("api-gateway", "far", Listeners=[HTTP])
+    states = []
+    for protocol in ("http", "tcp"):
+        assert all(map(leader.apply, leader.plan({"old": protocol}.get)))
+        states.append(leader.store.api_gateway_entries().value)
+    for entries, bindings in product(states, repeat=2):
+        assert routes_by_port(entries, bindings) == {80: ["all"], 81: ["all", "one"]}
 
 
 def test_a_tcp_route_keeps_its_port_against_an_older_route():

@@ -11,7 +11,7 @@ from pyconsul.entry_kinds.api_gateway import (
     APIGateway,
     APIGatewayListener,
 )
-from pyconsul.entry_kinds.attachments import ResourceReference, Route
+from pyconsul.entry_kinds.attachments import Condition, ResourceReference, Route
 from pyconsul.entry_kinds.bound_api_gateway import BoundAPIGateway
 from pyconsul.entry_kinds.file_system_certificate import FileSystemCertificate
 from pyconsul.entry_kinds.http_route import HTTPRoute
@@ -147,6 +147,12 @@ def _ports(inputs: Inputs, gateway: str) -> dict[int, _Port]:
     """Return the ports that have a route, and no conflict among TCP routes."""
     bound = inputs.entry(BoundAPIGateway, gateway).listeners or ()
     references = {listener.name: listener.routes or () for listener in bound}
+    bound_http = {
+        to.name.lower()
+        for routes in references.values()
+        for to in routes
+        if to.kind == HTTPRoute.KIND
+    }
     entry = inputs.entry(APIGateway, gateway)
     ports: dict[int, _Port] = {}
     for listener in entry.listeners or ():
@@ -160,7 +166,8 @@ def _ports(inputs: Inputs, gateway: str) -> dict[int, _Port]:
             if (route := known.get(to.name.lower())) and route.service_names()
         ]
         if kind is HTTPRoute:
-            served += _without_valid_backend(known.values(), gateway, listener)
+            others = (known[name] for name in known if name not in bound_http)
+            served += _unbound(others, gateway, listener)
         elif listener.accepted_tokens():
             served = []
         ports.setdefault(listener.port, _Port(entry, listener)).add(listener, served)
@@ -171,22 +178,32 @@ def _ports(inputs: Inputs, gateway: str) -> dict[int, _Port]:
     }
 
 
-def _without_valid_backend(
-    known: Iterable[Route], gateway: str, listener: APIGatewayListener
+def _unbound(
+    routes: Iterable[Route], gateway: str, listener: APIGatewayListener
 ) -> Iterator[Route]:
-    """Yield a listener's routes that the leader left unbound because of their services.
+    """Yield the routes without a binding whose requests a listener must still match.
 
-    Their requests must fail, instead of matching a less specific rule of another route.
+    The leader leaves a route unbound if it has no valid service. Its requests must
+    fail, instead of matching a less specific rule of another route. The status and
+    the binding arrive in any order, so the status can also still or already be "Bound".
     """
     selectors = {(gateway.lower(), ""), (gateway.lower(), listener.name)}
-    for route in known:
-        states = ((item.type, item.reason) for item in route.status.conditions or ())
-        parents = ((to.name.lower(), to.section_name) for to in route.parents or ())
+
+    def selects(parent: ResourceReference | None) -> bool:
+        return bool(parent and (parent.name.lower(), parent.section_name) in selectors)
+
+    def needs_match(item: Condition) -> bool:
+        if item.type == "Bound":
+            return item.status == "True" and selects(item.resource)
+        return (item.type, item.reason) == ("Accepted", "InvalidDiscoveryChain")
+
+    for route in routes:
         if (
-            ("Accepted", "InvalidDiscoveryChain") in states
-            and not selectors.isdisjoint(parents)
+            any(map(needs_match, route.status.conditions or ()))
+            and any(map(selects, route.parents or ()))
             and isinstance(route, HTTPRoute)
             and listener.hostnames(route.hostnames)
+            and route.service_names()
         ):
             yield route
 
