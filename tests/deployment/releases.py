@@ -16,6 +16,7 @@ RELEASES = {
     "0.7": "ae46102d",
     "0.8": "f30d29cf",
     "0.9": "da07a6f6",
+    "0.10": "90861731",
 }
 """The commit of each release, oldest first."""
 PREVIOUS = list(RELEASES)[-1]
