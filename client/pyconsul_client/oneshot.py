@@ -15,7 +15,6 @@ from collections.abc import Coroutine, Iterator, Mapping
 from typing import Any, BinaryIO, TypeVar
 
 from pyconsul_support.keepalive import enable_keepalive
-from pyconsul_support.platform.sockets import round_trip_s
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .options import Options, resolve
@@ -293,6 +292,8 @@ def _exchange(
     if pool is None:
         lines.append("Connection: close")
     decompresses = "accept-encoding" not in map(str.lower, headers)
+    if decompresses and not (options.is_local or target.startswith(_LIVE_STREAMS)):
+        lines.append("Accept-Encoding: gzip")
     start, file = (body, None) if isinstance(body, bytes) else (b"", body)
     if body or method in ("PUT", "POST"):
         size = os.fstat(file.fileno()).st_size if file else len(start)
@@ -303,12 +304,10 @@ def _exchange(
         raise OptionsError("a line break in a header or the request target")
     if " " in target:
         raise OptionsError("a space in the request target; write it as %20")
+    head = "\r\n".join(lines).encode() + b"\r\n\r\n"
     reused = pool.take() if pool else None
     sock = reused or _connect(options, label, min(timeout, CONNECT_TIMEOUT))
     try:
-        if decompresses and options.wants_gzip and not target.startswith(_LIVE_STREAMS):
-            lines.append("Accept-Encoding: gzip")
-        head = "\r\n".join(lines).encode() + b"\r\n\r\n"
         sock.settimeout(timeout)
         try:
             sock.sendall(head + start)
@@ -391,7 +390,6 @@ def _connect(options: Options, label: str, timeout: float) -> socket.socket:
             )
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             enable_keepalive(sock, options.keepalive)
-            options.round_trip_s = round_trip_s(sock)
     except socket.gaierror as error:
         raise TransportError(
             f"{label}: dial tcp: lookup {options.host}: no such host"

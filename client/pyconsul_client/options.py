@@ -17,9 +17,6 @@ from pyconsul_support.formats.host_port import partition_host_port
 
 from .errors import OptionsError
 
-LAN_ROUND_TRIP_S = 0.002
-"""The RTT below which compression would cost the agent more time than it saves."""
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ssl
@@ -65,7 +62,6 @@ class Options:
         "namespace",
         "port",
         "prefix",
-        "round_trip_s",
         "server_name",
         "socket_path",
         "stale",
@@ -87,8 +83,6 @@ class Options:
         """The path of a Unix socket to use instead of ``host`` and ``port``."""
         self.keepalive = 0.0
         """Seconds between TCP keepalives; 0 means 15, and less disables them."""
-        self.round_trip_s = float("inf")
-        """The kernel's RTT for the latest TCP connection; infinite if it is unknown."""
         self.prefix = ""
         """A prefix for every URL path, for agents behind a reverse proxy."""
         self.token = ""
@@ -149,11 +143,6 @@ class Options:
         return (
             bool(self.socket_path) or is_ipv4_loopback or host in ("localhost", "::1")
         )
-
-    @property
-    def wants_gzip(self) -> bool:
-        """Whether the agent might be far enough away to justify compression."""
-        return self.round_trip_s >= LAN_ROUND_TRIP_S and not self.is_local
 
     def headers(self) -> dict[str, str]:
         """Return the request headers for the ACL token and basic authentication."""

@@ -10,7 +10,6 @@ import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
 from pyconsul_support.keepalive import enable_keepalive
-from pyconsul_support.platform.sockets import round_trip_s
 
 from .asyncio_connection import KeepAliveConnection, ResponseParser, Step
 from .responses import MAX_BODY
@@ -101,9 +100,9 @@ def stream_connector(
         if options.socket_path:
             return await anyio.connect_unix(options.socket_path)
         stream = await connect_tcp()
-        sock = stream.extra(SocketAttribute.raw_socket, None)
-        enable_keepalive(sock, options.keepalive)
-        options.round_trip_s = round_trip_s(sock)
+        enable_keepalive(
+            stream.extra(SocketAttribute.raw_socket, None), options.keepalive
+        )
         return stream
 
     async def connect_tcp() -> ByteStream:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 import httptools
 
 from pyconsul_support.keepalive import enable_keepalive
-from pyconsul_support.platform.sockets import is_readable, round_trip_s
+from pyconsul_support.platform.sockets import is_readable
 from pyconsul_support.timeouts import IdleTimeout
 
 from ..errors import (
@@ -456,13 +456,12 @@ class KeepAliveConnection(ABC):
             descriptor = self._exchange.fileno()
             if descriptor is not None and is_readable(descriptor):
                 await self.aclose()
-        start = b"%b %b HTTP/1.1\r\n" % (method.encode(), encode_target(target))
-        length = b"" if body is None else b"Content-Length: %d\r\n" % len(body)
-
-        def request() -> bytes:
-            # The headers depend on the RTT, which is known after connecting.
-            lines = headers or self._headers()
-            return b"".join((start, lines, length, b"\r\n", body or b""))
+        request = b"%b %b HTTP/1.1\r\n" % (method.encode(), encode_target(target))
+        request += headers or self._headers()
+        if body is None:
+            request += b"\r\n"
+        else:
+            request += b"Content-Length: %d\r\n\r\n" % len(body) + body
 
         def new_reader(restart_timer: Callable[[], None]) -> ResponseParser:
             reader = ResponseParser(
@@ -483,7 +482,7 @@ class KeepAliveConnection(ABC):
 
     async def _round_trip(
         self,
-        request: Callable[[], bytes],
+        request: bytes,
         may_repeat: bool,
         new_reader: Callable[[Callable[[], None]], ResponseParser],
         restart_timer: Callable[[], None],
@@ -492,14 +491,14 @@ class KeepAliveConnection(ABC):
         try:
             reader = new_reader(restart_timer)
             try:
-                await (await self._opened()).ask(request(), reader)
+                await (await self._opened()).ask(request, reader)
             except UnansweredError:
                 if fresh or not may_repeat:
                     raise
                 await self.aclose()
                 fresh = True
                 reader = new_reader(restart_timer)
-                await (await self._opened()).ask(request(), reader)
+                await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
             if fresh and is_connection_limit(response):
                 raise ConnectionRefusedByLimitError("too many concurrent connections")
@@ -609,9 +608,7 @@ def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
             ssl=tls() if options.tls else None,
             server_hostname=name if options.tls else None,
         )
-        sock = transport.get_extra_info("socket")
-        enable_keepalive(sock, options.keepalive)
-        options.round_trip_s = round_trip_s(sock)
+        enable_keepalive(transport.get_extra_info("socket"), options.keepalive)
         return transport
 
     return connect
@@ -622,14 +619,13 @@ def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
 
     ``agent`` is the ``User-Agent`` value.
     """
-    known: tuple[tuple[str, bool], bytes] | None = None
+    known: tuple[str, bytes] | None = None
 
     def lines() -> bytes:
         nonlocal known
         options.renew_token()
-        inputs = options.token, options.wants_gzip
-        if known is None or known[0] != inputs:
-            known = inputs, encode_headers(options, {"User-Agent": agent})
+        if known is None or known[0] != options.token:
+            known = options.token, encode_headers(options, {"User-Agent": agent})
         return known[1]
 
     return lines
@@ -637,7 +633,7 @@ def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
 
 def encode_headers(options: Options, extra: Mapping[str, str]) -> bytes:
     """Encode a request's header lines; ``extra`` overrides those of ``options``."""
-    encoding = {"Accept-Encoding": "gzip"} if options.wants_gzip else {}
+    encoding = {} if options.is_local else {"Accept-Encoding": "gzip"}
     named = {"Host": options.host_header, **encoding, **options.headers(), **extra}
     lines = {name.lower(): f"{name}: {value}" for name, value in named.items()}.values()
     if any("\r" in line or "\n" in line for line in lines):

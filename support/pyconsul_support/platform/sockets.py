@@ -41,7 +41,6 @@ _V6 = struct.Struct("=16sI")
 _CONTROL_BYTES = 128
 _DESCRIPTORS_MAX = 200  # Linux passes at most 253 in one message.
 _TCPI_BACKOFF = 4  # the offset in <linux/tcp.h>
-_TCPI_MIN_RTT = slice(148, 152)  # microseconds, since Linux 4.6
 
 
 def bind_advice(error: OSError, port: int) -> str:
@@ -92,25 +91,13 @@ def receive_descriptors(connection: socket.socket, count: int) -> list[int]:
 
 def is_backing_off(connection: socket.socket | None) -> bool:
     """Return whether Linux reports that TCP is delaying a retransmission."""
-    info = _tcp_info(connection, 8)
-    return len(info) > _TCPI_BACKOFF and info[_TCPI_BACKOFF] > 0
-
-
-def round_trip_s(connection: socket.socket | None) -> float:
-    """Return the lowest RTT that Linux has measured, or infinity if it is unknown."""
-    field = _tcp_info(connection, _TCPI_MIN_RTT.stop)[_TCPI_MIN_RTT]
-    return int.from_bytes(field, sys.byteorder) / 1e6 if field else float("inf")
-
-
-def _tcp_info(connection: socket.socket | None, size: int) -> bytes:
-    """Return up to ``size`` bytes of Linux's ``struct tcp_info``.
-
-    QEMU's user mode returns only four bytes (observed with 7.2).
-    """
+    # The layout of the result is Linux's.
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO") and connection:
         with suppress(OSError, ValueError):  # uvloop raises the latter after a close.
-            return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
-    return b""
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
+            # QEMU's user mode returns only four bytes (observed with 7.2).
+            return len(info) > _TCPI_BACKOFF and info[_TCPI_BACKOFF] > 0
+    return False
 
 
 def discard_unsent(connection: socket.socket) -> None:

@@ -9,7 +9,6 @@ import anyio
 import idle_time
 import pytest
 from polling import until_async
-from system_features import needs
 
 from pyconsul_client import Client, Views, oneshot, transport
 from pyconsul_client.errors import ProtocolError, TransportError
@@ -96,13 +95,8 @@ class SlowServer:
 
 
 @pytest.fixture
-def _on_lan(monkeypatch):
+def _remote(monkeypatch):
     monkeypatch.setattr(Options, "is_local", False)
-
-
-@pytest.fixture
-def _remote(_on_lan, monkeypatch):
-    monkeypatch.setattr("pyconsul_client.options.LAN_ROUND_TRIP_S", 0.0)
 
 
 @pytest.fixture
@@ -208,15 +202,8 @@ class TestEachProtocol:
     def test_loopback_needs_no_gzip(self, fetch):
         assert b"gzip" not in fetch([b"x"])[1]
 
-    @needs("socket.TCP_INFO")
-    @pytest.mark.usefixtures("_on_lan")
-    def test_a_host_on_the_lan_is_not_asked_for_gzip(self, fetch, monkeypatch):
-        # A paused virtual machine can delay even a handshake on loopback.
-        monkeypatch.setattr("pyconsul_client.options.LAN_ROUND_TRIP_S", 1.0)
-        assert b"gzip" not in fetch([b"x"])[1]
-
     @pytest.mark.usefixtures("_remote")
-    def test_a_distant_host_is_asked_for_gzip(self, fetch):
+    def test_another_host_is_asked_for_gzip(self, fetch):
         packed = gzip.compress(b"a" * 600_000) + gzip.compress(b"b")
         body, request = fetch([packed[:7], packed[7:]], headers=GZIP)
         assert body == b"a" * 600_000 + b"b"
