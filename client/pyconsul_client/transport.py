@@ -482,21 +482,24 @@ class HttpTransport:
         within: float,
     ) -> Response:
         """Request ``target`` with ``get``, following same-origin redirects."""
+        send = partial(self._exchange, get, target, within, redirects=True)
         if isinstance(within, IdleTimeout) and names_datacenter(target):
-            await self._datacenter.learn(within)
-        return await self._exchange(get, target, within, redirects=True)
+            return await self._datacenter.look_up(send, within)
+        return await send()
 
     async def _exchange(
         self,
         get: Callable[[str, float], Awaitable[Response]],
         target: str,
         within: float,
+        waits_for_relay: bool = True,
         *,
         redirects: bool,
     ) -> Response:
         """Send a request, and repeat it if it was denied with a replaced token."""
         options = self._options
-        within = for_target(within, target, self._datacenter.name)
+        if waits_for_relay:
+            within = for_target(within, target, self._datacenter.name)
         for _ in range(MAX_REDIRECTS):
             token = options.issued_token()
             response = await get(options.prefix + target, within)

@@ -22,6 +22,9 @@ class IdleTimeout(float):
     __slots__ = ()
 
 
+DATACENTERS_TIMEOUT = IdleTimeout(10.0)
+
+
 def extended(timeout: float, seconds: float) -> float:
     """Add ``seconds`` to a timeout, and keep its type."""
     total = timeout + seconds

@@ -30,16 +30,20 @@ from pyconsul_client.errors import (
     HiddenError,
     OptionsError,
     ProtocolError,
+    TransportError,
 )
 from pyconsul_client.oneshot import ConnectionPool, request
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.timeouts import (
     DATACENTERS,
+    DATACENTERS_TIMEOUT,
     IdleTimeout,
+    extended,
     for_target,
     names_datacenter,
     own_datacenter,
+    relayed,
 )
 
 from .sources import KeyValues, datacenter_of
@@ -70,14 +74,26 @@ class Blocking:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._pool = ConnectionPool()
-        self._datacenter = ""
+        self._datacenter: str | None = None
+        """The agent's datacenter; it is empty if a proxy blocks the request for it."""
 
     async def get(self, target: str) -> Reply:
         """Return the status, headers and body of a read; raises ClientError."""
-        if not self._datacenter and names_datacenter(target):
-            status, _, body = await self.get(DATACENTERS)
-            self._datacenter = own_datacenter(status, body)
-        options, timeout = self._options, for_target(TIMEOUT, target, self._datacenter)
+        if self._datacenter is None and names_datacenter(target):
+            try:
+                status, _, body = self._get(DATACENTERS, DATACENTERS_TIMEOUT)
+            except TransportError as error:
+                timeout = relayed(TIMEOUT)
+                if isinstance(error.__cause__, TimeoutError):
+                    # An agent that hangs must not delay a start from the cache.
+                    timeout = extended(TIMEOUT, -DATACENTERS_TIMEOUT)
+                reply, self._datacenter = self._get(target, timeout), ""
+                return reply
+            self._datacenter = own_datacenter(status, body) or None
+        return self._get(target, for_target(TIMEOUT, target, self._datacenter or ""))
+
+    def _get(self, target: str, timeout: float) -> Reply:
+        options = self._options
         return request("GET", target, options=options, timeout=timeout, pool=self._pool)
 
     async def sleep(self, seconds: float) -> None:
