@@ -180,3 +180,39 @@ def test_the_values_of_the_consul_k8s_guide_open_both_ports_to_pods():
     [(_, values)] = blocks("docs/how-to/mesh/consul-k8s.md", "Prepare the servers")
     server = render(**yaml.safe_load(values))["NetworkPolicy", "server"]
     assert open_ports(server, {"namespaceSelector": {}}) == {"8501/TCP", "8503/TCP"}
+
+
+THREE, ONE = '{"bootstrap_expect":3}', '{"bootstrap_expect":1}'
+
+
+@pytest.mark.parametrize(
+    ("started", "wanted", "action"),
+    [
+        (THREE, THREE, "read"),
+        (THREE, ONE, "stop"),
+        (None, ONE, "read"),
+        ("", ONE, "read"),
+        (THREE, None, "read"),
+    ],
+)
+def test_the_startup_probe_stops_a_server_only_on_a_proven_difference(
+    tmp_path, started, wanted, action
+):
+    [server] = render()["StatefulSet", "server"]["template"]["spec"]["containers"]
+    *_, script = server["startupProbe"]["exec"]["command"]
+    for directory, text in ("/tmp", started), ("/consul/config", wanted):
+        name = directory.rpartition("/")[2]
+        script = script.replace(f"{directory}/voters.json", name)
+        if text is not None:
+            (tmp_path / name).write_text(text)
+    # The image has no other program, such as cmp.
+    (tmp_path / "pyconsul").write_text("#!/bin/sh\necho read\n")
+    (tmp_path / "pyconsul").chmod(0o755)
+    done = subprocess.run(
+        ["/bin/sh", "-c", "kill() { echo stop; }; " + script],
+        cwd=tmp_path,
+        env={"PATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+    assert (done.stdout.strip(), done.returncode) == (action, action == "stop")

@@ -8,10 +8,13 @@
 {{- /*
 An agent reads bootstrap_expect only at its start, and could wait for servers that never
 come. Until its first successful read, a server therefore restarts if that number changes.
-The kubelet itself must not restart a server that only lacks a leader.
+The kubelet itself must not restart a server that only lacks a leader. The probe compares
+with the shell's built-in commands, and a file that it cannot read proves no difference.
 */}}
 {{- $_ := set $server "command" (list "sh" "-c" "cp /consul/config/voters.json /tmp/voters.json && exec pyconsul \"$@\"" "pyconsul") }}
-{{- $start := "cmp /consul/config/voters.json /tmp/voters.json || { kill 1; exit 1; }; exec pyconsul catalog services" }}
+{{- $read := "read -r wanted < /consul/config/voters.json; read -r started < /tmp/voters.json" }}
+{{- $differ := `[ -n "$wanted" ] && [ -n "$started" ] && [ "$wanted" != "$started" ]` }}
+{{- $start := printf "%s; if %s; then kill 1; exit 1; fi; exec pyconsul catalog services" $read $differ }}
 {{- $_ := set $server "startupProbe" (dict "exec" (dict "command" (list "sh" "-c" $start)) "periodSeconds" 5 "timeoutSeconds" 10 "failureThreshold" 1000000000) }}
 {{- /* A pod with the annotation pyconsul/leave=true leaves Raft before it stops. */}}
 {{- $leave := dict "path" "leave" "fieldRef" (dict "fieldPath" "metadata.annotations['pyconsul/leave']") }}
