@@ -198,8 +198,7 @@ class Serf:
     def reconnect(self, name: str, now: float) -> None:
         """Exchange state with a member, unless this node is leaving."""
         self.now = now
-        if self._table.is_staying:
-            self.rejoining.reconnect_to(name)
+        self.rejoining.reconnect_to(name)
         self._collect_outputs()
 
     def probe_former_members(self, hosts: Mapping[str, str], now: float) -> None:

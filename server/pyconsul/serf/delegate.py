@@ -169,10 +169,15 @@ class PoolDelegate:
         The state consists of the Lamport clocks, the Lamport time of each member's
         status, and the recent user events.
         """
+        leaving = Status.LEAVING
         state = PushPull(
             ltime=self._table.clock.time,
+            # A receiver would take the time of a leave intent for that of a join, and
+            # then ignore the intent, so that the member would seem to fail.
             status_ltimes={
-                name: state.status_ltime for name, state in self._table.states.items()
+                name: state.status_ltime
+                for name, state in self._table.states.items()
+                if state.member.status is not leaving
             },
             left_members=list(self._table.left),
             event_ltime=self.event_clock.time,

@@ -95,9 +95,12 @@ class Rejoiner:
                 self._serf.at(self._serf.now + interval_s, self._seek_server)
 
     def reconnect_to(self, name: str) -> None:
-        """Exchange state with a member, so that each can refute its failure."""
+        """Exchange state with a member, so that each can refute its failure.
+
+        A leaving node does nothing.
+        """
         member = self._table.get(name)
-        if member is not None:
+        if member is not None and self._table.is_staying:
             address = (member.host, member.port)
             self._serf.join_without_intent(member.name, address, lambda _: None)
 
@@ -151,7 +154,7 @@ class Rejoiner:
             self._line(f"clock: {self._clock}")
 
     def _try_next(self) -> None:
-        if self._untried:
+        if self._untried and self._table.is_staying:
             name, address = self._untried.pop()
             self._serf.join_without_intent(name, address, self._tried)
 

@@ -365,3 +365,15 @@ def test_stopping_fails_what_waits() -> None:
                         await task
 
     run(scenario)
+
+
+def test_a_leaving_pool_starts_no_join() -> None:
+    async def scenario() -> None:
+        a, b = Box("a"), Box("b")
+        async with running(a, b):
+            await b.pool.leave()
+            with pytest.raises(ConsulError, match="is leaving the cluster"):
+                await b.pool.join([a.address])
+            assert a.status("b") is None
+
+    run(scenario)

@@ -332,3 +332,23 @@ def test_a_reconnect_reaches_a_member_unless_the_node_is_leaving(leaves) -> None
     pool.do("b", lambda b: b.reconnect("a", pool.now))
     pool.run(0.1)
     assert (restarted.member("b") is None) is leaves
+
+
+@pytest.mark.parametrize(("source", "target"), ["ca", "ac"])
+def test_a_push_pull_that_overtakes_a_leave_does_not_turn_it_into_a_failure(
+    source, target
+) -> None:
+    pool = pool_of("a", "b", "c")
+    pool.do("c", lambda serf: serf.leave(pool.now))
+    pool.join(source, target)
+    assert pool.run(20.0, until=lambda: bool(pool.of("c", LeaveDone)))
+    assert [kinds(pool, name, "c") for name in "ab"] == [["join", "leave"]] * 2
+
+
+def test_a_leaving_node_does_not_rejoin_from_its_snapshot() -> None:
+    pool = VirtualPool()
+    peer = pool.add("a")
+    pool.add("b", snapshot=SnapshotState(alive={"a": peer.address}))
+    pool.do("b", lambda serf: serf.leave(pool.now))
+    pool.run(5)
+    assert peer.member("b") is None

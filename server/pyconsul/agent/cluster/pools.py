@@ -299,6 +299,8 @@ class Pools:
                     joined,
                 )
                 return
+            if any(pool.is_leaving for pool in self.all()):
+                await asyncio.Event().wait()  # The leave decides the exit status.
             if not wan:
                 self.join_error = reason
             if 0 < most <= joining.failures and left <= 0:

@@ -188,6 +188,11 @@ class GossipPool:
                 await asyncio.shield(self._left)
         self._has_left = True
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a graceful leave has begun, after which no join starts."""
+        return self._left is not None
+
     def flush_snapshot(self) -> bool:
         """Start writing the Serf snapshot now; return whether it is complete."""
         return self._snapshot is None or self._snapshot.flush()
@@ -236,6 +241,8 @@ class GossipPool:
         """
         if self._stopped:
             raise ConsulError("gossip pool is shut down")
+        if self.is_leaving:
+            return "this agent is leaving the cluster"
         join_id = self._serf.join(
             (target.host, target.port), monotonic(), node_name=target.node
         )
