@@ -21,6 +21,9 @@ for name in ("PYTHONEXECUTABLE", "__PYVENV_LAUNCHER__", "LD_PRELOAD"):
     if (value := os.environ.pop("_PYCONSUL_" + name, None)) is not None:
         os.environ[name] = value
 
+# The agent reads this path when it restarts in place.
+LAUNCHER = os.environ.pop("_PYCONSUL_LAUNCHER", "")
+
 if sys.executable.endswith("/{interpreter}"):
     import ctypes
 

@@ -106,6 +106,11 @@ int main(int argc, char **argv) {
     hide_from_python("PYTHONEXECUTABLE");
     hide_from_python("__PYVENV_LAUNCHER__");
 
+    /* A restart in place executes this path again, with its links unresolved. */
+    if (!strcmp(COMMAND, "pyconsul") &&
+        setenv("_PYCONSUL_LAUNCHER", (const char *)getauxval(AT_EXECFN), 1) < 0)
+        fail(self);
+
     execv(program, arguments);
     fail(program);
 }

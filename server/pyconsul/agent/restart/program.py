@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -134,12 +135,27 @@ class Bridge:
 def _installed_command() -> list[str]:
     """Return this process's command, by a path that leads to a later release too."""
     script, arguments = Path(sys.argv[0]).absolute(), sys.argv[1:]
+    main = sys.modules["__main__"]
     if sys.executable == "/proc/self/exe":  # A single-file program
-        return [os.readlink(sys.executable), *arguments]
+        started = shutil.which(sys.argv[0]) or ""
+        return [_path_to(os.readlink(sys.executable), started), *arguments]
     if script.match("runtimes/*/scripts/*"):  # A package or an archive
-        return [str(script.parents[3] / "bin" / script.name), *arguments]
-    if spec := getattr(sys.modules["__main__"], "__spec__", None):
+        launcher = str(script.parents[3] / "bin" / script.name)
+        return [_path_to(launcher, getattr(main, "LAUNCHER", "")), *arguments]
+    if spec := getattr(main, "__spec__", None):
         return [sys.executable, "-m", spec.name, *arguments]
     if os.access(script, os.X_OK):
         return [str(script), *arguments]
     return [sys.executable, *sys.orig_argv[1:]]
+
+
+def _path_to(program: str, started: str) -> str:
+    """Return the path by which ``program`` was started, whose links can be switched.
+
+    A parent can pass any name, or execute a descriptor. The result is then ``program``.
+    """
+    with contextlib.suppress(OSError):
+        is_descriptor = started.startswith(("/dev/fd/", "/proc/"))
+        if not is_descriptor and os.path.samefile(started, program):
+            return str(Path(started).absolute())
+    return program
