@@ -276,6 +276,11 @@ def _status_error(failing: str, status: int, body: bytes) -> CommandError:
     detail = body.decode("utf-8", "replace").strip()
     text = f"{failing}: Unexpected response code: {status} ({detail})"
     advice = ""
+    if status == 429 and not detail:
+        text += (
+            "\nThis address has too many open connections to the agent. Close some, or "
+            "raise limits.http_max_conns_per_client."
+        )
     if status == 403 and detail.startswith("Permission denied"):
         permission, on, name = _denied_permission(detail)
         known = on and _UNQUOTED.issuperset((permission + name).encode())

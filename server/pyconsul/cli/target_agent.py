@@ -34,6 +34,16 @@ CONFIG_DIR = Flag(
 )
 _RECOVERY = ("agent_recovery",)
 _USE_LOCAL = f"For this host's agent, pass -config-dir={INSTALLED} as root."
+_RESTRICTIONS = {
+    "Access is restricted": (
+        "http_config.allow_write_http_from does not include this client's address. "
+        "No token overrides that setting."
+    ),
+    "Endpoint is blocked by agent configuration": (
+        "http_config.block_endpoints includes this endpoint. No token overrides that "
+        "setting."
+    ),
+}
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -111,6 +121,9 @@ class TargetAgent:
 
     def _remedy(self, error: CommandError, token: str) -> str:
         is_denied = error.status == 403
+        for response, remedy in _RESTRICTIONS.items():
+            if is_denied and f"({response})" in error.message:
+                return remedy
         if not self._directory:
             return _USE_LOCAL if is_denied and os.path.isdir(INSTALLED) else ""
         if is_denied:

@@ -88,3 +88,20 @@ def test_a_terminal_shows_the_node(agent, run, load_env, monkeypatch):
     assert run("reload") == (0, out, "Node: n1 at 127.0.0.1:8500\n")
     agent.answer("GET /v1/agent/self", b"Permission denied", 403)
     assert run("reload") == (0, out, "Node: the agent at 127.0.0.1:8500\n")
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "setting"),
+    [
+        (403, b"Permission denied", "acl.tokens.agent_recovery"),
+        (403, b"Access is restricted", "allow_write_http_from"),
+        (403, b"Endpoint is blocked by agent configuration", "block_endpoints"),
+        (429, b"", "http_max_conns_per_client"),
+    ],
+)
+def test_a_rejection_shows_its_setting(agent, run, load_env, status, body, setting):
+    load_env(REMOTE)
+    agent.answer("PUT /v1/agent/restart", body, status)
+    code, _, error = run("restart", "-config-dir=dc1/client")
+    assert (code, setting in error) == (1, True)
+    assert ("agent_recovery" in error) == ("agent_recovery" in setting)
