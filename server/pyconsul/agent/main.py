@@ -151,7 +151,7 @@ def _run(
     if not (config.log_json or successor):
         stdout.write(banner(config))
     try:
-        output = open_logs(config, stdout)
+        output = open_logs(config, stdout, continues=successor is not None)
     except OSError as error:
         return _fail_start(
             f"Could not open log file: {format_os_error(error)}", successor

@@ -105,6 +105,8 @@ class RotatingFile(FallibleHandler):
     - ``period_s``: the age limit in seconds, or 0 for none.
     - ``max_files``: the number of old files to keep; 0 keeps all, and -1 keeps none.
     - ``mode``: the permissions of new files; by default, 0640 less the umask.
+    - ``continues``: whether to append to a directory's newest file, whose stamp must
+      be in nanoseconds, instead of starting one.
     - ``clock``: a function that returns the Unix time in seconds.
     """
 
@@ -119,6 +121,7 @@ class RotatingFile(FallibleHandler):
         naming: Naming = NANOSECONDS,
         name: str = "",
         mode: int | None = None,
+        continues: bool = False,
         clock: Callable[[], float] = time.time,
     ) -> None:
         super().__init__()
@@ -140,7 +143,13 @@ class RotatingFile(FallibleHandler):
         self.lost = 0
         """The number of lines that could not be written."""
         self._fd = -1
-        self._open()
+        if continues and self._stamped:
+            with suppress(OSError):
+                for stamp, newest in self._stamped_files()[:1]:
+                    self._open(newest)
+                    self._since = int(stamp) / 1e9
+        if self._fd < 0:
+            self._open()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record as one line, first rotating a file that is too big or old."""
@@ -211,8 +220,8 @@ class RotatingFile(FallibleHandler):
                 return path
             now += 1e-6
 
-    def _open(self) -> None:
-        path = self._free_path() if self._stamped else self._path
+    def _open(self, path: str = "") -> None:
+        path = path or (self._free_path() if self._stamped else self._path)
         if self._directory:
             os.makedirs(self._directory, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
@@ -225,17 +234,23 @@ class RotatingFile(FallibleHandler):
         self._fd, self._path = fd, path
         self._opened, self._since = os.fstat(fd), self._clock()
 
-    def _prune(self) -> None:
-        if self._max_files == 0:
-            return
+    def _stamped_files(self) -> list[tuple[str, str]]:
+        """Return the stamp and the path of each file of the series, newest first."""
         stamps = f"-({self._naming.pattern})"
         pattern = re.compile(
             re.escape(self._stem) + stamps + re.escape(self._extension)
         )
         matches = map(pattern.fullmatch, os.listdir(self._directory or "."))
         old = sorted((len(match[1]), match[1], match[0]) for match in matches if match)
-        paths = [os.path.join(self._directory, name) for _, _, name in reversed(old)]
-        paths = [path for path in paths if path != self._path]
+        return [
+            (stamp, os.path.join(self._directory, name))
+            for _, stamp, name in reversed(old)
+        ]
+
+    def _prune(self) -> None:
+        if self._max_files == 0:
+            return
+        paths = [path for _, path in self._stamped_files() if path != self._path]
         own = {path: place for place, path in enumerate(self._created, 1)}
         paths.sort(key=lambda path: -own.get(path, 0))
         for path in paths[max(self._max_files, 0) :]:

@@ -7,6 +7,7 @@ import errno
 import json
 import os
 import threading
+import time
 from collections import Counter
 
 import httpx
@@ -102,7 +103,7 @@ def run(monkeypatch):
     async def main(work, http2, guarantee, filters):
         sinks = {"s": {"path": "unused", "delivery_guarantee": guarantee}}
         agent = Agent(audit_config({"enabled": True, "sink": sinks, "filter": filters}))
-        monkeypatch.setattr(log, "open_output", lambda _: agent.disk)
+        monkeypatch.setattr(log, "open_output", lambda *_: agent.disk)
         await agent.audit.open()
         _, port = await agent.server.start("127.0.0.1", 0)
         try:
@@ -349,6 +350,22 @@ def test_files_rotate_between_lines_and_old_ones_are_deleted(tmp_path):
         "eee\n",
     ]
     assert {one.stat().st_mode & 0o777 for one in files} == {0o660}
+
+
+@pytest.mark.parametrize(
+    ("age_h", "texts"), [(1, ["", "a\nb\n"]), (25, ["a\n", "b\n"])]
+)
+def test_a_restart_in_place_continues_a_file_until_it_is_due(tmp_path, age_h, texts):
+    path, hour = str(tmp_path / "audit.json"), 3600 * 10**9
+    (tmp_path / f"audit-{time.time_ns() - 99 * hour}.json").touch()
+    (tmp_path / f"audit-{time.time_ns() - age_h * hour}.json").write_text("a\n")
+    settings = AuditSink(
+        name="s", path=path, rotate_duration=24 * hour, rotate_max_files=1
+    )
+    output = open_output(settings, continues=True)
+    write(output, b"b\n")
+    output.close()
+    assert [one.read_text() for one in sorted(tmp_path.iterdir())] == texts
 
 
 def test_a_failed_write_leaves_no_partial_line(tmp_path, monkeypatch):

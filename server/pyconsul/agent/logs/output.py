@@ -214,11 +214,13 @@ def open_logs(
     config: AgentConfig,
     stdout: logging.Handler,
     accept: Callable[[logging.LogRecord], bool] | None = None,
+    *,
+    continues: bool = False,
 ) -> LogOutput:
     """Set up logging to ``stdout`` and to the configured syslog and log file.
 
-    Raises ``OSError`` if the file cannot be opened, and ``ValueError`` for an unknown
-    syslog facility.
+    With ``continues``, a log directory gets no new file. Raises ``OSError`` if the file
+    cannot be opened, and ``ValueError`` for an unknown syslog facility.
     """
     handlers = [stdout]
     if config.enable_syslog:
@@ -234,6 +236,7 @@ def open_logs(
                 period_s=config.log_rotate_duration / SECOND or DAY_S,
                 max_files=config.log_rotate_max_files,
                 name="consul.log",
+                continues=continues,
             )
         )
     return LogOutput(config.log_level, config.log_json, handlers, accept)

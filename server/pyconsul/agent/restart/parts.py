@@ -130,6 +130,8 @@ class Parts(msgspec.Struct, kw_only=True):
         """Take the steps that are slow or likely to fail; raises ``ConsulError``."""
         self.watches.is_enabled = self.agent.remote_exec.runs_commands = not is_bridge
         self._reserve_ports(offer)
+        if (audit := self.listeners.http.audit) is not None:
+            audit.continues = True
         self.agent.tokens.restore(offer.tokens)
         if self.certificate is not None:
             if is_bridge:

@@ -24,7 +24,7 @@ _STANDARD_STREAMS = {"/dev/stdout": 1, "/dev/stderr": 2}
 class AuditFile(RotatingFile):
     """A series of rotated files with a timestamp in their names."""
 
-    def __init__(self, settings: AuditSink) -> None:
+    def __init__(self, settings: AuditSink, continues: bool = False) -> None:
         directory, name = os.path.split(os.path.abspath(settings.path))
         super().__init__(
             os.path.join(directory, ""),
@@ -33,10 +33,11 @@ class AuditFile(RotatingFile):
             period_s=settings.rotate_duration / SECOND,
             max_files=settings.rotate_max_files,
             mode=settings.mode,
+            continues=continues,
         )
         self._syncs = settings.is_enforced
         self._synced_path = ""
-        self._prune()  # Every start creates a file.
+        self._prune()  # An ordinary start creates a file.
 
     def append(self, data: bytes, start: int) -> int:
         """Append complete lines from ``data`` to the audit file, up to its size limit.
@@ -93,12 +94,17 @@ class AuditStream:
         os.close(self._fd)
 
 
-def open_output(settings: AuditSink) -> AuditFile | AuditStream:
-    """Open a sink's destination; raises ``OSError``."""
+def open_output(
+    settings: AuditSink, continues: bool = False
+) -> AuditFile | AuditStream:
+    """Open a sink's destination; raises ``OSError``.
+
+    With ``continues``, the newest file is appended to.
+    """
     path = settings.path
     if path in _STANDARD_STREAMS or (os.path.exists(path) and not os.path.isfile(path)):
         return AuditStream(path)
-    return AuditFile(settings)
+    return AuditFile(settings, continues)
 
 
 def _end_of_lines(data: bytes, start: int, space: int) -> int:

@@ -69,6 +69,8 @@ class AuditLog:
         self.enforced: list[Sink] = []
         self.unresolved: dict[AuditedRequest, None] = {}
         """The requests whose events wait for a token lookup."""
+        self.continues = False
+        """Whether ``open`` continues the files of this agent's previous process."""
         self._config = config
         self._is_recovery = is_recovery
         # A random prefix and a counter are unique, and far cheaper than a random UUID.
@@ -81,7 +83,7 @@ class AuditLog:
         """Open the sinks; raise ``StartError`` if one cannot be opened."""
         for settings in self._config.sink:
             try:
-                output = await asyncio.to_thread(open_output, settings)
+                output = await asyncio.to_thread(open_output, settings, self.continues)
             except OSError as error:
                 problem = format_os_error(error)
                 raise StartError(f"{settings.key('path')}: {problem}") from None
