@@ -278,17 +278,19 @@ def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:
         raise StartError(str(error)) from None
 
 
-def warn_of_tls(config: AgentConfig, tls: AgentTls) -> None:
+def warn_of_tls(config: AgentConfig) -> None:
     """Log a warning for each TLS misconfiguration that causes rejected connections.
 
     An example is an HTTPS port without a certificate.
     """
-    has_any = tls_files(config, "https").cert_file or tls.given.certificate
+    # The servers issue the certificate later, but before the ports open.
+    is_issued = wants_certificate(config.raw)
+    has_any = tls_files(config, "https").cert_file or is_issued
     if config.ports.https > 0 and not has_any:
         log.warning("HTTPS rejects all connections: set cert_file and key_file")
     serves_peers = config.server and config.peering_enabled
     if config.ports.grpc_tls > 0 and not (
-        serves_peers or _grpc_files(config).cert_file or tls.given.certificate
+        serves_peers or _grpc_files(config).cert_file or is_issued
     ):
         log.warning(
             "ports.grpc_tls rejects all connections: set cert_file and key_file"

@@ -256,6 +256,11 @@ class CachingAclResolver:
         check_token_length(token)
         return asyncio.shield(self._start_lookup(token))
 
+    @property
+    def has_tokens(self) -> bool:
+        """Whether a server has resolved any of the cached tokens."""
+        return any(entry.lookup.token for entry in self._cache.values())
+
     def expire_all(self) -> None:
         """Mark all cached tokens as stale, so that the next use looks them up again.
 

@@ -122,6 +122,7 @@ class CachedQuery(CacheEntry):
         "bucket",
         "empty_size",
         "fetched_at",
+        "needs_leader",
         "reply",
         "task",
         "updated",
@@ -136,6 +137,8 @@ class CachedQuery(CacheEntry):
         self.bucket = bucket
         """The token bucket that limits how often this entry is fetched."""
         self.reply: Reply | None = None
+        self.needs_leader = False
+        """Whether the reply is from another server, and not from a stale read."""
         self.fetched_at = self.used_at = 0.0
         self.version = Version()
         self.updated = asyncio.Event()
@@ -231,6 +234,11 @@ class QueryCache(Cache[CachedQuery]):
         if (rate, burst) != (self._rate, self._burst):
             self._rate, self._burst = rate, burst
             self.clear()
+
+    @property
+    def needs_leader(self) -> bool:
+        """Whether the cache has a reply that only a leader could supply again."""
+        return any(entry.needs_leader for entry in self.entries.values())
 
     def get(
         self,
@@ -456,6 +464,7 @@ class QueryCache(Cache[CachedQuery]):
             return _with_cells(reply, ())
         if entry.task is not None:
             entry.task.cancel()
+        entry.needs_leader = not args.allow_stale
         can_block = method not in _CANNOT_BLOCK
         stored = entry.store(reply, self._clock(), Version() if can_block else None)
         if entry.key in self.entries:  # The reply might have been too large.

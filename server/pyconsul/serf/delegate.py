@@ -107,6 +107,10 @@ class PoolDelegate:
             return self.coordinates.coordinate
         return coordinate.decode_ack(self._peer_acks.get(name, b""))
 
+    def restore_coordinate(self, own: coordinate.Coord) -> None:
+        """Continue from the network coordinate of this node's last process."""
+        self.coordinates.coordinate, self._ack = own, b""
+
     def forget(self, name: str) -> None:
         """Discard a member's coordinate and RTT samples."""
         self.coordinates.forget(name)

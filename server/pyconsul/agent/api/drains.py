@@ -35,7 +35,8 @@ class DrainWatch:
         self._node = node
         self._caller = caller
         self._token = token
-        self._checks: DrainChecks = {}
+        self.checks: DrainChecks = {}
+        """The drains in the last reply, or those from before a restart in place."""
         self._tasks = Tasks()
         self._ready: asyncio.Future[None] | None = None
         """Completes when probes no longer wait; ``None`` while nothing is watched."""
@@ -50,8 +51,8 @@ class DrainWatch:
             loop.call_later(FIRST_WAIT_S, succeed, ready, None)
             self._tasks.start(self._watch(ready))
         if self._ready.done():
-            return self._checks
-        return then_shielded(self._ready, lambda _: self._checks)
+            return self.checks
+        return then_shielded(self._ready, lambda _: self.checks)
 
     def stop(self) -> None:
         """Stop the watch. Later probes get the drains that it has read."""
@@ -78,7 +79,7 @@ class DrainWatch:
         )
         async for reply in watch:
             checks: list[HealthCheck] = [record_of(row) for row in reply.value]
-            self._checks = {
+            self.checks = {
                 check.service_id.lower(): check
                 for check in checks
                 if draining_rules(check.check_id, check.output)

@@ -148,6 +148,9 @@ class Registrations:
         self._pending: list[NodeService] = []
         """The services that are being written to disk and are not registered yet."""
         ports = config.ports
+        self._sidecar_range = range(ports.sidecar_min_port, ports.sidecar_max_port + 1)
+        self._inherited_ports: dict[str, int] = {}
+        """The sidecars' ports before a restart in place, until the files are loaded."""
         self.exposed_checks = ExposedChecks(
             self.local,
             self._definitions,
@@ -329,22 +332,23 @@ class Registrations:
         return self._persist_and_apply([*services, *checks], apply)
 
     def _plan_services(
-        self, definition: ServiceDefinition, token: str
+        self, definition: ServiceDefinition, token: str, reserved: Iterable[int] = ()
     ) -> list[PlannedService]:
-        """Build, but do not register, the records of a service and its sidecar."""
+        """Build, but do not register, the records of a service and its sidecar.
+
+        ``reserved`` has the ports of the services that are loaded after this one.
+        """
         validate_service(definition)
         node = self.config.node_name
         plans = [plan_service(definition, token, node)]
-        kept = self.local.service(plans[0].service.id + SIDECAR_SUFFIX)
-        ports = self.config.ports
-        wanted = definition.connect and definition.connect.sidecar_service
-        others = (*self.local.services().values(), *self._pending) if wanted else ()
-        sidecar = sidecar_definition(
-            definition,
-            {service.port for service in others},
-            range(ports.sidecar_min_port, ports.sidecar_max_port + 1),
-            kept.port if kept else 0,
-        )
+        if not (definition.connect and definition.connect.sidecar_service):
+            return plans
+        sidecar_id = plans[0].service.id + SIDECAR_SUFFIX
+        kept = self.local.service(sidecar_id)
+        port = kept.port if kept else self._inherited_ports.get(sidecar_id, 0)
+        used = {one.port for one in (*self.local.services().values(), *self._pending)}
+        used.update(reserved)
+        sidecar = sidecar_definition(definition, used, self._sidecar_range, port)
         if sidecar is not None:
             validate_completed_sidecar(sidecar)
             plans.append(plan_service(sidecar, sidecar.token or token, node))

@@ -148,7 +148,13 @@ class LocalAlias:
             self._notify("critical", text)
             return
         checks = self._local.checks().values()
-        self._notify(*alias_status(checks, target, self._own_id, self._may_read))
+        status, output = alias_status(checks, target, self._own_id, self._may_read)
+        own = self._local.check(self._own_id)
+        is_pending = self._lookup is not None and not self._lookup.done()
+        is_unknown = is_pending and self._authorizer is None and output == HIDDEN_OUTPUT
+        if is_unknown and own is not None and own.status == status:
+            return  # The output from before a restart stays until the lookup ends.
+        self._notify(status, output)
 
 
 class RemoteAlias:

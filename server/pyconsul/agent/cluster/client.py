@@ -141,6 +141,16 @@ class ClientDelegate:
         """Set the ACL tokens that this agent resolves without asking a server."""
         self._resolver.local_tokens = known
 
+    @property
+    def has_tokens(self) -> bool:
+        """Whether the agent caches ACL tokens that a server has resolved."""
+        return self._resolver.has_tokens
+
+    @property
+    def has_views(self) -> bool:
+        """Whether the agent has streamed copies of service health."""
+        return len(self._registry) > 0
+
     def server_addresses(self) -> Sequence[str]:
         """Return the RPC addresses of the known servers."""
         return self.caller.servers.addresses

@@ -395,6 +395,22 @@ class LocalState:
         for entry in self._services.values():
             entry.awaits_tags = entry.service.enable_tag_override
 
+    def catalog_tags(self) -> dict[str, list[str] | None]:
+        """Return the tags that services have adopted from the catalog, by ID."""
+        return {
+            key: entry.service.tags
+            for key, entry in self._services.items()
+            if entry.service.enable_tag_override
+            and entry.in_sync
+            and not (entry.denied or entry.deleted)
+        }
+
+    def restore_catalog_tags(self, tags: Mapping[str, list[str] | None]) -> None:
+        """Show another process's ``catalog_tags`` until the catalog has been read."""
+        for key, entry in self._services.items():
+            if key in tags and entry.service.enable_tag_override:
+                entry.service = replace(entry.service, tags=tags[key])
+
     def awaiting_tags(self) -> list[ServiceEntry]:
         """Return the services that cannot be sent until their tags have been read."""
         return [entry for _, entry in self._stale()[0] if entry.awaits_tags]

@@ -84,6 +84,11 @@ class Authorization:
             raise
         return {b.trust_domain.lower(): b.peer_name.lower() for b in bundles}
 
+    @property
+    def has_intentions(self) -> bool:
+        """Whether the cache has any data."""
+        return len(self._cache) > 0
+
     def stop(self) -> None:
         """Stop watching intentions."""
         self._cache.clear()

@@ -13,7 +13,7 @@ import logging
 import time
 from asyncio import Future, Task
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -116,10 +116,24 @@ class LeafKey(NamedTuple):
         return _CERTIFICATE_BYTES + 3 * estimate_bytes(names) + 60 * len(self.dns_names)
 
 
+class LeafState(msgspec.Struct, frozen=True, kw_only=True):
+    """A cached certificate and its renewal, for a restart in place."""
+
+    key: LeafKey
+    issued: IssuedCert
+    root: str
+    due: int
+    unused_s: float
+
+
 class _CacheEntry(msgspec.Struct, eq=False):
     key: LeafKey
     last_used: float
     issued: IssuedCert | None = None
+    root: str = ""
+    """The ID of the root that was active when the certificate was issued."""
+    due: int = 0
+    """The Unix time of the certificate's renewal, in nanoseconds."""
     waiting: set[Future[None]] = msgspec.field(default_factory=set[Future[None]])
     task: Task[None] | None = None
 
@@ -187,6 +201,32 @@ class LeafCertCache:
                 entry.task.cancel()
         for roots in self._roots.values():
             roots.stop()
+
+    def states(self) -> list[LeafState]:
+        """Return the certificates, least recently used first."""
+        now = asyncio.get_running_loop().time()
+        return [
+            LeafState(
+                key=key,
+                issued=entry.issued,
+                root=entry.root,
+                due=entry.due,
+                unused_s=now - entry.last_used,
+            )
+            for key, entry in self._entries.items()
+            if entry.issued is not None
+        ]
+
+    def restore(self, states: Iterable[LeafState]) -> None:
+        """Serve and renew the certificates of another process."""
+        for state in states:
+            datacenter = state.key.datacenter
+            if datacenter not in self._roots:
+                roots = RootsWatcher(self._caller, datacenter, self._random)
+                self._roots[datacenter] = roots
+            entry = self._use(state.key)  # Its task has not begun to run.
+            entry.issued, entry.root, entry.due = state.issued, state.root, state.due
+            entry.last_used -= state.unused_s
 
     async def _authorize(self, key: LeafKey) -> None:
         resolved = self._get_authorizer(key.token, key.datacenter)
@@ -281,6 +321,8 @@ class LeafCertCache:
             log=_log,
             reveals="node service",
         )
+        if entry.issued is not None:
+            await self._until_due(entry, entry.issued)
         while entry.waiting or loop.time() - entry.last_used < UNUSED_S:
             try:
                 issued, root = await self._issue(key)
@@ -298,10 +340,13 @@ class LeafCertCache:
             renewal.succeeded()
             if entry.issued is not None:
                 self.on_renewal("success")
-            entry.issued = issued
+            life = issued.valid_before - issued.valid_after
+            fraction = self._random.uniform(*_RENEW_FRACTION)
+            entry.issued, entry.root = issued, root
+            entry.due = issued.valid_after + int(life * fraction)
             for waiting in entry.waiting:
                 succeed(waiting, None)
-            await self._until_due(key, issued, root)
+            await self._until_due(entry, issued)
 
     async def _check_token(self, key: LeafKey) -> None:
         """Check that a certificate's ACL token still exists and has ``service:write``.
@@ -342,14 +387,13 @@ class LeafCertCache:
         issued = (await await_call(self._caller, "ConnectCA.Sign", args)).value
         return replace(issued, private_key_pem=private_key), roots.active_root_id
 
-    async def _until_due(self, key: LeafKey, issued: IssuedCert, root: str) -> None:
+    async def _until_due(self, entry: _CacheEntry, issued: IssuedCert) -> None:
         """Wait until a leaf certificate must be renewed.
 
         A renewal is due once most of the certificate's lifetime has passed, or when the
-        ID of the active CA root is no longer ``root``.
+        ID of the active CA root has changed.
         """
-        life = issued.valid_before - issued.valid_after
-        due = issued.valid_after + int(life * self._random.uniform(*_RENEW_FRACTION))
+        key, root, due = entry.key, entry.root, entry.due
         roots = self._roots[key.datacenter]
         while True:
             # Wait at least once, because a fast clock can make every certificate due.

@@ -34,6 +34,13 @@ _UNUSED_S = 3600.0
 """A watch stops after this many seconds without a request."""
 
 
+class ProxyState(msgspec.Struct, frozen=True):
+    """A proxy's central configuration and its query, for a restart in place."""
+
+    request: ServiceConfigRequest
+    config: ServiceConfig
+
+
 class _Watch(msgspec.Struct, eq=False):
     request: ServiceConfigRequest
     last_used: float
@@ -113,6 +120,21 @@ class ProxySettings:
         """Stop all watches."""
         for service_id in list(self._watches):
             self._end(service_id)
+
+    def states(self) -> dict[str, ProxyState]:
+        """Return the cached central configurations by service ID."""
+        return {
+            service_id: ProxyState(watch.request, watch.config)
+            for service_id, watch in self._watches.items()
+            if watch.config is not None
+        }
+
+    def restore(self, service: NodeService, token: str, state: ProxyState) -> None:
+        """Serve another process's configuration, unless the proxy's query differs."""
+        watch = self._ensure_watch(service, token)
+        if watch is not None and watch.request == state.request:
+            watch.config = state.config
+            succeed(watch.first, None)
 
     def _ensure_watch(self, service: NodeService, token: str) -> _Watch | None:
         request = service_config_request(service)

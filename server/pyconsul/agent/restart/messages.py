@@ -21,10 +21,13 @@ import msgspec
 from pyconsul.agent.api.remote_exec import JobState
 from pyconsul.agent.checks.status import CheckState
 from pyconsul.agent.local.tokens import SetToken
+from pyconsul.agent.mesh.leaf_certs import LeafState
+from pyconsul.agent.mesh.service_config import ProxyState
 from pyconsul.agent.tls_files import CertificateState
 from pyconsul.agent.watches.configured import WatchState
 from pyconsul.dns.handover import DnsState
-from pyconsul.types.records import UserEvent
+from pyconsul.net.gossip.options import PoolMemory
+from pyconsul.types.records import HealthCheck, UserEvent
 from pyconsul_support.system.listen import Listener
 
 FORMAT = 1
@@ -72,6 +75,13 @@ class Offer(Message):
     """The RPC addresses, with the preferred one first."""
     tokens: list[SetToken] = []
     certificate: CertificateState | None = None
+    leader_caches: list[str] = []
+    """The names of the caches in use that only a leader can fill again."""
+    stale_caches: list[str] = []
+    """The names of those that stale reads can fill again."""
+    join_addresses: list[str] = []
+    sends_ports: bool = False
+    """Whether the state has ``sidecar_ports``, which version 0.10 omits."""
 
     def renumber(self, renumber: Renumber) -> None:
         """Replace each descriptor with the function's result, in a fixed order."""
@@ -92,7 +102,14 @@ class State(Message):
     gossip: bytes = b""
     """The members and clocks, as memberlist's push/pull message."""
     tokens: list[SetToken] = []
+    member: PoolMemory | None = None
+    sidecar_ports: dict[str, int] = {}
+    tags: dict[str, list[str] | None] = {}
+    """The catalog's tags of the services that have ``enable_tag_override``."""
     checks: dict[str, CheckState] = {}
+    drains: dict[str, HealthCheck] = {}
+    leaves: list[LeafState] = []
+    proxies: dict[str, ProxyState] = {}
     events: list[tuple[UserEvent, bool]] = []
     watches: list[WatchState] = []
     jobs: list[JobState] = []

@@ -11,14 +11,16 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from pyconsul.agent.restart import earlier_ports
 from pyconsul.agent.restart.channel import HandoverError
 from pyconsul.agent.restart.messages import Offer, State, Status
+from pyconsul.agent.restart.outage import join_addresses, require_cache_sources
 from pyconsul.agent.restart.successor import identity
 from pyconsul.types.errors import ConsulError, StartError
 from pyconsul.types.messages import EmptyRequest
 
 if TYPE_CHECKING:
-    from pyconsul.agent.api.agent import Agent
+    from pyconsul.agent.api.info import FullAgent
     from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
     from pyconsul.agent.cluster.client import ClientDelegate
     from pyconsul.agent.cluster.pools import Pools
@@ -40,7 +42,7 @@ class BusyError(HandoverError):
 class Parts(msgspec.Struct, kw_only=True):
     """The components whose sockets or state outlast a restart."""
 
-    agent: Agent
+    agent: FullAgent
     client: ClientDelegate
     pools: Pools
     listeners: Listeners
@@ -50,11 +52,27 @@ class Parts(msgspec.Struct, kw_only=True):
     sockets: ListeningSockets
     report_uses: Callable[[], Awaitable[None]] | None
     """Sends what the ACL advice has recorded."""
+    catalog_ports: dict[str, int] = {}
+    """The catalog's sidecar ports, if the agent that serves does not send its own."""
 
     # -- the agent that serves
 
     def offer(self, lock: int) -> Offer:
         """Return what the successor needs to prepare."""
+        queries = [self.listeners.http.app.agent_cache]
+        queries += (server.query_cache for server in self.listeners.dns.values())
+        from_leader = {
+            "cached queries": any(cache.needs_leader for cache in queries),
+            "Envoy's configuration": self.xds.has_inputs,
+        }
+        from_any_server = {
+            "ACL tokens": self.client.has_tokens,
+            "service health": self.client.has_views,
+            "intentions": self.agent.authorization.has_intentions,
+            "cached stale queries": any(
+                len(cache) and not cache.needs_leader for cache in queries
+            ),
+        }
         return Offer(
             identity=identity(self.agent.config),
             lock=lock,
@@ -62,6 +80,10 @@ class Parts(msgspec.Struct, kw_only=True):
             servers=list(self.client.server_addresses()),
             tokens=self.agent.tokens.set_through_api(),
             certificate=self.certificate and self.certificate.state(),
+            leader_caches=list(filter(from_leader.get, from_leader)),
+            stale_caches=list(filter(from_any_server.get, from_any_server)),
+            join_addresses=join_addresses(self.agent.config),
+            sends_ports=True,
         )
 
     async def pause(self, deadline: float, undo: contextlib.AsyncExitStack) -> None:
@@ -116,7 +138,13 @@ class Parts(msgspec.Struct, kw_only=True):
             must_reload=must_reload,
             gossip=self.pools.lan.local_state(),
             tokens=self.agent.tokens.set_through_api(),
+            member=self.pools.lan.memory(),
+            sidecar_ports=self.agent.sidecar_ports(),
+            tags=self.agent.local.catalog_tags(),
             checks=self.agent.check_states(),
+            drains=dict(self.agent.drain_watch.checks),
+            leaves=self.agent.leaves.states(),
+            proxies=self.agent.proxy_settings.states(),
             events=self.agent.event_log.entries(),
             watches=self.watches.states(),
             jobs=self.agent.remote_exec.states(),
@@ -144,6 +172,13 @@ class Parts(msgspec.Struct, kw_only=True):
             contextlib.nullcontext() if is_bridge else contextlib.suppress(ConsulError)
         ):
             await self._reach_server(offer.servers)
+        pool, config = self.client.rpc_pool, self.agent.config
+        if is_bridge:
+            await require_cache_sources(pool, offer, config)
+        if offer.servers and not offer.sends_ports:
+            self.catalog_ports = await earlier_ports.read_from_catalog(
+                pool, offer.servers[0], config, self.agent.tokens
+            )
 
     def _reserve_ports(self, offer: Offer) -> None:
         try:
@@ -176,20 +211,41 @@ class Parts(msgspec.Struct, kw_only=True):
         if failure is not None:
             raise StartError(f"the new program reaches no server: {failure}")
 
-    def restore_before_start(self, state: State) -> None:
-        """Restore what loading the services and receiving gossip depend on."""
+    def restore_before_load(self, offer: Offer, state: State) -> None:
+        """Restore what the services, their checks and their lookups depend on."""
+        self.client.caller.inherit_servers(offer.servers)
         self.agent.tokens.restore(state.tokens)
+        ports = state.sidecar_ports
+        if not offer.sends_ports:
+            dialed = earlier_ports.read_from_checks(self.agent.config, state.checks)
+            ports = dialed | self.catalog_ports
+        self.agent.inherit_ports(ports)
+        self.agent.drain_watch.checks = state.drains
+        self.agent.leaves.restore(state.leaves)
         for event, is_missed in state.events:
             self.agent.event_log.add(event, is_missed=is_missed)
         self.watches.restore(state.watches)
 
+    def restore_after_load(self, state: State) -> None:
+        """Restore the services' state, before any check can run."""
+        agent = self.agent
+        agent.local.restore_catalog_tags(state.tags)
+        agent.restore_checks(state.checks)
+        for service_id, proxy in state.proxies.items():
+            service = agent.service(service_id)
+            if service is not None and agent.config.central_service_config:
+                token = agent.service_read_token(service)
+                agent.proxy_settings.restore(service, token, proxy)
+
     async def restore_after_start(self, offer: Offer, state: State) -> None:
-        """Restore the checks and the members, before anything is synced or served."""
-        self.agent.restore_checks(state.checks)
+        """Restore the members, before anything is synced or served."""
+        if state.member is not None:
+            self.pools.lan.restore(state.member)
         await self.pools.lan.merge_state(state.gossip)
         self.pools.postpone_first_joins()
-        for address in offer.servers[:1]:
-            self.client.caller.servers.move_to_front(address)
+        for address in offer.servers:
+            # Only a server that gossip has not confirmed still has this name.
+            self.client.caller.remove_server(address)
         self.listeners.http.expect_backlog()
 
     @contextlib.contextmanager

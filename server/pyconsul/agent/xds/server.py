@@ -223,6 +223,11 @@ class XdsServer:
         )
         return thread
 
+    @property
+    def has_inputs(self) -> bool:
+        """Whether the server caches data for a connected proxy."""
+        return self._sources is not None and bool(self._sources.known)
+
     def stale_inputs(self, service_id: str) -> dict[str, str]:
         """Return the error of each type of a local proxy's data that is not updated."""
         if self._sources is None or self._thread is None:

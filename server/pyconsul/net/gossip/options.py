@@ -14,9 +14,21 @@ from pyconsul.serf.delegate import MergeCheck
 from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.serf.outputs import QueryEvent
 from pyconsul.serf.settings import CONSUL, Settings
+from pyconsul.types.coordinates import Coord
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PoolEvent = MemberEvent | UserEvent | QueryEvent
+
+
+@hide_secrets
+class PoolMemory(msgspec.Struct, frozen=True):
+    """What a restart in place keeps of this node, in addition to the pool's files."""
+
+    coordinate: Coord
+    encrypt: SecretStr
+    """The configured gossip encryption key."""
+    keys: list[SecretStr]
+    """The keyring in base64, with the primary key first, unless it has a file."""
 
 
 @hide_secrets

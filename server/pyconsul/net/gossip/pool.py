@@ -33,7 +33,7 @@ from pyconsul.net.gossip.addresses import (
     resolve,
 )
 from pyconsul.net.gossip.files import open_keyring, save_keyring
-from pyconsul.net.gossip.options import PoolEvent, PoolOptions, QueryResult
+from pyconsul.net.gossip.options import PoolEvent, PoolMemory, PoolOptions, QueryResult
 from pyconsul.net.gossip.rejections import Rejections
 from pyconsul.net.gossip.serf_snapshot import SerfSnapshotWriter
 from pyconsul.net.gossip.sockets import GossipTransport, SocketTransport
@@ -204,6 +204,26 @@ class GossipPool:
     async def merge_state(self, message: bytes) -> None:
         """Learn of the members in the ``local_state`` of this node's last process."""
         await await_sliced(self._receive_stream(message))
+
+    def memory(self) -> PoolMemory:
+        """Return what this node knows of itself, apart from its files."""
+        keys = [] if self.options.keyring_file else self._keyring.keys
+        texts = [base64.b64encode(key).decode() for key in keys]
+        return PoolMemory(self.coordinate(), self.options.encrypt, texts)
+
+    def restore(self, memory: PoolMemory) -> None:
+        """Continue with the ``memory`` of this node's last process.
+
+        A changed ``encrypt`` setting replaces the keys, as in an ordinary start.
+        """
+        self._serf.delegate.restore_coordinate(memory.coordinate)
+        keys = [base64.b64decode(text) for text in memory.keys]
+        if keys and memory.encrypt == self.options.encrypt:
+            for key in keys:
+                self._keyring.add(key)
+            self._keyring.use(keys[0])
+            for key in {*self._keyring.keys} - {*keys}:
+                self._keyring.remove(key)
 
     # -- calls ------------------------------------------------------------
 

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Any
@@ -152,6 +152,13 @@ class ClientCaller:
         self.retry_servers()
         for callback in list(self.on_server):
             callback()
+
+    def inherit_servers(self, addresses: Sequence[str]) -> None:
+        """Use the servers of the process before a restart, until gossip names them."""
+        self.servers.inherit(addresses)
+        if addresses:
+            self.servers.move_to_front(addresses[0])
+            self._settled_at = asyncio.get_running_loop().time()
 
     def retry_servers(self) -> None:
         """Disregard failed and pending pings, because a server or TLS has changed."""

@@ -7,6 +7,7 @@ front, which spreads a cluster's agents across its servers.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from random import Random
 
 REBALANCE_MIN_S = 120.0
@@ -67,12 +68,22 @@ class ServerList:
         old = self._names.get(name, "")
         if old == address:
             return ""
+        is_inherited = not old and self._names.pop(address, "")
         self._names[name] = address
+        if is_inherited:
+            return ""
         if old:
             self._order[self._order.index(old)] = address
         else:
             self._order.insert(self._random.randint(lowest, len(self._order)), address)
         return old
+
+    def inherit(self, addresses: Iterable[str]) -> None:
+        """Add servers, each of which has its address as its name until ``add``."""
+        for address in addresses:
+            if address not in self._order:
+                self._names[address] = address
+                self._order.append(address)
 
     def remove(self, name: str) -> str:
         """Remove a server and return its address, or "" if it was unknown."""
