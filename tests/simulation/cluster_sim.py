@@ -300,6 +300,9 @@ class SimPool:
         self._server = server
         self._cluster = server.cluster
 
+    def servers(self) -> Sequence[Member]:
+        return [one for one in self.members() if one.tags.get("role") == "consul"]
+
     def members(self) -> Sequence[Member]:
         return [
             self._cluster.member(self._server, other) for other in self._cluster.servers

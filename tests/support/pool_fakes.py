@@ -46,6 +46,9 @@ class SingleMemberPool:
             Member(name=name, host=host, port=0, tags=tags, status=Status.ALIVE),
         )
 
+    def servers(self) -> Sequence[Member]:
+        return [one for one in self.members() if one.tags.get("role") == "consul"]
+
     def members(self) -> Sequence[Member]:
         """Return this server as the only member."""
         return self._members
@@ -94,7 +97,7 @@ class OneSegment:
 
     def __init__(self, lan: Pool) -> None:
         self.pools = {"": lan}
-        self.members = lan.members
+        self.members, self.servers = lan.members, lan.servers
 
 
 class NoAreas:

@@ -184,7 +184,7 @@ def round_trips(
     name, _, datacenter = args.node.rpartition(".")
     if name.lower() != options.node_name.lower():
         remote = cluster.autopilot.remote
-        for member in cluster.lan.members():
+        for member in cluster.lan.servers():
             info = server_of(member, datacenter)
             if remote and info and info.name.lower() == name.lower():
                 address, method = info.address, "Coordinate.RoundTrips"

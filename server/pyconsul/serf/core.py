@@ -317,6 +317,15 @@ class Serf:
         """Return all members, including those that have failed or left."""
         return list(self._table)
 
+    def servers(self) -> list[Member]:
+        """Return the members that are servers, without a scan of all members."""
+        return list(self._table.servers.values())
+
+    @property
+    def alive_count(self) -> int:
+        """The number of members whose status is alive."""
+        return self._table.alive_count
+
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or ``None`` if it is unknown."""
         return self._table.get(name)

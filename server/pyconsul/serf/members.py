@@ -72,6 +72,9 @@ class MemberTable:
         self.states: dict[str, MemberState] = {}
         self.failed: dict[str, None] = {}
         self.left: dict[str, None] = {}
+        self.servers: dict[str, Member] = {}
+        """The members that are servers, whatever their status."""
+        self.alive_count = 0
         self.is_staying = True
         """Whether this node is not leaving, and so refutes leave intents about it."""
         self._names: list[str] = []  # for random choice
@@ -116,8 +119,9 @@ class MemberTable:
                     state.member = replace(member, status=Status.LEAVING)
             self.states[node.name] = state
             self._names.append(node.name)
+            self._index(state.member)
         else:
-            state.member = member
+            self._update(state, member)
             self.failed.pop(node.name, None)
             self.left.pop(node.name, None)
         # An earlier leave is refuted without an event, so the event must say *alive*.
@@ -142,10 +146,11 @@ class MemberTable:
         if state is None:
             return
         previous = state.member
-        state.member = replace(
+        member = replace(
             member_of(node), status=previous.status, left_at=previous.left_at
         )
-        self._emit(MemberEvent(kind="update", members=[state.member]))
+        self._update(state, member)
+        self._emit(MemberEvent(kind="update", members=[member]))
 
     # Intents.
 
@@ -163,7 +168,7 @@ class MemberTable:
             return False
         state.status_ltime = intent.ltime
         if state.member.status is Status.LEAVING:
-            state.member = replace(state.member, status=Status.ALIVE)
+            self._update(state, replace(state.member, status=Status.ALIVE))
         return True
 
     def leave_intent(self, intent: LeaveIntent, now: float) -> bool:
@@ -186,7 +191,7 @@ class MemberTable:
         status = state.member.status
         if status is Status.ALIVE:
             state.status_ltime = intent.ltime
-            state.member = replace(state.member, status=Status.LEAVING)
+            self._update(state, replace(state.member, status=Status.LEAVING))
         elif status is Status.FAILED:
             state.status_ltime = intent.ltime
             # The member becomes left but keeps the time at which it failed.
@@ -244,6 +249,8 @@ class MemberTable:
             return
         self.failed.pop(name, None)
         self.left.pop(name, None)
+        self.servers.pop(name, None)
+        self.alive_count -= state.member.status is Status.ALIVE
         last = self._names.pop()
         if last != name:
             self._names[state.position] = last
@@ -259,8 +266,20 @@ class MemberTable:
         if state is not None and state.member.status is not Status.ALIVE:
             self.forget(name, is_pruned=True)
 
+    def _update(self, state: MemberState, member: Member) -> None:
+        self.alive_count -= state.member.status is Status.ALIVE
+        state.member = member
+        self._index(member)
+
+    def _index(self, member: Member) -> None:
+        self.alive_count += member.status is Status.ALIVE
+        if member.tags.get("role") == "consul":
+            self.servers[member.name] = member
+        else:
+            self.servers.pop(member.name, None)
+
     def _mark_departed(self, state: MemberState, status: Status, at: float) -> None:
-        state.member = replace(state.member, status=status, left_at=at)
+        self._update(state, replace(state.member, status=status, left_at=at))
         name = state.member.name
         if status is Status.LEFT:
             self.left[name] = None

@@ -100,7 +100,7 @@ async def select_beside(api, *others, status=Status.ALIVE):
         for at, own in enumerate(others)
     ]
     api.server.older_servers.on_members(MemberEvent(kind="join", members=members))
-    select_session_rules(api.server, SimpleNamespace(members=lambda: members))
+    select_session_rules(api.server, SimpleNamespace(servers=lambda: members))
     await api.register()  # This write follows the leader's command.
 
 

@@ -71,7 +71,7 @@ class World:
     async def propose(self, command):
         return self.state.apply(1, command)
 
-    def members(self):
+    def servers(self):
         for address, (version, _) in self.peers.items():
             port = int(address.partition(":")[2])
             tags = ServerTags(datacenter="dc1", node_id="x", version=version, port=port)

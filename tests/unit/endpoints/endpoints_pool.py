@@ -76,6 +76,9 @@ class FakePool:
         self.own_tags = {}
         self.coordinates: dict[str, Coord] = {}
 
+    def servers(self) -> Sequence[Member]:
+        return [one for one in self.members() if one.tags.get("role") == "consul"]
+
     def members(self) -> Sequence[Member]:
         return list(self.known.values())
 

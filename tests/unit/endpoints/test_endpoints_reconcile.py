@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from newer_snapshots import older_server, state_of, virtual_ip
 from pool_fakes import replace_pools
 from slice_clock import limit_slices
 
+from pyconsul.endpoints.leader import reconcile
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types import gomsgpack
 from pyconsul.types.errors import CommandError
@@ -350,6 +352,9 @@ class Segments:
         self.pools = {"": fleet.pool, "alpha": self.alpha}
         self.fleet = fleet
 
+    def servers(self):
+        return self.fleet.pool.servers()
+
     def members(self) -> list[Member]:
         return [*self.fleet.pool.members(), *self.alpha.members()]
 
@@ -394,6 +399,36 @@ def test_queued_members_are_reconciled_with_their_latest_status() -> None:
         assert fleet.state.get_node("c40") is None
 
     asyncio.run(main())
+
+
+@pytest.mark.usefixtures("one_step_per_slice")
+def test_events_override_a_running_pass(monkeypatch) -> None:
+    monkeypatch.setattr(reconcile, "_BATCH", 2)
+
+    async def main() -> None:
+        fleet = Fleet(*map(client, range(1, 21)))
+        fleet.log.lead(True)
+        await asyncio.sleep(1)
+        members, times = fleet.server.cluster.members, []
+        members.pass_times = SimpleNamespace(add=times.append)
+        del fleet.pool.known["c3"]
+        members._tick()
+        assert fleet.status("c3") == "passing"  # The pass has only begun.
+        fleet.tell("failed", client(20, Status.FAILED))
+        fleet.tell("join", client(21))
+        await asyncio.sleep(1)
+        statuses = [fleet.status(name) for name in ("c3", "c19", "c20", "c21")]
+        assert statuses == [None, "passing", "critical", "passing"]
+        assert len(times) == 1
+
+        del fleet.pool.known["c4"]
+        members._tick()
+        members.stop()
+        await asyncio.sleep(1)
+        assert fleet.status("c4") == "passing"
+        fleet.server.stop()
+
+    run(main)
 
 
 def test_a_leaving_client_does_not_scan_the_pool() -> None:

@@ -50,7 +50,7 @@ class Mesh(Cluster):
             ]
             return [*ours, *others]
 
-        lan.members = members
+        lan.members = lan.servers = members
 
     async def change(self, op, source="", destination="", action="", **more):
         intention = Intention(

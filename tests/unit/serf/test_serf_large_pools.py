@@ -4,6 +4,7 @@ import random
 
 import pytest
 from gossip_peers import compress, encode_compress
+from msgspec.structs import replace
 
 from pyconsul.gossip import codec
 from pyconsul.gossip.messages import (
@@ -15,10 +16,13 @@ from pyconsul.gossip.messages import (
     RemoteNode,
     Suspect,
 )
+from pyconsul.gossip.rules import alive_of
 from pyconsul.lib.timeslice import run_to_end
+from pyconsul.serf import codec as serf_codec
 from pyconsul.serf.consul import lan_merge_check
 from pyconsul.serf.core import Serf
 from pyconsul.serf.member import MemberEvent, Status
+from pyconsul.serf.messages import JoinIntent, LeaveIntent
 from pyconsul.serf.settings import CONSUL
 from pyconsul.serf.tags import encode_tags
 
@@ -131,6 +135,28 @@ def test_many_failed_members_are_reaped_over_several_ticks(serf):
         counts.append(len(member_events(serf)))
     assert sum(counts) == SIZE
     assert max(counts) <= 64
+
+
+def test_the_servers_and_the_live_count_equal_a_scan():
+    serf, rng = agent(), random.Random(1)
+    for step in range(1, 600):
+        name = f"n{(number := rng.randrange(8))}"
+        tags = {"role": rng.choice(["consul", "node"]), "id": name, "dc": "dc1"}
+        tags |= {"build": "1.10.11:abc", "port": "8300", "vsn": "2", "raft_vsn": "3"}
+        node = replace(record(number, incarnation=step), meta=encode_tags(tags))
+        leave = LeaveIntent(ltime=step, node=name, prune=rng.random() < 0.2)
+        packets = [
+            codec.encode_alive(alive_of(node)),
+            codec.encode_dead(Dead(step, name, "x")),
+            b"\x08" + serf_codec.encode(leave),
+            b"\x08" + serf_codec.encode(JoinIntent(ltime=step, node=name)),
+        ]
+        serf.receive_packet(rng.choice(packets), SOURCE, step)
+        members = serf.members()
+        servers = [one for one in members if one.tags.get("role") == "consul"]
+        assert sorted(serf.servers(), key=members.index) == servers
+        assert serf.alive_count == sum(one.status is Status.ALIVE for one in members)
+    assert len(members) > 1
 
 
 @pytest.mark.parametrize("body", [b"", b"\x09\x82\xa4Algo\0\xa3Buf\xa0", b"\x09\x80"])

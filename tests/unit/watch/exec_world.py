@@ -312,7 +312,7 @@ class Scene:
 
     async def world(self, count, seed=0):
         # The hosts have a `serfHealth` check, but there is no gossip that knows them.
-        self._monkeypatch.setattr(MemberReconciler, "_reap_orphans", lambda _: None)
+        self._monkeypatch.setattr(MemberReconciler, "_reap_orphans", lambda *_: None)
         world = self._world = World(Random(seed), count)
         world.set_leader(True)
         await world.node()

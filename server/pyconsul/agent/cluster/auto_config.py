@@ -112,7 +112,7 @@ def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
                 },
                 "RetryJoinLAN": [
                     join_host_port(member.host, member.port)
-                    for member in pools.lan.members()
+                    for member in pools.lan.servers()
                     if member.status is Status.ALIVE
                     and member.tags.get("role") == "consul"
                 ],

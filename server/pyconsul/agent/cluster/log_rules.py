@@ -380,7 +380,7 @@ class LogRules:
 
         The pyconsul servers must agree, so one that applies the log already decides.
         """
-        for member in self._pool.members():
+        for member in self._pool.servers():
             server, info = server_of(member, self._datacenter), server_info(member)
             if not (server and info) or server.address == self._driver.address:
                 continue
@@ -399,7 +399,7 @@ class LogRules:
         return (await self._call(address, "Status.RaftStats")).last_index + 1
 
     def _build_of(self, address: str) -> str:
-        for member in self._pool.members():
+        for member in self._pool.servers():
             server = server_of(member, self._datacenter)
             if server is not None and server.address == address:
                 return member.tags.get("build", "")

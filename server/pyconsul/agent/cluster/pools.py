@@ -172,7 +172,7 @@ class Pools:
 
     def alive(self) -> int:
         """Return how many members of the datacenter are alive."""
-        return sum(m.status is Status.ALIVE for m in self.segments.members())
+        return sum(self.segments.alive_counts())
 
     def advertise_synced(self, is_synced: bool) -> None:
         """Remove or add the gossip tag that keeps a failed node critical."""
@@ -343,7 +343,7 @@ class Pools:
             self.servers_changed.clear()
             for pool, find in self._shared:
                 name = pool.options.pool_name
-                found = await join_neighbours(self.lan.members(), pool, find)
+                found = await join_neighbours(self.lan.servers(), pool, find)
                 missing |= {f"{name} server={each}": found[each] for each in found}
             joins.report_round(missing)
             self._warn_of_duplicate_datacenter()
@@ -429,7 +429,7 @@ def _live_datacenters(pools: Iterable[GossipPool]) -> set[str]:
 
 
 def _consul_servers(pool: GossipPool) -> Iterator[ServerInfo]:
-    for member in pool.members():
+    for member in pool.servers():
         is_live = member.status is Status.ALIVE
         if is_live and (server := server_info(member)) and runs_consul(member.tags):
             yield server

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,6 +13,13 @@ from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.consul import ROLE_CLIENT
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.errors import ConsulError
+
+
+class AliveCounts(NamedTuple):
+    """The numbers of a datacenter's live agents."""
+
+    servers: int
+    clients: int
 
 
 class Segments:
@@ -38,9 +46,24 @@ class Segments:
         by_name = {member.name: member for member in members}
         others = chain.from_iterable(pool.members() for pool in self._others)
         for member in filter(_is_client, others):
-            known = by_name.get(member.name, member)
-            by_name[member.name] = max(known, member, key=_lived_until)
+            if (known := by_name.setdefault(member.name, member)) is not member:
+                by_name[member.name] = max(known, member, key=_lived_until)
         return list(by_name.values())
+
+    def servers(self) -> list[Member]:
+        """Return the servers, each of which is in every segment."""
+        return self._own.servers()
+
+    def alive_counts(self) -> AliveCounts:
+        """Count the live servers and client agents without a scan of the members.
+
+        A client agent that has changed segments counts in both until its old pool
+        detects that it is gone.
+        """
+        clients = sum(
+            pool.alive_count() - _alive_servers(pool) for pool in self.pools.values()
+        )
+        return AliveCounts(_alive_servers(self._own), clients)
 
     def members_of(self, segment: str) -> list[Member]:
         """Return the members of a network segment.
@@ -86,6 +109,10 @@ class Segments:
             for other in elsewhere
             if other is not None
         )
+
+
+def _alive_servers(pool: GossipPool) -> int:
+    return sum(server.status is Status.ALIVE for server in pool.servers())
 
 
 def _is_client(member: Member) -> bool:

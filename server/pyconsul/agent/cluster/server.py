@@ -229,7 +229,7 @@ class ServerDelegate:
             RpcPoolLimits(idle_streams=64), datacenter=config.datacenter, tls=tls
         )
         self.areas = Areas(
-            config, self.state, pools.lan.members, self._on_other_servers, own
+            config, self.state, pools.lan.servers, self._on_other_servers, own
         )
         pools.area_pools = self.area_pools
         self.server = Server(

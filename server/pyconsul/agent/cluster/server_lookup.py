@@ -23,7 +23,7 @@ async def join_neighbours(
     """Join this datacenter's live servers to ``pool``, such as the WAN gossip pool.
 
     An operator therefore needs to join only one server to another datacenter.
-    ``members`` are the LAN members, and the function ``find`` returns a server's
+    ``members`` are the LAN servers, and the function ``find`` returns a server's
     address in ``pool``. Servers that are already in ``pool`` are skipped. Return the
     error message for each server that could not be joined, by server name.
     """

@@ -43,7 +43,7 @@ class GrpcServers:
     def _find(self, wan: bool) -> list[ListedServer]:
         servers: list[ListedServer] = []
         wan_pool = self._pools.wan if wan else None
-        for member in self._pools.lan.members():
+        for member in self._pools.lan.servers():
             info = server_info(member)
             has_port = "grpc_port" in member.tags or "grpc_tls_port" in member.tags
             if info is None or info.status is not Status.ALIVE or not has_port:

@@ -7,7 +7,7 @@ metrics interval.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from pyconsul.acl.resolver import ResolverMeters
 from pyconsul.agent.metrics.calls import MeteredCaller
@@ -24,7 +24,7 @@ from pyconsul.http.routing import Request, Route
 from pyconsul.http.wire.server import HttpServer
 from pyconsul.http.wire.slow_clients import UNREAD
 from pyconsul.net.gossip.pool import GossipPool
-from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
+from pyconsul.serf.member import MemberEvent, UserEvent
 from pyconsul.types.messages import Caller
 from pyconsul_support.meters import LabelledMeters
 
@@ -82,7 +82,7 @@ class Collectors:
     def add_pools(
         self,
         pools: Mapping[str, GossipPool],
-        members: Callable[[], Sequence[Member]],
+        alive: Callable[[], tuple[int, int]],
         datacenter: str,
     ) -> None:
         """Register gauges for the named gossip pools and datacenter member counts."""
@@ -90,13 +90,7 @@ class Collectors:
         for name, pool in pools.items():
             pool.meters = LabelledMeters(self.metrics, (("network", name),))
             collectors.append(pool_gauges(name, pool, STREAMS_MAX))
-
-        def tags() -> list[Mapping[str, str]]:
-            return [
-                member.tags for member in members() if member.status is Status.ALIVE
-            ]
-
-        collectors.append(member_gauges(tags, datacenter))
+        collectors.append(member_gauges(alive, datacenter))
 
     def on_lan(self, event: MemberEvent | UserEvent) -> None:
         """Count a membership event or user event of the LAN pool in the metrics."""

@@ -110,20 +110,17 @@ class MemberCounts:
             self._changes[event.kind].add(len(event.members))
 
 
-def member_gauges(
-    members: Callable[[], list[Mapping[str, str]]], datacenter: str
-) -> Collector:
+def member_gauges(alive: Callable[[], tuple[int, int]], datacenter: str) -> Collector:
     """Return a metrics collector that reports the numbers of live servers and clients.
 
-    ``members`` returns the gossip tags of each live member.
+    ``alive`` returns those two numbers.
     """
 
     def collect(metrics: Metrics) -> None:
-        tags = members()
-        servers = sum(member_tags.get("role") == "consul" for member_tags in tags)
+        servers, clients = alive()
         # Scripts and statsd dashboards read the series without labels.
         for labels in ((), (("datacenter", datacenter),)):
             metrics.gauge("members.servers", servers, labels)
-            metrics.gauge("members.clients", len(tags) - servers, labels)
+            metrics.gauge("members.clients", clients, labels)
 
     return collect

@@ -192,7 +192,7 @@ class Autopilot:
     def servers(self) -> dict[str, ServerMember]:
         """Return this datacenter's servers in the LAN gossip pool, by ID."""
         datacenter = self._server.options.datacenter
-        servers = (server_of(m, datacenter) for m in self.pool.members())
+        servers = (server_of(m, datacenter) for m in self.pool.servers())
         return rules.by_id([info for info in servers if info is not None])
 
     def add_server(self, server: ServerMember) -> None:
@@ -387,7 +387,7 @@ class Autopilot:
     def _runs_consul(self, server: ServerMember, *, since: Version) -> bool:
         """Return whether a server runs Consul; pyconsul 0.1 counts as Consul 1.10."""
         members = (
-            member for member in self.pool.members() if member.name == server.name
+            member for member in self.pool.servers() if member.name == server.name
         )
         return any(
             "nf" not in info.feature_flags and info.build >= since

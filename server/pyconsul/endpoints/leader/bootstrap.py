@@ -176,7 +176,7 @@ class Bootstrap:
         if self._log.has_state:
             self._disable("Raft data found, disabling bootstrap mode")
             return
-        decision = decide(self._pool.members(), self._datacenter, self.expect)
+        decision = decide(self._pool.servers(), self._datacenter, self.expect)
         if decision.verdict is Verdict.CONFLICT:
             _log.error("%s: member=%s", decision.text, decision.member)
         elif decision.verdict is Verdict.QUERY_PEERS:

@@ -24,6 +24,10 @@ class Pool(Protocol):
         """Return all known members, including failed members and members that left."""
         ...
 
+    def servers(self) -> Sequence[Member]:
+        """Return the members that are servers, without a scan of all members."""
+        ...
+
     async def current_tags(self, member: Member, timeout_s: float) -> Mapping[str, str]:
         """Request a member's tags from the member itself; return none on failure."""
         ...
@@ -74,6 +78,10 @@ class SegmentPools(Protocol):
 
     def members(self) -> Sequence[Member]:
         """Return the members of all segments, without duplicates."""
+        ...
+
+    def servers(self) -> Sequence[Member]:
+        """Return the members that are servers, without a scan of all members."""
         ...
 
 

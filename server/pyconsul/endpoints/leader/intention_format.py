@@ -28,7 +28,7 @@ def has_legacy_server(pool: Pool, datacenter: str) -> bool:
         _CONFIG_ENTRIES_TAG not in member.tags
         and member.status is not Status.LEFT
         and server_of(member, datacenter) is not None
-        for member in pool.members()
+        for member in pool.servers()
     )
 
 

@@ -31,7 +31,7 @@ from pyconsul.endpoints.leader.serf_health import (
 )
 from pyconsul.lib.futures import log_failure
 from pyconsul.lib.tasks import Timer
-from pyconsul.lib.timeslice import SlicedWork, run_sliced
+from pyconsul.lib.timeslice import SlicedWork, run_eagerly, run_sliced
 from pyconsul.serf.consul import PYCONSUL_TAG, ROLE_CLIENT, ROLE_SERVER, UNSYNCED_TAG
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.catalog_keys import node_key
@@ -43,6 +43,7 @@ from pyconsul_support.meters import UNRECORDED
 _log = logging.getLogger("server")
 RECONCILE_S = 60.0
 SERVICE = "consul"
+_BATCH = 256
 _SEGMENT_KEY = "consul-network-segment"
 
 
@@ -72,6 +73,8 @@ class MemberReconciler:
         """The nodes without a member whose agents are being probed."""
         self.pass_times = self.member_times = UNRECORDED
         self._pass_began: float | None = None
+        self._changed: set[str] | None = None
+        """The nodes with an event during the running pass, or ``None`` without one."""
         self._alive_ids: set[str] | None = None  # Built on demand, once per change.
 
     def start(self) -> None:
@@ -82,8 +85,7 @@ class MemberReconciler:
         are probed instead, so that a host that is still off does not count as passing.
         """
         self.stop()
-        self.reconcile()
-        self._probe(self._orphans())
+        run_eagerly(self._pass(self._probe))
         self._timer.start(RECONCILE_S, self._tick)
 
     def stop(self) -> None:
@@ -93,27 +95,53 @@ class MemberReconciler:
         self._waiting.clear()
         self._returning.stop()
         self._probe(())
-        self._pass_began = None
+        self._pass_began = self._changed = None
         self._timer.cancel()
 
     def _tick(self) -> None:
-        self.reconcile()
-        self._reap_orphans()
+        run_eagerly(self._pass(self._reap_orphans))
         self._timer.start(RECONCILE_S, self._tick)
 
-    def reconcile(self) -> None:
-        """Reconcile every current gossip member."""
-        self._pass_began = time.perf_counter()
-        self._reconcile_all(self.pool.members(), "")
+    def _pass(self, on_orphans: Callable[[Sequence[Node]], None]) -> SlicedWork[None]:
+        """Queue all members, and report the Serf nodes that are not members.
+
+        A small pool takes one step. An event during the pass overrides the pass's older
+        view of that member.
+        """
+        began = time.perf_counter()
+        changed = self._changed = set[str]()
+        self._alive_ids = None
+        members, known = self.pool.members(), set[str]()
+        for at in range(0, len(members), _BATCH):
+            if at:
+                yield
+                if self._changed is not changed:
+                    return
+            batch = [(node_key(m.name), m) for m in members[at : at + _BATCH]]
+            known.update(key for key, _ in batch)
+            self._reconcile_all([m for key, m in batch if key not in changed], "")
+        nodes, orphans = self._server.state.serf_nodes(), list[tuple[str, Node]]()
+        for at in range(0, len(nodes), _BATCH):
+            if at:
+                yield
+                if self._changed is not changed:
+                    return
+            keyed = ((node_key(node.node), node) for node in nodes[at : at + _BATCH])
+            orphans += [(key, node) for key, node in keyed if key not in known]
+        self._changed, self._pass_began = None, began
+        on_orphans([node for key, node in orphans if key not in changed])
+        self._start_draining()
 
     def handle(self, event: MemberEvent) -> None:
         """Reconcile the members in a gossip event if this server is the leader."""
         if self._server.log.is_leader:
+            self._alive_ids = None
+            if self._changed is not None:
+                self._changed.update(node_key(m.name) for m in event.members)
             kind = "prune" if event.is_pruned else event.kind
             self._reconcile_all(event.members, kind)
 
     def _reconcile_all(self, members: Sequence[Member], kind: str) -> None:
-        self._alive_ids = None
         for member in members:
             self._probed.pop(member.name, None)  # It can have changed its segment.
             step = partial(self._reconcile_member, member, kind)
@@ -292,7 +320,7 @@ class MemberReconciler:
 
     def _servers(self) -> list[ServerMember]:
         datacenter = self._server.options.datacenter
-        servers = (server_of(m, datacenter) for m in self.pool.members())
+        servers = (server_of(m, datacenter) for m in self.pool.servers())
         return [info for info in servers if info is not None]
 
     # -- failed, left, reaped
@@ -355,17 +383,10 @@ class MemberReconciler:
 
     # -- nodes without a member
 
-    def _orphans(self) -> list[Node]:
-        """Return the nodes that have a Serf check but are not members."""
-        known = {node_key(member.name) for member in self.pool.members()}
-        nodes = self._server.state.serf_nodes()
-        return [node for node in nodes if node_key(node.node) not in known]
-
-    def _reap_orphans(self) -> None:
-        for node in self._orphans():
+    def _reap_orphans(self, orphans: Sequence[Node]) -> None:
+        for node in orphans:
             step = partial(self._deregister, node.node, node.id, "reaped")
             self._enqueue(node.node, node.id, step)
-        self._start_draining()
 
     def _probe(self, orphans: Sequence[Node]) -> None:
         """Probe the passing nodes, each in its segment, and end the earlier probes."""

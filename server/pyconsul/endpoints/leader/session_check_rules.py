@@ -44,7 +44,7 @@ def _wanted(server: Context) -> str:
 def _knows_all_peers(server: Context, pool: Pool) -> bool:
     """Return whether gossip has reported the program of each other Raft peer."""
     options = server.options
-    found = (server_of(member, options.datacenter) for member in pool.members())
+    found = (server_of(member, options.datacenter) for member in pool.servers())
     known = {one.id for one in found if one and one.status is not Status.LEFT}
     known.add(options.node_id)
     return all(peer.id in known for peer in server.log.configuration.servers)

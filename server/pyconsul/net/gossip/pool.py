@@ -296,6 +296,14 @@ class GossipPool:
         """
         return self._serf.members() if self._serf else []
 
+    def servers(self) -> list[Member]:
+        """Return the members that are servers, including failed and left ones."""
+        return self._serf.servers() if self._serf else []
+
+    def alive_count(self) -> int:
+        """Return the number of members whose status is alive."""
+        return self._serf.alive_count if self._serf else 0
+
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or ``None`` if it is unknown."""
         return self._serf.member(name) if self._serf else None
