@@ -16,8 +16,9 @@ adds blocked deletes, a pending command, the event of a failed watch handler, an
 rollout's restart cache. Format 7 adds the datacenter and restore IDs, and has the
 pending command in the state directory. Format 8 has the same content, and the space
 that a server reserves for elections. Format 9 adds overrides, and format 10 has the
-same content. Format 11 adds a template's last good inputs. Writing the archive requires
-``vault``.
+same content. Format 11 adds a template's last good inputs. Format 12 adds the digest of
+that template's output, and the addresses of an area's peer. Writing the archive
+requires ``vault``.
 """
 
 from __future__ import annotations
@@ -41,10 +42,12 @@ from real_vault import RealVault
 from running_agent import RunningAgent, free_port
 from template_process import Process, until
 
-SERVER = """
+GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+AREA_PEER = "127.0.12.3", 8300
+SERVER = f'encrypt = "{GOSSIP_KEY}"'
+SERVER += """
 server = true
 bootstrap = true
-encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 raft_snapshot_threshold = 40
 raft_snapshot_interval = "100ms"
 performance { raft_multiplier = 1 }
@@ -488,6 +491,31 @@ def fill_format_11(agent: RunningAgent, folder: Path) -> None:
         process.said("keeping the last good value")
 
 
+def area_peer(folder: Path) -> RunningAgent:
+    """Run the stored server of ``dc3``, at an address that no other test uses."""
+    return RunningAgent(
+        folder,
+        *("-server", "-bootstrap", "-datacenter=dc3", f"-data-dir={folder}/peer"),
+        *(f"-bind={AREA_PEER[0]}", f"-server-port={AREA_PEER[1]}"),
+        f"-encrypt={GOSSIP_KEY}",
+        '-hcl=server_rejoin_age_max="876000h" performance { raft_multiplier = 1 }',
+        node="peer",
+    )
+
+
+def fill_format_12(agent: RunningAgent, folder: Path) -> None:
+    """Join the area's peer, and then let it fail, so that its address stays."""
+    peer = area_peer(folder)
+    try:
+        peer.request("POST", "/v1/operator/area", {"PeerDatacenter": "dc1"})
+        address = "{}:{}".format(*AREA_PEER)
+        join = "operator", "area", "join", "-peer-datacenter=dc3", address
+        until("the join", lambda: agent.run(*join).returncode == 0)
+        time.sleep(3)
+    finally:
+        peer.stop(signal.SIGKILL)
+
+
 def asked(agent: RunningAgent) -> dict[str, object]:
     """Return what the server says of what it keeps."""
     return {path: agent.get(path) for path in ASKED}
@@ -511,6 +539,7 @@ def main(out: str) -> None:
             fill_format_6(agent, folder)
             expected |= fill_format_9(agent, folder)
             fill_format_11(agent, folder)
+            fill_format_12(agent, folder)
             agent.stop()  # A server saves the recorded token uses when it stops.
             agent.start()
             time.sleep(3)

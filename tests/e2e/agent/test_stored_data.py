@@ -19,6 +19,7 @@ from stored_data import (
     PENDING_COMMAND,
     ROLLOUT_HOSTS,
     UNCACHED_HOST,
+    area_peer,
     holding_template,
     overridden,
     replication_source,
@@ -270,6 +271,16 @@ def test_a_template_still_holds_its_last_good_value(stored, agents):
     server.put("/v1/kv/held/name", b"two")
     with holding_template(server, stored) as process:
         process.wrote("out", "10 two")
+
+
+@pytest.mark.parametrize("stored", ARCHIVES[11:], indirect=True, ids=lambda p: p.name)
+def test_an_area_reconnects_to_its_stored_peer(stored, agents):
+    peer = area_peer(stored)
+    try:
+        server = start_server(stored, agents)
+        server.eventually("/v1/catalog/datacenters", lambda names: "dc3" in names, 60)
+    finally:
+        peer.stop()
 
 
 @since_format_3
