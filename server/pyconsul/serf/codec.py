@@ -7,10 +7,12 @@ range-checked so that every decoded message can be encoded again.
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterator
 from typing import Any, TypeVar, cast
 
 import msgpack as _untyped  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
+from msgspec.structs import replace
 
 from pyconsul.lib.timeslice import SlicedWork, run_to_end
 from pyconsul.serf.clock import LTIME_MAX
@@ -36,12 +38,23 @@ T = TypeVar("T", bound=msgspec.Struct)
 Message = LeaveIntent | JoinIntent | EventMessage | Query | QueryResponse
 
 VALUES_MAX = Limit(50_000, "serf_message_values")
-"""Values in one Serf message or state exchange, where a map counts as at least 8; the
-message is ignored.
+"""Values in one Serf message, or in the events of a push/pull, where a map counts as at
+least 8; the message is ignored.
 
 A message is unpacked without interruption, and one byte can decode to an object of 100
-bytes. A member takes two or three values, so the limit allows about 20,000 members.
+bytes.
 """
+STATE_VALUES_MAX = Limit(600_000, "serf_state_values")
+"""Values in Serf's part of a push/pull; that part is ignored with a warning, so the
+exchange repairs no events, clocks or leaves.
+
+A live member takes two values, and one that has left within 24 hours takes three.
+"""
+_MEMBER_FIELDS = {b"StatusLTimes": 2, b"LeftMembers": 1}
+"""The fields of Serf's state that list members, with the values per member."""
+_MEMBERS_PER_STEP = 128
+_STATE_FIELDS_MAX = 256  # Serf's state has six.
+_NIL, _MAP_OF_ONE, _ARRAY_16, _MAP_16 = b"\xc0", b"\x81", b"\xdc", b"\xde"
 _MAP_VALUES = 8  # Even an empty map takes microseconds to convert to a record.
 _UNCOUNTED_BYTES = VALUES_MAX // _MAP_VALUES
 
@@ -120,15 +133,61 @@ def decode_push_pull(payload: bytes) -> SlicedWork[PushPull]:
     """Decode Serf's state from a push/pull; can raise ``MsgpackError``."""
     if not payload or payload[0] != Kind.PUSH_PULL:
         raise MsgpackError("not a push_pull message")
-    yield from _check_size_in_steps(payload)
-    plain = gomsgpack.unpack(memoryview(payload)[1:])
-    if len(payload) > _UNCOUNTED_BYTES:
+    yield from _check_size_in_steps(payload, STATE_VALUES_MAX, "serf_state_values")
+    status_ltimes, left_members = dict[str, int](), list[str]()
+    state = PushPull()
+    for part in _state_parts(payload):
+        yield from _check_size_in_steps(part, VALUES_MAX, "serf_message_values")
+        state = _decode_state(part)
+        status_ltimes |= state.status_ltimes
+        left_members += state.left_members
         yield
-    state = gomsgpack.from_plain(plain, PushPull)
+    return replace(state, status_ltimes=status_ltimes, left_members=left_members)
+
+
+def _state_parts(payload: bytes) -> Iterator[bytes]:
+    """Split Serf's state into small states with members, and a last with the rest."""
+    unpacker: Any = msgpack.Unpacker(raw=True, max_buffer_size=len(payload))
+    unpacker.feed(memoryview(payload)[1:])
+
+    def take(count: int) -> bytes:
+        start = unpacker.tell()
+        for _ in range(count):
+            unpacker.skip()
+        return payload[1 + start : 1 + unpacker.tell()]
+
+    rest: list[bytes] = []
+    try:
+        fields = unpacker.read_map_header()
+        if fields > _STATE_FIELDS_MAX:
+            raise MsgpackError("push/pull has too many fields")
+        for _ in range(fields):
+            key = take(1)
+            width = _MEMBER_FIELDS.get(key[1:])
+            if width is None or payload.startswith(_NIL, 1 + unpacker.tell()):
+                rest.append(key + take(1))
+                continue
+            is_map = width == 2
+            count = (
+                unpacker.read_map_header() if is_map else unpacker.read_array_header()
+            )
+            for done in range(0, count, _MEMBERS_PER_STEP):
+                size = min(_MEMBERS_PER_STEP, count - done)
+                header = (_MAP_16 if is_map else _ARRAY_16) + size.to_bytes(2)
+                yield payload[:1] + _MAP_OF_ONE + key + header + take(size * width)
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise MsgpackError(f"msgpack decode error: {error!r}") from error
+    if 1 + unpacker.tell() != len(payload):
+        raise MsgpackError("msgpack decode error: data follows the push/pull")
+    yield b"".join((payload[:1], _MAP_16, len(rest).to_bytes(2), *rest))
+
+
+def _decode_state(payload: bytes) -> PushPull:
+    state = gomsgpack.decode(memoryview(payload)[1:], PushPull)
     times = [state.ltime, state.event_ltime, state.query_ltime]
     times += [events.ltime for events in state.events]
     times += state.status_ltimes.values()
-    if times and not (min(times) >= 0 and max(times) < LTIME_MAX):
+    if not (min(times) >= 0 and max(times) < LTIME_MAX):
         raise MsgpackError("push/pull has an invalid Lamport time")
     return state
 
@@ -212,16 +271,16 @@ def unpack_address(ip: bytes, port: int) -> tuple[str, int]:
 def check_size(payload: bytes) -> None:
     """Raise ``MsgpackError`` if too many values follow the type byte of ``payload``."""
     if len(payload) > _UNCOUNTED_BYTES:
-        run_to_end(_check_size_in_steps(payload))
+        run_to_end(_check_size_in_steps(payload, VALUES_MAX, "serf_message_values"))
 
 
-def _check_size_in_steps(payload: bytes) -> SlicedWork[None]:
+def _check_size_in_steps(payload: bytes, limit: Limit, name: str) -> SlicedWork[None]:
     if len(payload) <= _UNCOUNTED_BYTES:
         return
     body = memoryview(payload)[1:]
-    count = yield from count_in_steps(body, VALUES_MAX, _MAP_VALUES - 1)
-    if VALUES_MAX.is_below(count):
-        raise MsgpackError(f"more than {VALUES_MAX} values (limit serf_message_values)")
+    count = yield from count_in_steps(body, limit, _MAP_VALUES - 1)
+    if limit.is_below(count):
+        raise MsgpackError(f"more than {limit} values (limit {name})")
 
 
 def _decode_body(payload: bytes, body: type[T]) -> T:

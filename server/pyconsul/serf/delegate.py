@@ -28,7 +28,7 @@ from pyconsul.serf.messages import (
     PushPull,
     Query,
 )
-from pyconsul.serf.outputs import NameConflict
+from pyconsul.serf.outputs import NameConflict, StateIgnored
 from pyconsul.serf.query_manager import QueryManager
 from pyconsul.serf.rejoin import Rejoiner
 from pyconsul.serf.round_trips import RoundTrips
@@ -200,7 +200,8 @@ class PoolDelegate:
         """
         try:
             remote = yield from codec.decode_push_pull(state)
-        except MsgpackError:
+        except MsgpackError as error:
+            self._serf.emit(StateIgnored(reason=str(error)))
             return
         # A clock is one ahead of the last time that it witnessed.
         self._table.clock.witness(remote.ltime - 1)

@@ -86,6 +86,12 @@ class FormerMemberSilent(msgspec.Struct, frozen=True, kw_only=True):
     name: str
 
 
+class StateIgnored(msgspec.Struct, frozen=True, kw_only=True):
+    """A push/pull has merged its nodes, but Serf's part of it could not be decoded."""
+
+    reason: str
+
+
 SerfOutput = (
     QueryEvent
     | QueryAck
@@ -96,5 +102,6 @@ SerfOutput = (
     | LeaveDone
     | NameConflict
     | FormerMemberSilent
+    | StateIgnored
 )
 """The union of the output types defined in this module."""

@@ -18,6 +18,7 @@ import polling
 import pytest
 from gossip_peers import LOCAL
 
+from pyconsul.gossip.codec import encode_push_pull
 from pyconsul.gossip.messages import MergeRefusedError
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
@@ -180,6 +181,33 @@ def test_a_silent_peer_ends_at_the_deadline() -> None:
                     await a.pool.join([f"127.0.0.1:{port}"])
 
     run(scenario)
+
+
+def test_a_slow_merge_ends_and_a_dropped_one_is_logged(caplog, monkeypatch) -> None:
+    async def scenario() -> None:
+        box = Box("a", memberlist=msgspec.structs.replace(QUICK, tcp_timeout=0.5))
+        merged = []
+
+        def receive(data):
+            while "Dropped a message" not in caplog.text:  # It outlasts the timeout.
+                yield
+            merged.append(data)
+            return b"reply"
+
+        async def push():
+            reader, writer = await asyncio.open_connection(*box.address.split(":"))
+            writer.write(encode_push_pull(False, [], bytes(2000)))
+            try:
+                return await reader.read()
+            finally:
+                writer.close()
+
+        monkeypatch.setattr(box.pool, "_receive_stream", receive)
+        async with running(box):
+            assert sorted(await asyncio.gather(push(), push())) == [b"", b"reply"]
+            assert len(merged) == 1
+
+    asyncio.run(asyncio.wait_for(scenario(), 30))
 
 
 def test_queries_gather_answers_and_acks() -> None:

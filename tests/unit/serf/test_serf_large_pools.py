@@ -21,10 +21,17 @@ from pyconsul.lib.timeslice import run_to_end
 from pyconsul.serf import codec as serf_codec
 from pyconsul.serf.consul import lan_merge_check
 from pyconsul.serf.core import Serf
-from pyconsul.serf.member import MemberEvent, Status
-from pyconsul.serf.messages import JoinIntent, LeaveIntent
+from pyconsul.serf.member import MemberEvent, Status, UserEvent
+from pyconsul.serf.messages import (
+    EventBody,
+    EventsAt,
+    JoinIntent,
+    LeaveIntent,
+    PushPull,
+)
 from pyconsul.serf.settings import CONSUL
 from pyconsul.serf.tags import encode_tags
+from pyconsul.types.gomsgpack import MsgpackError
 
 SIZE = 300
 SOURCE = ("10.1.0.1", 8301)
@@ -157,6 +164,46 @@ def test_the_servers_and_the_live_count_equal_a_scan():
         assert sorted(serf.servers(), key=members.index) == servers
         assert serf.alive_count == sum(one.status is Status.ALIVE for one in members)
     assert len(members) > 1
+
+
+def serf_state(count):
+    names = [f"gone-{number}" for number in range(count)]
+    event = EventsAt(ltime=40, events=[EventBody(name="missed")])
+    times = {name: number for number, name in enumerate(names)}
+    return PushPull(
+        ltime=count,
+        status_ltimes=times,
+        left_members=names,
+        event_ltime=41,
+        events=[event],
+    )
+
+
+def merge(serf, state):
+    run_to_end(serf.receive_stream(codec.encode_push_pull(False, [], state), 0.0))
+    return serf.take_outputs()
+
+
+@pytest.mark.parametrize("count", [0, 1, 128, 129, 1000])
+def test_serfs_state_is_decoded_in_parts(count):
+    data = serf_codec.encode_push_pull(serf_state(count))
+    assert run_to_end(serf_codec.decode_push_pull(data)) == serf_state(count)
+    for damaged in (data[:-1], data + b"\0"):
+        with pytest.raises(MsgpackError):
+            run_to_end(serf_codec.decode_push_pull(damaged))
+
+
+def test_a_push_pull_with_17_000_left_members_repairs_an_event(serf):
+    merge(serf, serf_codec.encode_push_pull(PushPull(event_ltime=1)))
+    outputs = merge(serf, serf_codec.encode_push_pull(serf_state(17_000)))
+    assert [one.name for one in outputs if isinstance(one, UserEvent)] == ["missed"]
+    assert serf.stats()["event_time"] == "41"
+
+
+def test_an_ignored_state_is_reported(serf):
+    state = b"\x02\x81\xabLeftMembers\xdd\0\x10\0\0" + b"\xa0" * (1 << 20)
+    [ignored] = merge(serf, state)
+    assert "serf_state_values" in ignored.reason
 
 
 @pytest.mark.parametrize("body", [b"", b"\x09\x82\xa4Algo\0\xa3Buf\xa0", b"\x09\x80"])

@@ -51,6 +51,7 @@ from pyconsul.serf.outputs import (
     QueryEvent,
     QueryReply,
     SnapshotLine,
+    StateIgnored,
 )
 from pyconsul.serf.queries import QueryParams
 from pyconsul.serf.snapshot import SnapshotState
@@ -501,6 +502,11 @@ class GossipPool:
             case MergeRefused():
                 _log.warning("memberlist: Rejected a join: %s", output.reason)
                 self.rejections.add("conflict", output.reason)
+            case StateIgnored():
+                _log.warning(
+                    "serf: Ignored a push/pull's events, clocks and leaves: %.200s",
+                    output.reason,
+                )
             case QueryAck():
                 if output.id in self._queries:
                     self._queries[output.id][0].acks.append(output.node)

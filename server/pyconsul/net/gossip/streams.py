@@ -143,7 +143,8 @@ class StreamExchanges:
         self._tasks.add(task)
         self.incoming += 1
         self._meters.counter("memberlist.tcp.accept").add()
-        timeout = asyncio.timeout(self._options.memberlist_settings().tcp_timeout)
+        timeout_s = self._options.memberlist_settings().tcp_timeout
+        timeout = asyncio.timeout(timeout_s)
 
         def refuse(_: object) -> None:
             # Closing the connection would not free a message that waits for its turn.
@@ -154,7 +155,14 @@ class StreamExchanges:
         account = Account(self.budget, refuse)
         try:
             async with timeout:
-                await self._serve(reader, writer, account)
+                if reply := await self._serve(reader, writer, account, timeout):
+                    if timeout.when() is None:
+                        timeout.reschedule(
+                            asyncio.get_running_loop().time() + timeout_s
+                        )
+                    self._sent.add(len(reply))
+                    writer.write(reply)
+                    await writer.drain()
         except (OSError, EOFError):
             pass  # The peer disconnected, timed out or was refused.
         except asyncio.CancelledError:
@@ -171,7 +179,9 @@ class StreamExchanges:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         account: Account,
-    ) -> None:
+        deadline: asyncio.Timeout,
+    ) -> bytes | None:
+        """Read and process one message, and return the reply."""
         peer = writer.get_extra_info("peername")
         host = str(peer[0]) if peer else ""
         try:
@@ -183,26 +193,38 @@ class StreamExchanges:
             if error.answer:
                 writer.write(error.answer)
                 await writer.drain()
-            return
+            return None
         if data is None:
-            return
+            return None
         if len(data) <= _SMALL_BYTES:
             # These are unpacked concurrently, and LZW expands at most quadratically.
             account.hold(None, len(data) ** 2 // 3, is_unfinished=False)
         if account.is_closed:
-            return
+            return None
         self._rejections.discard("key", host)
         transport = cast("asyncio.Transport", writer.transport)
         transport.pause_reading()  # Further bytes would be buffered but not counted.
         try:
-            reply = await self._process(data, self._receive(data))
+            if len(data) <= _SMALL_BYTES:
+                return await await_sliced(self._receive(data))
+            async with self._large:
+                # A merge that has begun must end. Only one runs at a time, so it needs
+                # no share of the budget.
+                account.close()
+                deadline.reschedule(None)
+                return await await_sliced(self._receive(data))
+        except asyncio.CancelledError:
+            if not self.stopped:
+                _log.warning(
+                    "memberlist: Dropped a message that waited too long or exceeded "
+                    "gossip_inbound_bytes: bytes=%d from=%s",
+                    len(data),
+                    host,
+                )
+            raise
         finally:
             if not transport.is_closing():
                 transport.resume_reading()
-        if reply:
-            self._sent.add(len(reply))
-            writer.write(reply)
-            await writer.drain()
 
     async def _process(self, message: bytes, work: SlicedWork[T]) -> T:
         """Run the generator ``work`` to process ``message``, and return its result.
