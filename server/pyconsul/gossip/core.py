@@ -311,6 +311,10 @@ class Memberlist:
                     error = f"{error} (node '{exchange.node_name}')"
                 error = f"Failed to join {where}: {error}"
             self._outbox.outputs.append(Joined(stream_id, error))
+        elif not error:
+            self._outbox.queue.drop_backlog(keep=self.local.name)
+            yield
+            self._delegate.on_push_pull()
 
     def _finish_exchange(self, reply: bytes | None) -> SlicedWork[None]:
         if not reply:
@@ -401,6 +405,11 @@ class Memberlist:
     def heard_while_down(self) -> dict[str, tuple[float, str]]:
         """The time and source host of the last ping from each suspect or dead node."""
         return self._prober.heard_while_down
+
+    @property
+    def queued(self) -> int:
+        """The number of membership messages in the broadcast queue."""
+        return len(self._outbox.queue)
 
     @property
     def health_score(self) -> int:

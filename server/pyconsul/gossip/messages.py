@@ -220,6 +220,10 @@ class Delegate(Protocol):
         """
         ...
 
+    def on_push_pull(self) -> None:
+        """Handle the success of this node's periodic push/pull."""
+        ...
+
     def on_join(self, node: Node) -> None:
         """Handle a node that is new or has become alive again."""
         ...

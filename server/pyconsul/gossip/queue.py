@@ -12,6 +12,16 @@ from collections.abc import Callable
 
 import msgspec
 
+from pyconsul_support.limits import Limit
+
+BACKLOG_MAX = Limit(1024, "gossip_backlog")
+"""Membership messages in a gossip queue after a periodic push/pull; the messages about
+other members that were already queued at the previous push/pull are dropped.
+
+That exchange has carried their content. Packets carry only about five new members a
+second, so a larger backlog could keep events and queries waiting for hours.
+"""
+
 
 def retransmit_limit(retransmit_mult: int, node_count: int) -> int:
     """Return how many times to send a broadcast in a pool of ``node_count`` nodes."""
@@ -60,6 +70,7 @@ class BroadcastQueue:
         self._tiers: list[list[_Entry]] = [[]]  # Indexed by transmit count.
         self._by_name: dict[str, _Broadcast] = {}
         self._number = 0
+        self._number_at_push_pull = 0
         self._count = 0
 
     def __len__(self) -> int:
@@ -125,6 +136,19 @@ class BroadcastQueue:
         for tier in reversed(self._tiers):
             while tier and self._count > retain:
                 self._finish(tier.pop()[2])
+
+    def drop_backlog(self, keep: str) -> None:
+        """Apply ``BACKLOG_MAX`` after a push/pull, except to the name ``keep``."""
+        old, self._number_at_push_pull = self._number_at_push_pull, self._number
+        if not BACKLOG_MAX.is_below(self._count):
+            return
+        for tier in self._tiers:
+            entries, tier[:] = tier.copy(), ()
+            for entry in entries:
+                if -entry[1] > old or entry[2].name in (None, keep):
+                    tier.append(entry)
+                else:
+                    self._finish(entry[2])
 
     def _insert(self, broadcast: _Broadcast) -> None:
         while len(self._tiers) <= broadcast.sent:

@@ -11,9 +11,11 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable
 
+from pyconsul.gossip.queue import BACKLOG_MAX
+
 Done = Callable[[], None]
 # The length and sequence number are negated so that a tier sorts in sending order.
-_Entry = tuple[int, int, bytes, Done | None]
+_Entry = tuple[int, int, bytes, Done | None, bool]
 
 
 class BroadcastQueue:
@@ -26,14 +28,20 @@ class BroadcastQueue:
         self._tiers: dict[int, list[_Entry]] = {}  # by transmits
         self._count = 0
         self._number = 0
+        self._number_at_push_pull = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def add(self, payload: bytes, done: Done | None = None) -> None:
-        """Queue a message; ``done`` is called after its last transmission."""
+    def add(
+        self, payload: bytes, done: Done | None = None, *, is_droppable: bool = False
+    ) -> None:
+        """Queue a message; ``done`` is called after its last transmission.
+
+        A message is droppable if a push/pull also carries its content.
+        """
         self._number += 1
-        entry = (-len(payload), -self._number, payload, done)
+        entry = (-len(payload), -self._number, payload, done, is_droppable)
         insort(self._tiers.setdefault(0, []), entry)
         self._count += 1
 
@@ -68,6 +76,18 @@ class BroadcastQueue:
         for done in finished:
             done()
         return [entry[2] for _, entry in taken]
+
+    def drop_backlog(self) -> None:
+        """Apply ``BACKLOG_MAX`` to the droppable messages after a push/pull."""
+        old, self._number_at_push_pull = self._number_at_push_pull, self._number
+        if not BACKLOG_MAX.is_below(self._count):
+            return
+        self._tiers = {
+            transmits: kept
+            for transmits, tier in self._tiers.items()
+            if (kept := [entry for entry in tier if -entry[1] > old or not entry[4]])
+        }
+        self._count = sum(map(len, self._tiers.values()))
 
     def prune(self, depth: int) -> None:
         """Shrink the queue to ``depth`` messages, dropping the most-sent first."""

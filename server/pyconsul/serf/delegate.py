@@ -142,10 +142,10 @@ class PoolDelegate:
                 self.queries.add(payload)
         elif isinstance(message, LeaveIntent):
             if self._table.leave_intent(message, self._serf.now):
-                self.intents.add(payload)
+                self.intents.add(payload, is_droppable=not message.prune)
         elif isinstance(message, JoinIntent):
             if self._table.join_intent(message, self._serf.now):
-                self.intents.add(payload)
+                self.intents.add(payload, is_droppable=True)
         else:
             self.query_manager.handle_response(message)
 
@@ -230,6 +230,10 @@ class PoolDelegate:
                     )
                 )
                 yield
+
+    def on_push_pull(self) -> None:
+        """Drop a backlog of intents, whose content the push/pull has carried."""
+        self.intents.drop_backlog()
 
     def _merge_event_clock(self, ltime: int, join: bool) -> None:
         """Witness a peer's event clock; a new member skips all earlier events."""

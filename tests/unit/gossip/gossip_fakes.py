@@ -70,6 +70,9 @@ class Layer:
         self.states.append((state, join))
         yield
 
+    def on_push_pull(self) -> None:
+        pass
+
     def on_join(self, node: Node) -> None:
         self.events.append(("join", node.name))
 

@@ -206,6 +206,40 @@ def test_an_ignored_state_is_reported(serf):
     assert "serf_state_values" in ignored.reason
 
 
+def announce(serf, numbers):
+    for number in numbers:
+        intent = serf_codec.encode(JoinIntent(ltime=1, node=f"n{number}"))
+        for packet in codec.encode_alive(alive_of(record(number))), b"\x08" + intent:
+            serf.receive_packet(packet, SOURCE, 0.0)
+
+
+def periodic_push_pull(serf, succeeds=True):
+    """Return the lengths of the membership and intent queues afterwards."""
+    serf.memberlist._push_pull(0.0)
+    stream = serf.memberlist.take_outputs()[-1]
+    run_to_end(serf.stream_done(stream.id, push_pull([]) if succeeds else None, 0.0))
+    return serf.memberlist.queued, len(serf.delegate.intents)
+
+
+def test_a_backlog_is_dropped_once_a_push_pull_has_carried_it():
+    serf = agent()
+    announce(serf, range(1100))
+    prune = serf_codec.encode(LeaveIntent(ltime=2, node="other", prune=True))
+    serf.receive_packet(b"\x08" + prune, SOURCE, 0.0)
+    assert periodic_push_pull(serf) == (1101, 1101)
+    announce(serf, range(1100, 1110))
+    assert periodic_push_pull(serf, succeeds=False) == (1111, 1111)
+    # The new messages stay, as do the node's own announcement and the prune.
+    assert periodic_push_pull(serf) == (11, 11)
+    assert prune in serf.delegate.broadcasts(0, 1400)
+
+
+def test_a_pool_of_a_thousand_members_drops_no_message():
+    serf = agent()
+    announce(serf, range(1000))
+    assert [periodic_push_pull(serf) for _ in range(3)] == [(1001, 1000)] * 3
+
+
 @pytest.mark.parametrize("body", [b"", b"\x09\x82\xa4Algo\0\xa3Buf\xa0", b"\x09\x80"])
 def test_a_damaged_compressed_message_gets_an_error_reply(body):
     assert run_to_end(agent().receive_stream(body, 0.0))[0] == 13

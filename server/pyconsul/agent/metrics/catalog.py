@@ -324,6 +324,9 @@ _GOSSIP = {
     "memberlist.msg.dead": _counter(
         "Times that a member was declared dead or left.", "network"
     ),
+    "memberlist.queue.broadcasts": _sample(
+        "Membership messages queued for broadcast.", "network"
+    ),
     "memberlist.tcp.accept": _counter("Inbound TCP connections.", "network"),
     "memberlist.tcp.connect": _counter("Outbound TCP connections.", "network"),
     "memberlist.tcp.sent": _counter("Bytes sent over TCP.", "network"),

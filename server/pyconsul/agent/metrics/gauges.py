@@ -85,6 +85,8 @@ def pool_gauges(name: str, pool: GossipPool, streams_max: int) -> Collector:
             depth = metrics.samples(f"serf.queue.{shown}", labels)
             depth.add(value(f"{queue}_queue"))
         metrics.samples("serf.queue.Query", labels).add(value("query_queue"))
+        queued = metrics.samples("memberlist.queue.broadcasts", labels)
+        queued.add(pool.queued_broadcasts)
         report_limit(
             metrics, f"gossip_{name}_streams", pool.incoming_streams, streams_max
         )

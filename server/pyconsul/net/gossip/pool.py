@@ -435,6 +435,11 @@ class GossipPool:
         return self._serf.stats()
 
     @property
+    def queued_broadcasts(self) -> int:
+        """The number of membership messages in memberlist's broadcast queue."""
+        return self._serf.memberlist.queued
+
+    @property
     def incoming_streams(self) -> int:
         """The number of inbound stream exchanges in progress."""
         return 0 if self._streams is None else self._streams.incoming
