@@ -69,7 +69,7 @@ SECURITY_AREAS := $(addprefix --area=,acl acl-enforce tls)
 FOLLOWER_AREAS := $(addprefix --area=,blocking catalog health http kv operator session snapshot status txn)
 DEMOS := $(addprefix demo-,rollout wan mesh peering vault upgrade ui)
 BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events exec \
-	fleet freshness gossip latency links memory overrides peering production replicas \
+	fleet freshness gossip latency links memory overrides peering pool production replicas \
 	restarts size stalls takeover tls tools ui wan)
 
 .DEFAULT_GOAL := test
