@@ -30,6 +30,7 @@
 #   make compare    the tools, compared with earlier releases and the original programs
 #   make test-image builds the container image and runs clusters from it (as root)
 #   make dist       self-contained archives, a .deb, an .rpm and zips, in dist/
+#   make release    those files and the Python packages, after their tests
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
@@ -74,7 +75,7 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 
 .DEFAULT_GOAL := test
 .PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \
-	conformance-security e2e test-operations test-posix test-windows test-image test-hosts test-pods dist dist-pins test-dist test-dist-full test-dist-arm64 differential compare lowest mutate lint format docs docs-site \
+	conformance-security e2e test-operations test-posix test-windows test-image test-hosts test-pods dist dist-pins test-dist test-dist-full test-dist-arm64 release packages differential compare lowest mutate lint format docs docs-site \
 	bench $(BENCHMARKS) bench-client bench-client-restart bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
@@ -193,6 +194,15 @@ test-dist: $(VENV)/.dev
 test-dist-full: $(VENV)/.dev
 	$(BIN)/python -m standalone
 	$(BIN)/python -m pytest -q --scale=full $(ARGS) tests/distribution/check_*.py
+
+# This adds the Python packages to the archives in dist/, and publishes nothing.
+release: test-dist-full packages
+
+packages: $(VENV)/.dev
+	$(BIN)/uv build --quiet --out-dir dist/python
+	$(BIN)/uv build --quiet --out-dir dist/python client
+	$(BIN)/uv build --quiet --out-dir dist/python --wheel server
+	$(BIN)/uv tool run --quiet twine check --strict dist/python/*
 
 # It needs root, mmdebstrap, iproute2 and nftables. ARGS=--short runs CI's part.
 test-hosts: $(VENV)/.dev

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import runpy
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
-class SharedFiles(BuildHookInterface):
-    """Includes ``pyconsul_support`` and the licence."""
+def get_build_hook() -> type[BuildHookInterface]:
+    """Return the hook, which extends the one that records the commit."""
+    root = Path(__file__).parent
+    top = root if (root / "PKG-INFO").exists() else root.parent
+    support, shared_hook = top / "support", top / "support/hatch_build.py"
 
-    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Name the files for the wheel or the sdist."""
-        root = Path(self.root)
-        is_sdist = (root / "PKG-INFO").exists()
-        support = (root if is_sdist else root.parent / "support") / "pyconsul_support"
-        licence = (root if is_sdist else root.parent) / "LICENSE"
-        build_data["force_include"][str(support)] = "pyconsul_support"
-        place = "extra_metadata" if self.target_name == "wheel" else "force_include"
-        build_data[place][str(licence)] = "LICENSE"
+    class SharedFiles(runpy.run_path(str(shared_hook))["Revision"]):
+        """Includes ``pyconsul_support`` and the licence."""
+
+        def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+            """Name the files for the wheel or the sdist."""
+            super().initialize(version, build_data)
+            files = build_data["force_include"]
+            if self.target_name == "wheel":
+                files[str(support / "pyconsul_support")] = "pyconsul_support"
+                build_data["extra_metadata"][str(top / "LICENSE")] = "LICENSE"
+            else:
+                for path in support / "pyconsul_support", shared_hook, top / "LICENSE":
+                    files[str(path)] = path.relative_to(top).as_posix()
+
+    return SharedFiles

@@ -7,7 +7,7 @@ ARG BASE_IMAGE=python:3.13-slim-trixie
 FROM $BASE_IMAGE AS build
 WORKDIR /src
 # Copy only the package sources, so that .git, .venv and test data stay out of the image.
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml LICENSE ./
 COPY server server
 COPY client client
 COPY support support

@@ -93,7 +93,7 @@ def test_the_image_is_built_from_all_that_is_installed() -> None:
     project = tomllib.loads((CONTRIB.parent / "pyproject.toml").read_text())
     wanted = [
         "pyproject.toml",
-        project["project"]["readme"],
+        project["tool"]["hatch"]["build"]["hooks"]["custom"]["path"],
         *project["project"]["license-files"],
         *project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"],
         *project["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"],

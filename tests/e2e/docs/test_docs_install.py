@@ -3,10 +3,12 @@
 import configparser
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -219,3 +221,36 @@ def test_the_unit_can_tell_a_stopped_server_from_a_failed_one(
     monkeypatch.setenv("PYCONSUL_STOP_EXIT_CODE", code)
     agent = RunningAgent(tmp_path, "-dev")
     assert agent.stop(signal.SIGTERM) == expected
+
+
+def test_a_build_names_its_commit_or_none(tmp_path):
+    source = tmp_path / "source"
+    for name in ("client", "server", "support", "tools"):
+        ignored = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(ROOT / name, source / name, ignore=ignored)
+    (source / "docs").mkdir()
+    for name in ("pyproject.toml", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+
+    def revision(arguments, module=True):
+        shell(f"rm -rf ../dist; uv build -q --out-dir ../dist {arguments}", source)
+        with zipfile.ZipFile(*(tmp_path / "dist").glob("*.whl")) as wheel:
+            [name] = (n for n in wheel.namelist() if n.endswith("/REVISION"))
+            found = wheel.read(name).decode().strip()
+            if module:
+                text = wheel.read("pyconsul/revision.py").decode()
+                assert text.endswith(f'\nREVISION = "{found}"\n')
+            return found
+
+    def commit():
+        git = "git -c user.name=test -c user.email=test@example.com"
+        shell(f"git init -q; git add .; {git} commit -q --allow-empty -m build", source)
+        head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=source)
+        return head.decode()[:8]
+
+    assert revision("--wheel") == ""
+    assert commit() == revision("")  # This wheel is built from the sdist.
+    second = commit()
+    assert revision("client", module=False) == second
+    (source / "LICENSE").write_text("changed")
+    assert revision("--wheel server") == f"{second}+CHANGES"

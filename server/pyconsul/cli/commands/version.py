@@ -5,6 +5,7 @@ from __future__ import annotations
 from pyconsul import BUILD_DATE, CONSUL_VERSION, __version__
 from pyconsul.cli.base import command, wants_json
 from pyconsul.cli.output import line, print_json
+from pyconsul.revision import REVISION
 from pyconsul_client.commandline import Flags
 from pyconsul_support import release
 
@@ -22,7 +23,7 @@ _DEFAULT, _LOWEST, _HIGHEST = 2, 2, 3
 def _version(flags: Flags) -> int:
     if wants_json(flags):
         rpc = {"Default": _DEFAULT, "Min": _LOWEST, "Max": _HIGHEST}
-        versions = {"Version": CONSUL_VERSION, "Revision": "", "Prerelease": ""}
+        versions = {"Version": CONSUL_VERSION, "Revision": REVISION, "Prerelease": ""}
         build = {"BuildDate": BUILD_DATE, "RPC": rpc, "Pyconsul": __version__}
         return print_json(versions | build, 3)
     line(release.version_line or f"Consul v{CONSUL_VERSION}")
