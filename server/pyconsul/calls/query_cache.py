@@ -235,10 +235,12 @@ class QueryCache(Cache[CachedQuery]):
             self._rate, self._burst = rate, burst
             self.clear()
 
-    @property
-    def needs_leader(self) -> bool:
-        """Whether the cache has a reply that only a leader could supply again."""
-        return any(entry.needs_leader for entry in self.entries.values())
+    def has_replies(self, *, needs_leader: bool) -> bool:
+        """Return whether the cache has a reply of a default or else of a stale read."""
+        return any(
+            entry.reply is not None and entry.needs_leader == needs_leader
+            for entry in self.entries.values()
+        )
 
     def get(
         self,

@@ -149,7 +149,7 @@ class ClientDelegate:
     @property
     def has_views(self) -> bool:
         """Whether the agent has streamed copies of service health."""
-        return len(self._registry) > 0
+        return self._registry.has_data
 
     def server_addresses(self) -> Sequence[str]:
         """Return the RPC addresses of the known servers."""

@@ -21,6 +21,7 @@ class ServiceEntry(msgspec.Struct):
     """Whether ACLs denied the latest registration, so that the catalog differs."""
     awaits_tags: bool = False
     """Whether the catalog's tags must be read before the service is sent again."""
+    has_catalog_tags: bool = False
 
     def adopt_tags(self, remote: NodeService) -> None:
         """Use the catalog's tags if the service has ``enable_tag_override``."""
@@ -28,6 +29,7 @@ class ServiceEntry(msgspec.Struct):
         is_sent = (self.in_sync or self.awaits_tags) and remote.enable_tag_override
         if self.service.enable_tag_override and (is_sent or remote.tags is not None):
             self.service = msgspec.structs.replace(self.service, tags=remote.tags)
+            self.has_catalog_tags = True
         self.awaits_tags = False
 
 

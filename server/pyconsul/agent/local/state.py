@@ -400,9 +400,7 @@ class LocalState:
         return {
             key: entry.service.tags
             for key, entry in self._services.items()
-            if entry.service.enable_tag_override
-            and entry.in_sync
-            and not (entry.denied or entry.deleted)
+            if entry.has_catalog_tags
         }
 
     def restore_catalog_tags(self, tags: Mapping[str, list[str] | None]) -> None:
@@ -410,6 +408,7 @@ class LocalState:
         for key, entry in self._services.items():
             if key in tags and entry.service.enable_tag_override:
                 entry.service = replace(entry.service, tags=tags[key])
+                entry.has_catalog_tags = True
 
     def awaiting_tags(self) -> list[ServiceEntry]:
         """Return the services that cannot be sent until their tags have been read."""

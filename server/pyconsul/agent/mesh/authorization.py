@@ -87,7 +87,7 @@ class Authorization:
     @property
     def has_intentions(self) -> bool:
         """Whether the cache has any data."""
-        return len(self._cache) > 0
+        return self._cache.has_replies(needs_leader=False)
 
     def stop(self) -> None:
         """Stop watching intentions."""

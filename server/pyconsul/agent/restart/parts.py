@@ -62,7 +62,9 @@ class Parts(msgspec.Struct, kw_only=True):
         queries = [self.listeners.http.app.agent_cache]
         queries += (server.query_cache for server in self.listeners.dns.values())
         from_leader = {
-            "cached queries": any(cache.needs_leader for cache in queries),
+            "cached queries": any(
+                one.has_replies(needs_leader=True) for one in queries
+            ),
             "Envoy's configuration": self.xds.has_inputs,
         }
         from_any_server = {
@@ -70,7 +72,7 @@ class Parts(msgspec.Struct, kw_only=True):
             "service health": self.client.has_views,
             "intentions": self.agent.authorization.has_intentions,
             "cached stale queries": any(
-                len(cache) and not cache.needs_leader for cache in queries
+                one.has_replies(needs_leader=False) for one in queries
             ),
         }
         return Offer(

@@ -40,6 +40,7 @@ from pyconsul.mesh.envoy.inputs import (
     InputKey,
     InputUnavailableError,
     Proxy,
+    Trust,
 )
 from pyconsul.mesh.proxy_keys import normalized, text
 from pyconsul.types.errors import AclNotFoundError, ConsulError
@@ -163,6 +164,11 @@ class DataSources:
         self._exposing: dict[str, str] = {}
         """The service whose checks each proxy exposes, by proxy ID."""
         self._unsubscribe = agent.on_service_change(self._schedule_refresh)
+
+    @property
+    def has_roots(self) -> bool:
+        """Whether the CA roots have arrived, which every proxy needs."""
+        return any(isinstance(value, Trust) for (value,) in self.known.values())
 
     def use(self, added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
         """Start or stop watching data that Envoy configurations are built from.

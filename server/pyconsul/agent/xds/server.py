@@ -225,8 +225,8 @@ class XdsServer:
 
     @property
     def has_inputs(self) -> bool:
-        """Whether the server caches data for a connected proxy."""
-        return self._sources is not None and bool(self._sources.known)
+        """Whether the server caches data from the servers for a connected proxy."""
+        return self._sources is not None and self._sources.has_roots
 
     def stale_inputs(self, service_id: str) -> dict[str, str]:
         """Return the error of each type of a local proxy's data that is not updated."""

@@ -133,6 +133,11 @@ class ViewRegistry:
     def __len__(self) -> int:
         return len(self._open)
 
+    @property
+    def has_data(self) -> bool:
+        """Whether any view has received its first snapshot."""
+        return any(one.view.index for one in self._open.values())
+
     def get(self, key: ViewKey, *, is_watch: bool) -> OpenView | None:
         """Return the view (streamed copy) of the service in ``key``, opening it if
         needed.
