@@ -315,3 +315,28 @@ def test_the_cached_certificates_are_bounded_in_bytes(
         cache.stop()
 
     run(main)
+
+
+@pytest.mark.parametrize("rotation", ["none", "during the restart", "later"])
+def test_a_restart_keeps_the_certificate_and_its_renewal(rotation: str) -> None:
+    async def main() -> None:
+        servers = Servers()
+        old = LeafCertCache(servers, allow_all, Random(1))
+        first = await old.get(WEB)
+        [state] = old.states()
+        old.stop()
+        if rotation == "during the restart":
+            servers.replace_root()
+        new = LeafCertCache(servers, allow_all, Random(2))
+        new.restore([state])
+        assert await new.get(WEB) == first
+        if rotation == "later":
+            await asyncio.sleep(5)
+            servers.replace_root()
+        second = await new.get(WEB, first.modify_index, TTL)
+        due = state.due if rotation == "none" else first.valid_after
+        assert 0 <= second.valid_after - due <= (leaf_certs.CHECK_S + 1) * SECOND
+        assert len(servers.signed) == 2
+        new.stop()
+
+    run(main)
