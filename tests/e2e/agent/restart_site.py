@@ -131,6 +131,12 @@ class Site:
         assert client.put(f"/v1/kv/lock?acquire={session}", b"")
         polling.until(lambda: self.handled("keys") and self.handled("events"))
 
+    def extend_the_ttl(self):
+        """Keep the session while no ``Users`` send heartbeats."""
+        check = {"ID": "ttl", "Name": "ttl", "ServiceID": "web", "TTL": "1h"}
+        self.client.put("/v1/agent/check/register", check)
+        self.client.put("/v1/agent/check/pass/ttl")
+
     def install(self, version, fault=""):
         text = _PROGRAM.format(python=sys.executable, version=version, fault=fault)
         (new := self.folder / "new").write_text(text)
