@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 
 import pytest
 from envconsul_process import Tool, write
@@ -171,6 +172,34 @@ def test_a_revert_leaves_keys_that_acls_hide_from_the_hosts(scene, how):
 
     scene.run(f"rollout revert {own} {PREFIX}")
     assert scene.keys == failed | {"app/MODE": ("b25l", 0, None)}
+
+
+@pytest.mark.parametrize("flag", ["", "-previous"])
+def test_a_revert_in_an_outage_prints_the_commands_that_end_it(scene, flag):
+    agent = scene.agent
+    scene.run("kv history -enable app/")
+    scene.sync(MODE="one", OLD="kept")
+    scene.start()
+    good = scene.keys
+    if flag:
+        scene.sync(MODE="two")
+        scene.run(f"rollout wait {PREFIX} app/MODE")
+    else:
+        scene.sync(MODE="crash")
+        until_statuses(agent, "failed")
+    scene.tool.end()
+    until_statuses(agent)
+    agent.put("/v1/kv/app/LIMIT", b"secret")
+    failed, revert = scene.keys, f"rollout revert {flag} {PREFIX}"
+
+    text = scene.run(revert, 1)
+    assert "no host is running" in text
+    assert ("secret" in text, scene.keys) == (False, failed)
+    for command in re.findall(r"(?m)^  pyconsul (kv .*)", text):
+        scene.run(command)
+    scene.run(revert)
+    assert scene.keys == good
+    scene.start()
 
 
 def test_a_record_that_only_names_other_keys_cannot_delete_them(scene):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import shlex
 import socket
 import sys
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,7 @@ from pyconsul_replicate.sync.rollouts import (
     transactions,
     undone_states,
 )
+from pyconsul_support.system.terminal import printable
 from pyconsul_toolkit.rollout.shared.control import (
     Control,
     PauseDeniedError,
@@ -42,6 +44,8 @@ from pyconsul_toolkit.rollout.shared.next_step import command_line
 from pyconsul_toolkit.rollout.shared.overview import Overview, UnchangedError
 from pyconsul_toolkit.rollout.shared.releases import Release
 from pyconsul_toolkit.rollout.shared.revert import (
+    OutageRevertError,
+    Restore,
     Revert,
     RevertError,
     plan_revert,
@@ -49,6 +53,9 @@ from pyconsul_toolkit.rollout.shared.revert import (
 )
 
 T = TypeVar("T")
+
+_COMMANDS_SHOWN = 20
+"""Repeating a rejected revert shows the commands for the next keys."""
 
 _VERSION = Flag(
     "version",
@@ -237,6 +244,7 @@ def _release_of(flags: Flags, overview: Overview) -> int:
 
 def _plan_revert(flags: Flags, overview: Overview, to: int) -> Revert:
     previous, undo_file = flags.switch("previous"), flags.text("undo-file")
+    datacenter = flags.text("datacenter")
 
     async def plan(client: Client) -> Revert:
         recorded = undone_states(client.options, Path(undo_file) if undo_file else None)
@@ -246,6 +254,15 @@ def _plan_revert(flags: Flags, overview: Overview, to: int) -> Revert:
 
     try:
         return run_with_client(flags, plan)
+    except OutageRevertError as error:
+        shown = error.restores[:_COMMANDS_SHOWN]
+        commands = [printable(_kv_command(each, datacenter)) for each in shown]
+        raise CommandError(
+            f"Cannot revert {overview.prefix}: {error}.\n"
+            "If ACLs hide those keys from the hosts, use a token that reads the same "
+            "keys as theirs.\nIf the keys belong to the hosts, run these commands, and "
+            "then repeat the revert:\n  " + "\n  ".join(commands)
+        ) from None
     except RevertError as error:
         raise CommandError(
             f"Cannot revert {overview.prefix}: {error}",
@@ -253,6 +270,18 @@ def _plan_revert(flags: Flags, overview: Overview, to: int) -> Revert:
             f"'{command_line('release', overview.prefix)}'. "
             "'pyconsul kv history -enable PREFIX' keeps the values of later changes.",
         ) from None
+
+
+def _kv_command(restore: Restore, default_datacenter: str) -> str:
+    """Return the command that makes one write of a revert, without showing a value."""
+    if restore.released is None:
+        words = ["delete", "-cas", f"-modify-index={restore.index}"]
+    else:
+        words = ["rollback", f"-at={restore.released.modify_index}"]
+    if datacenter := restore.datacenter or default_datacenter:
+        words.append(f"-datacenter={datacenter}")
+    separator = ["--"] if restore.key.startswith("-") else []
+    return shlex.join(["pyconsul", "kv", *words, *separator, restore.key])
 
 
 def _write_revert(flags: Flags, overview: Overview, revert: Revert) -> None:

@@ -53,6 +53,18 @@ class Restore(Struct, frozen=True):
         return "restore" if self.current else "re-create"
 
 
+class OutageRevertError(RevertError):
+    """A revert would change keys that no host can report, because none is running."""
+
+    def __init__(self, restores: list[Restore]) -> None:
+        names = name_list(each.key for each in restores)
+        super().__init__(
+            f"no host is running, and no host has reported reading {names}"
+        )
+        self.restores = restores
+        """The writes of those keys, which the operator can make instead."""
+
+
 class Revert(Struct, frozen=True):
     """The writes of a revert, and the changed sources that are not keys."""
 
@@ -110,6 +122,8 @@ async def plan_revert(
         wanted[source] = released
         writes = {each.key: each for each in differences(source, current, released)}
         unread = await _unread(keys, overview, source, {*writes}, current, released)
+        if unread and not overview.hosts:
+            raise OutageRevertError([writes[key] for key in sorted(unread)])
         if unread:
             raise RevertError(
                 f"no host has reported reading {name_list(unread)}; use a token that "
