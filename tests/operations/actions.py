@@ -533,6 +533,39 @@ def deploy_badly(day, quality, recovery):
 
 
 @action
+def deploy_and_crash(day):
+    """The first host crashes under traffic, and is back before the second resumes."""
+    release = day.release = day.version("leaky")
+    first, second, *_ = *day.clients[1:], day.front
+    flag = first.app.directory / "memory-full"
+
+    def passes(host):
+        return host.has_run(release) and day.own_checks_pass(host)
+
+    process = day.start(exec_line(day, "-batch=1", healthy_s=14), "exec")
+    if not day.wait(lambda: passes(second), 2 * DETECTION_S):
+        day.report("exec", "the run never reached its second host")
+    # An earlier failure would look like a peer that the restart has disturbed.
+    started = day.now()
+    day.sleep(6)
+    is_exposed = len(day.serving) == 2
+    with day.excuse("application", f"alert {first.name}", *["outage"] * is_exposed):
+        flag.touch()
+        day.wait(lambda: not flag.exists() and passes(first), DETECTION_S)
+        returns(day, first, DETECTION_S)
+    rules.a_crash_is_the_only_exit(day, first)
+    has_stalled = day.is_excused([], started, day.now())
+    status, output = day.finish(process)
+    # A stall restarts the second host's wait, so the run might not see a crash.
+    if not has_stalled:
+        rules.a_crash_fails_the_run(day, status, output)
+        rules.a_failure_stops_the_run(day, release, 2)
+    day.release = day.version("good")
+    repair_hosts(day)
+    yield
+
+
+@action
 def interrupt_deploy(day, how):
     day.release = day.version("good")
     process = start_exec(day, "50%")

@@ -1,12 +1,14 @@
 """The application. ``web`` runs the release in the file ``installed``.
 
 A ``broken`` release always fails, and a ``fragile`` one fails after its first request.
+Once the file ``memory-full`` exists, a request makes it exit, and it restarts slowly.
 The mode ``crash`` makes it exit, and ``errors`` fails requests but not its check.
 """
 
 import _socket  # It loads much faster than socket.
 import os
 import sys
+import time
 
 
 def read(path, default=""):
@@ -27,6 +29,9 @@ state = f"{os.getpid()} {release} {mode} {len(caches)}"
 append("starts", state)
 if mode.startswith("crash"):
     sys.exit(1)
+if os.path.exists("memory-full"):
+    time.sleep(2.5)
+    os.remove("memory-full")
 
 listener = _socket.socket()
 listener.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
@@ -41,6 +46,8 @@ while True:
             continue
         is_check = request.startswith(b"GET /health")
         requests += not is_check
+        if not is_check and os.path.exists("memory-full"):
+            sys.exit(1)
         fails = (
             os.path.exists("disk-full")
             or release.startswith("broken")

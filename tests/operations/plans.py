@@ -186,7 +186,7 @@ def generate(seed):
         if cost(steps) <= MAX_COST_S - REMOTE_COST_S * bool(set_up.link):
             generator.shuffle(steps)
             steps = [with_restart(step, generator, set_up) for step in steps]
-            return [*departure_steps(seed), *steps]
+            return [*departure_steps(seed), *steps, *crash_steps(seed)]
 
 
 def departure_steps(seed):
@@ -195,6 +195,10 @@ def departure_steps(seed):
         return []
     steps = [[("deploy_and_depart", *DEPARTURES[seed // 3 % len(DEPARTURES)])]]
     return steps + [[("deploy_at_once",)]] * (seed % 9 == 1)
+
+
+def crash_steps(seed):
+    return [[("deploy_and_crash",)]] * (seed % 3 == 2)
 
 
 def to_text(steps):

@@ -182,6 +182,11 @@ def a_dead_host_fails_the_run(day, status, output):
         day.report("exec", f"status {status} with a dead host: {output[-300:]}")
 
 
+def a_crash_fails_the_run(day, status, output):
+    if status != 2:
+        day.report("exec", f"status {status} after a crash: {output[-300:]}")
+
+
 def a_bad_release_spares_a_host(day, release):
     if all(host.has_run(release) for host in day.serving):
         day.report("exec", f"{release} reached every serving host")
@@ -325,6 +330,14 @@ def nothing_is_left(day):
     # The session of a killed caller needs about 30 seconds to expire.
     if not day.wait(lambda: not locks(), DETECTION_S):
         day.report("recovery", f"locks are left: {locks()}")
+
+
+def a_crash_is_the_only_exit(day, host):
+    """Remove the expected exit, which ``no_program_exits`` would report."""
+    if host.app.exits:
+        host.app.exits.pop()
+    else:
+        day.report("test", "the application did not crash")
 
 
 def no_program_exits(day):

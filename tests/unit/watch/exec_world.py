@@ -159,9 +159,9 @@ class Host:
     def set_node_check(self, name, status):
         self._register(check=HealthCheck(node=self.name, check_id=name, status=status))
 
-    def deregister(self, instance=""):
-        """Remove an instance, or else the whole node, from the catalog."""
-        request = DeregisterRequest(node=self.name, service_id=instance)
+    def deregister(self, instance="", check=""):
+        """Remove an instance or a check, or else the whole node, from the catalog."""
+        request = DeregisterRequest(node=self.name, service_id=instance, check_id=check)
         self._apply(commands.encode_deregister(request))
 
     def _register(self, **parts):

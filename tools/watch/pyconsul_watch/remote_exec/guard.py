@@ -60,9 +60,8 @@ class Guard:
         """Raise RejectedError if the batch must not be drained."""
         if tags := self.violations(batch):
             raise RejectedError(
-                f"{outage(service, tags[0])} while {', '.join(batch)} "
-                f"{'is' if len(batch) == 1 else 'are'} drained, so the run stops. "
-                "Restore another instance, or add -allow-outage."
+                f"{outage(service, tags[0])} without {', '.join(batch)}, so the run "
+                "stops. Restore another instance, or add -allow-outage."
             )
 
     def next_batch(self, nodes: Sequence[str], size: int) -> list[str]:
