@@ -32,25 +32,6 @@ def test_exec_restarts_a_service_without_failed_requests(dc):
     assert restarted(dc, before) == [True, True]
 
     before = invocations(dc)
-    with dc.procedure(RECIPES, "Deploy a version from a pipeline") as (install, step):
-        dc.run(install)
-        runner = dc.hosts["c2"]
-        runner.write("exec.token", dc.run("cat exec.token"))
-        # The release is missing, so the first node fails and stays drained.
-        output = runner.run(f"({step}) 2>&1 || echo status $?")
-        assert "Version 1.4.2 is not installed." in output
-        assert output.endswith("status 2\n")
-        dc.run("fails pyconsul kv get deploy/web/released")
-        output = dc.run(f"fails drain {runner.address}")
-        assert "c2 has the last serving instance of web" in output
-        for host in dc.clients:
-            host.run("mkdir -p /opt/web/1.4.2")
-        assert "2 node(s): 2 ok" in runner.run(step)
-    assert restarted(dc, before) == [True, True]
-    assert {host.run("readlink /opt/web/current") for host in dc.clients} == {"1.4.2\n"}
-    assert dc.run("pyconsul kv get deploy/web/released") == "1.4.2\n"
-
-    before = invocations(dc)
     title = "Repair a node without an instance"
     with dc.procedure("../reference/exec.md", title) as (repair,):
         for host in dc.clients:

@@ -29,7 +29,10 @@ TESTS = {
     "docs/how-to/tools/template.md": [TOOLS],
     "docs/how-to/use/alerts.md": ["e2e/watch/test_alerts.py"],
     "docs/how-to/use/exec.md": [TOOLS] * 2,
-    "docs/how-to/use/deployments.md": ["hosts/check_cluster_exec.py"] * 3,
+    "docs/how-to/use/deployments.md": [
+        "hosts/check_cluster_pipeline.py",
+        *["hosts/check_cluster_exec.py"] * 2,
+    ],
     "docs/how-to/use/external-services.md": ["e2e/cli/test_cli_external_checks.py"],
     "docs/how-to/use/integrations.md": [
         "interop/test_vault_storage.py",

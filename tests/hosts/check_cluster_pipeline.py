@@ -1,0 +1,166 @@
+"""The guide's pipeline deploys, fails, is cancelled and rolls back."""
+
+import time
+
+import polling
+import pytest
+
+from .manual import adapted, code
+
+PAGE, TITLE = "use/deployments.md", "Deploy a version from a pipeline"
+STATE = "/var/lib/envconsul/web"
+GOOD = "exec haproxy -f /etc/web.cfg"
+# Its restart takes longer than the interval of the check.
+CRASHING = """
+if [ -e memory-full ]; then sleep 6; rm memory-full; fi
+haproxy -f /etc/web.cfg &
+until [ -e memory-full ]; do sleep 0.5; done
+kill -9 $!
+exit 1
+"""
+
+
+class Pipeline:
+    """Runs the guide's step on ``c2``, which therefore is the last host of each run."""
+
+    def __init__(self, dc):
+        self._dc, self._runner = dc, dc.hosts["c2"]
+        dc.run(*code(PAGE, "Prepare the hosts"))
+        agents, policy, token = code("use/exec.md", "ACL policy")
+        dc.admin.write("exec-policy.hcl", policy)
+        install, self._step = code(PAGE, TITLE)
+        dc.run(agents + token + install)
+        self._runner.write("exec.token", dc.run("cat exec.token"))
+
+    def install(self, version, program=GOOD):
+        for host in self._dc.clients:
+            path = f"/opt/web/{version}/run"
+            host.write(path, f"#!/bin/sh\necho {version} > started\n{program}\n")
+            host.run(f"chmod 755 {path}")
+
+    def start(self, version, settings=""):
+        step = adapted(self._step, {"1.4.2": version})
+        self._runner.write("step.sh", f"{settings}\n{step}")
+        self._runner.run("""
+            rm -f step.log
+            systemd-run --collect --unit=step --same-dir \
+                sh -c 'exec > step.log 2>&1; sh step.sh; echo status $?'
+        """)
+
+    def wait_for(self, text):
+        log = self._runner.path("/root/step.log")
+
+        def output():
+            found = log.read_text() if log.exists() else ""
+            return found if text in found or "\nstatus " in found else ""
+
+        found = polling.until(output, text, 600)
+        assert text in found, found
+        return found
+
+    def finish(self, status):
+        print(output := self.wait_for("\nstatus "))
+        assert output.endswith(f"status {status}\n"), output
+        self._runner.run("eventually '! systemctl is-active step'")
+        return output
+
+    def run(self, version, status, settings=""):
+        self.start(version, settings)
+        return self.finish(status)
+
+    def cancel(self):
+        self._runner.run("systemctl stop step")
+
+    def key(self, name):
+        return self._dc.run(f"pyconsul kv get deploy/web/{name}").strip()
+
+    def started(self):
+        return [host.run(f"cat {STATE}/started").strip() for host in self._dc.clients]
+
+
+def reboot(dc, host):
+    """Return once the boot step has succeeded, and the application responds."""
+    dc.run(f"""
+        on_host() {{ ssh -o ConnectTimeout=3 root@{host.address} "$@"; }}
+        on_host 'touch /run/before-reboot; systemctl reboot' || true
+        eventually "on_host '[ ! -e /run/before-reboot ]'"
+    """)
+    host.run("""
+        eventually 'journalctl -b -u deploy-web | grep -q "Deactivated successfully"'
+        eventually 'curl -fs 127.0.0.1:8080'
+    """)
+
+
+def first_deployment(dc, pipeline):
+    for host in dc.clients:
+        command = 'exec { command = ["/opt/web/current/run"] }'
+        output = host.run(f"""
+            systemctl stop envconsul@web
+            sed -i '/^exec /c {command}' /etc/envconsul/web.hcl
+            pyconsul wait && deploy-web released
+        """)
+        assert "No version is released." in output
+    passing = "pyconsul watch -type=service -service=web -passingonly=true | jq length"
+    dc.run(f"eventually '[ $({passing}) = 0 ]'")
+    assert "Version 1.9 is not installed." in pipeline.run("1.9", 2)
+    dc.run("fails pyconsul kv get deploy/web/released")
+    pipeline.install("1.9")
+    assert "2 node(s): 2 ok" in pipeline.run("1.9", 0)
+    assert (pipeline.started(), pipeline.key("released")) == (["1.9"] * 2, "1.9")
+
+
+def crashing_release(dc, pipeline):
+    first = dc.hosts["c1"]
+    pipeline.install("1.10", CRASHING)
+    pipeline.start("1.10")
+    pipeline.wait_for("c2: finished")
+    time.sleep(13)  # An earlier failure would look like a disturbed peer.
+    first.run(f"touch {STATE}/memory-full")
+    assert "c1: it passed at first" in pipeline.finish(2)
+    assert (pipeline.started(), pipeline.key("released")) == (["1.10"] * 2, "1.9")
+    reboot(dc, first)
+    assert pipeline.started() == ["1.9", "1.10"]
+
+
+def cancelled_and_good_release(dc, pipeline):
+    pipeline.install("1.11")
+    with dc.procedure(PAGE, TITLE):
+        pipeline.start("1.11")
+        pipeline.wait_for("c1: finished")
+        pipeline.cancel()
+        assert (pipeline.key("version"), pipeline.key("released")) == ("1.11", "1.9")
+        output = dc.run(f"fails drain {dc.hosts['c2'].address}")
+        assert "c2 has the last serving instance of web" in output
+        assert "2 node(s): 2 ok" in pipeline.run("1.11", 0)
+    assert (pipeline.started(), pipeline.key("released")) == (["1.11"] * 2, "1.11")
+    assert "exec:" not in dc.run("pyconsul override list")
+
+
+def reboot_during_the_health_wait(dc, pipeline):
+    pipeline.install("1.12")
+    with dc.procedure(PAGE, "Reboots, failures and cancellations"):
+        pipeline.start("1.12")
+        pipeline.wait_for("c1: finished")
+        reboot(dc, dc.hosts["c1"])
+        assert "2 node(s): 2 ok" in pipeline.finish(0)
+    assert (pipeline.started(), pipeline.key("released")) == (["1.12"] * 2, "1.12")
+
+
+def rollback(dc, pipeline):
+    with dc.procedure(PAGE, "Roll back"):
+        assert "Version 1.12 is newer." in pipeline.run("1.9", 2)
+        assert (pipeline.started(), pipeline.key("version")) == (["1.12"] * 2, "1.12")
+        assert "2 node(s): 2 ok" in pipeline.run("1.9", 0, "export ROLLBACK=1")
+    assert (pipeline.started(), pipeline.key("released")) == (["1.9"] * 2, "1.9")
+
+
+@pytest.mark.timeout(1800)
+def test_the_pipeline_releases_only_versions_that_run(dc):
+    dc.is_reusable = False
+    pipeline = Pipeline(dc)
+    first_deployment(dc, pipeline)
+    dc.traffic.settle()
+    crashing_release(dc, pipeline)
+    cancelled_and_good_release(dc, pipeline)
+    reboot_during_the_health_wait(dc, pipeline)
+    rollback(dc, pipeline)
