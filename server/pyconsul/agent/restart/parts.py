@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from pyconsul.agent.restart import earlier_ports
-from pyconsul.agent.restart.channel import HandoverError
 from pyconsul.agent.restart.messages import Offer, State, Status
 from pyconsul.agent.restart.outage import join_addresses, require_cache_sources
 from pyconsul.agent.restart.successor import identity
@@ -31,12 +30,6 @@ if TYPE_CHECKING:
 
 PING_S = 3.0
 """Seconds that each server has to respond to the new program."""
-_POLL_S = 0.002
-_REQUEST = "an HTTP request"
-
-
-class BusyError(HandoverError):
-    """Some work has not finished in time."""
 
 
 class Parts(msgspec.Struct, kw_only=True):
@@ -88,53 +81,8 @@ class Parts(msgspec.Struct, kw_only=True):
             sends_ports=True,
         )
 
-    async def pause(self, deadline: float, undo: contextlib.AsyncExitStack) -> None:
-        """Stop taking requests and finish the others; raises ``BusyError``.
-
-        ``undo`` lets the agent serve again. TLS is first, because it takes longest.
-        """
-        http = self.listeners.http
-        for ttl in self.agent.ttl_runners():
-            ttl.pause()
-        undo.callback(lambda: [ttl.resume() for ttl in self.agent.ttl_runners()])
-        http.pause_tls()
-        undo.push_async_callback(http.resume)
-        await until(lambda: _REQUEST * http.wind_down(plain=False), deadline)
-        http.pause_plain()
-        await until(lambda: _REQUEST * http.wind_down(plain=True), deadline)
-        for server in self.listeners.dns.values():
-            server.pause()
-            undo.push_async_callback(server.resume)
-        timed = self.agent.timed_runners()
-        for runner in timed:
-            runner.pause()
-        undo.callback(lambda: [runner.resume() for runner in timed])
-        self.agent.remote_exec.set_paused(True)
-        undo.callback(self.agent.remote_exec.set_paused, False)
-
-    def running_handler(self) -> str:
-        """Name a watch handler that runs, or return ``""``."""
-        return "a watch handler" * self.watches.is_handling
-
-    def unfinished(self) -> str:
-        """Name some work that no other process could continue, or return ``""``."""
-        agent, http = self.agent, self.listeners.http
-        sinks = http.audit.sinks if http.audit is not None else ()
-        dns = self.listeners.dns.values()
-        work = {
-            _REQUEST: http.wind_down(plain=True),
-            "a DNS response": any(server.is_writing for server in dns),
-            "a health check": any(one.is_probing for one in agent.timed_runners()),
-            "a write of an exec job": agent.remote_exec.is_busy,
-            "a write to the catalog": agent.sync.is_writing,
-            "a write to data_dir": not self.pools.lan.flush_snapshot()
-            or agent.is_saving,
-            "a write to the audit log": any(sink.queued_bytes for sink in sinks),
-        }
-        return next(filter(work.get, work), self.running_handler())
-
     def state(self, restart: Status, must_reload: bool) -> State:
-        """Return the agent's state, in the step in which nothing is ``unfinished``."""
+        """Return the agent's state, in the step in which its pause has begun."""
         return State(
             restart=restart,
             must_reload=must_reload,
@@ -275,19 +223,3 @@ class Parts(msgspec.Struct, kw_only=True):
             *(adopt(socket.socket(fileno=number)) for number in state.http),
             return_exceptions=True,  # A client might have gone.
         )
-
-
-async def until(unfinished: Callable[[], str], deadline: float) -> None:
-    """Return in the step of the event loop in which ``unfinished`` returns ``""``.
-
-    Raises ``BusyError`` with its result at the event loop's time ``deadline``.
-    """
-    while True:
-        # A connection or signal that has just arrived needs some steps to show.
-        for _ in range(4):
-            await asyncio.sleep(0)
-        if not (work := unfinished()):
-            return
-        if asyncio.get_running_loop().time() >= deadline:
-            raise BusyError(f"{work} has not finished")
-        await asyncio.sleep(_POLL_S)

@@ -29,7 +29,8 @@ from pyconsul.agent.restart.messages import (
     Started,
     Status,
 )
-from pyconsul.agent.restart.parts import BusyError, Parts, until
+from pyconsul.agent.restart.parts import Parts
+from pyconsul.agent.restart.pause import BUSY_S, BusyError, Pause
 from pyconsul.agent.restart.program import Program
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.futures import succeed
@@ -40,10 +41,8 @@ from pyconsul_support.platform.processes import CAN_EXEC
 log = logging.getLogger("agent")
 PREPARE_S = 60.0
 """Seconds that the bridge has to load, bind its ports and reach a server."""
-PAUSE_S = 2.0
-"""Seconds for which new HTTP requests wait for a slow one, before they are served."""
-BUSY_S = 20.0
-"""Seconds after which unfinished work fails a restart, or is cut off by the bridge."""
+RETRY_S = 1.0
+"""Seconds for which the agent serves between two attempts to pause."""
 FREEZE_S = 3.0
 """Seconds that the bridge has to take over. Gossip and DNS clients allow about 5 s."""
 
@@ -208,50 +207,37 @@ class Restarter:
         self, channel: Channel, replace_process: Callable[[HeldSignals], NoReturn]
     ) -> None:
         """Find a moment at which no work is unfinished, and replace the process."""
-        parts, loop = self.parts, asyncio.get_running_loop()
-        deadline = loop.time() + BUSY_S
+        parts = self.parts
+        # The main process cannot act on a signal until the bridge has handed over.
+        pause = Pause(parts, cuts_off=self._phase is Phase.BRIDGING)
         parts.watches.set_paused(True)
         try:
-            await until(parts.running_handler, deadline)
+            await pause.await_handlers()
             if parts.report_uses is not None:
                 await parts.report_uses()
             while True:
-                is_last = loop.time() >= deadline
                 try:
-                    await self._attempt(channel, replace_process, is_last)
+                    async with contextlib.AsyncExitStack() as undo:
+                        held = await pause.attempt(undo)
+                        self._commit(channel)
+                        replace_process(held)
                 except BusyError as error:
-                    if is_last:
+                    if pause.is_last:
                         raise
                     log.info('Restart is waiting: reason="%s"', error)
-                await asyncio.sleep(PAUSE_S / 2)
+                await asyncio.sleep(RETRY_S)
         except BusyError as error:
             raise HandoverError(f"{error} within {BUSY_S:g}s; try again") from None
         finally:
             parts.watches.set_paused(False)
 
-    async def _attempt(
-        self,
-        channel: Channel,
-        replace_process: Callable[[HeldSignals], NoReturn],
-        is_last: bool,
-    ) -> None:
-        parts, is_bridge = self.parts, self._phase is Phase.BRIDGING
-        deadline = asyncio.get_running_loop().time() + PAUSE_S
-        # The main process cannot act on a signal until the bridge has handed over.
-        cut_off = (BusyError,) if is_last and is_bridge else ()
-        async with contextlib.AsyncExitStack() as undo:
-            with contextlib.suppress(*cut_off):
-                await parts.pause(deadline, undo)
-            held = HeldSignals()
-            undo.callback(held.release)
-            with contextlib.suppress(*cut_off):
-                await until(parts.unfinished, deadline)
-            # The agent is frozen from here on, because nothing is awaited.
-            must_reload = self.was_reloaded or parts.agent.config.auto_reload_config
-            # The bridge could not end a slow main process, so it has to wait.
-            limit_s = None if is_bridge else FREEZE_S
-            channel.send(parts.state(self.status, must_reload), limit_s)
-            channel.read(Started, limit_s)
-            channel.send(Commit())
-            self._close_log()
-            replace_process(held)
+    def _commit(self, channel: Channel) -> None:
+        """Let the successor take over, while this agent is frozen."""
+        parts = self.parts
+        must_reload = self.was_reloaded or parts.agent.config.auto_reload_config
+        # The bridge could not end a slow main process, so it has to wait.
+        limit_s = None if self._phase is Phase.BRIDGING else FREEZE_S
+        channel.send(parts.state(self.status, must_reload), limit_s)
+        channel.read(Started, limit_s)
+        channel.send(Commit())
+        self._close_log()

@@ -7,6 +7,7 @@ A connection handles one request at a time, so pipelined responses keep their or
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import cast
 
@@ -63,12 +64,12 @@ class Connection(Exchange, asyncio.Protocol):
         "_final",
         "_flights",
         "_half_closed",
-        "_idle_until",
         "_is_batched",
         "_is_http10",
         "_is_last",
         "_is_tls",
         "_keep_alive",
+        "_opened_at",
         "_parser",
         "_paused",
         "_reading",
@@ -101,7 +102,7 @@ class Connection(Exchange, asyncio.Protocol):
         self._close_after = False
         self._final = False
         self._is_last = False  # a restart closes the connection after its response
-        self._idle_until = 0.0
+        self._opened_at = -math.inf  # set only for TLS during a restart
 
     # --- asyncio's callbacks
 
@@ -109,9 +110,9 @@ class Connection(Exchange, asyncio.Protocol):
         """Register the connection, or send status 429 if the client has too many."""
         self.transport = cast("asyncio.Transport", transport)
         self._is_tls = transport.get_extra_info("ssl_object") is not None
-        if self.server.ends_tls_connections:
+        if self._is_tls and self.server.ends_tls_connections:
             self.expect_restart(True)
-            self._idle_until = self.server.loop.time() + FIRST_REQUEST_S
+            self._opened_at = self.server.loop.time()
         if addresses := self.server.admit(self, transport):
             self._remote, self.peer = addresses
         else:
@@ -247,30 +248,54 @@ class Connection(Exchange, asyncio.Protocol):
             cache = self.server.app.response_cache.entries
             self._cached_responses = {} if is_expected else cache
 
-    def wind_down(self) -> bool:
-        """Take a step toward being idle or closed; return whether more are needed."""
-        transport = self.transport
-        if self._close_after or transport.is_closing():
-            return transport.get_write_buffer_size() > 0
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request other than a blocking query or a stream is unfinished."""
+        has_output = self.transport.get_write_buffer_size() > 0
+        if self._close_after or self.transport.is_closing():
+            return has_output
         if self.stream is not None:
             return self.is_running
-        is_receiving = bool(self._parser and self._parser.in_message)
-        if not self._is_tls and self._reading:
-            if is_receiving:
-                transport.resume_reading()
+        has_input = self._is_receiving or self._unparsed or self._backlog
+        return not self.is_waiting and bool(has_output or has_input or self.is_running)
+
+    @property
+    def _is_receiving(self) -> bool:
+        return self._parser is not None and self._parser.in_message
+
+    def awaits_first_request(self, limit_s: float) -> bool:
+        """Return whether TLS was set up within ``limit_s``, and no request followed."""
+        is_used = self.is_running or self._close_after
+        return not is_used and self.server.loop.time() < self._opened_at + limit_s
+
+    def hold(self) -> None:
+        """Read no request after the current one, if the connection is transferable."""
+        if self.is_transferable and self._reading:
+            if self._is_receiving:
+                self.transport.resume_reading()
             else:
-                transport.pause_reading()
+                self.transport.pause_reading()
+
+    def wind_down(self) -> bool:
+        """Take a step toward having at most a blocking query; return whether more are
+        needed.
+        """
+        self.hold()
+        return self.is_busy or self.awaits_first_request(FIRST_REQUEST_S)
+
+    def finish_all(self) -> bool:
+        """Take a step toward being idle or closed; return whether more are needed."""
         self.end_wait()
-        if is_receiving or self._unparsed or self._backlog or self.is_running:
+        if self.wind_down() or self.is_waiting:
             return True
-        if self._is_tls:
-            if self.server.loop.time() >= self._idle_until:
-                transport.close()
+        is_open = not (self._close_after or self.transport.is_closing())
+        if is_open and self._is_tls and self.stream is None:
+            self.transport.close()
             return True
-        return transport.get_write_buffer_size() > 0
+        return False
 
     def resume(self) -> None:
-        """Read requests again after ``wind_down``."""
+        """Read requests again after ``hold``."""
         if self._reading and not (self._is_tls or self.transport.is_closing()):
             self.transport.resume_reading()
 

@@ -137,6 +137,13 @@ class Exchange:
             return not self.stream.is_endless
         return self.pending is not None or self.subscribed_to is not None
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the request is a blocking query that a restart has not ended."""
+        if isinstance(self.subscribed_to, CoalescedBlockingRead):
+            return True
+        return self.blocked is not None and self.blocked.remaining_wait_s != _NO_WAIT_S
+
     def end_wait(self) -> None:
         """Run a blocking query again as if its time had run out, if there is one."""
         request, pending, flight = self.blocked, self.pending, self.flight
@@ -229,7 +236,7 @@ class Exchange:
         if self.audited is not None:
             self.audited.complete()
         pending, flight, stream = self.pending, self.flight, self.stream
-        self.pending = self.flight = self.stream = None
+        self.pending = self.flight = self.stream = self.blocked = None
         if pending is not None:
             pending.cancel()
         if self.subscribed_to is not None:

@@ -151,27 +151,44 @@ class Http2Connection(asyncio.Protocol):
         """Whether the connection uses TLS."""
         return self._is_tls
 
+    def running(self) -> list[Exchange]:
+        """Return the unfinished requests, except blocking queries and streams."""
+        return [
+            exchange
+            for exchange in self._exchanges.values()
+            if (exchange.stream is None or exchange.is_running)
+            and not exchange.is_waiting
+        ]
+
+    def awaits_first_request(self, limit_s: float) -> bool:
+        """Return whether the connection is younger than ``limit_s``, and unused."""
+        is_new = self._server.loop.time() < self._opened_at + limit_s
+        return is_new and not self.core.has_had_request
+
     def wind_down(self) -> bool:
-        """Take a step toward closing gracefully; return whether more are needed."""
+        """Take a step toward having only blocking queries; return whether more are
+        needed.
+        """
         if self._transport.is_closing():
             return self._transport.get_write_buffer_size() > 0
-        now = self._server.loop.time()
         if self._closes_at is None:
             # Some clients fail if GOAWAY precedes the first request of a connection.
-            is_new = now < self._opened_at + FIRST_REQUEST_S
-            if is_new and not self.core.has_had_request:
+            if self.awaits_first_request(FIRST_REQUEST_S):
                 return True
             self.core.go_away()
-            self._closes_at = now + _GOAWAY_S
+            self._closes_at = self._server.loop.time() + _GOAWAY_S
+        self._flush()
+        return bool(self.running() or self._has_input or self.core.queued_bytes)
+
+    def finish_all(self) -> bool:
+        """Take a step toward closing gracefully; return whether more are needed."""
+        if self._transport.is_closing():
+            return self.wind_down()
         for exchange in list(self._exchanges.values()):
             exchange.end_wait()
-        self._flush()
-        is_running = any(
-            exchange.stream is None or exchange.is_running
-            for exchange in self._exchanges.values()
-        )
-        is_busy = is_running or self._has_input or self.core.queued_bytes
-        if now >= self._closes_at and not is_busy:
+        if self.wind_down() or any(one.is_waiting for one in self._exchanges.values()):
+            return True
+        if self._server.loop.time() >= (self._closes_at or 0):
             self.core.close()
             self._close()
         return True

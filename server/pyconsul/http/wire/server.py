@@ -159,25 +159,75 @@ class HttpServer(ServerContext):
         while self._servers:
             self._servers.pop().close()
 
+    def _open_connections(self) -> list[Connection | Http2Connection]:
+        kinds = (Connection, Http2Connection)
+        return [one for one in self._connections if isinstance(one, kinds)]
+
+    def has_new_connections(self, limit_s: float) -> bool:
+        """Return whether a handshake or a first request is expected.
+
+        A connection counts for ``limit_s`` seconds after its handshake.
+        """
+        return any(listener.has_handshakes for listener in self._tls) or any(
+            one.awaits_first_request(limit_s)
+            for one in reversed(self._open_connections())
+        )
+
+    def follow_requests(self) -> Callable[[], bool]:
+        """Return a function that reports whether a request of this moment still runs.
+
+        Blocking queries and streams do not count. The last request's connection is held
+        until ``resume_reading``, so that its client cannot begin another slow one.
+        """
+        connections = self._open_connections()
+        # A connection is the exchange of all its requests, so ``began`` identifies one.
+        http1 = {c: c.began for c in connections if isinstance(c, Connection)}
+        http2 = {
+            c: {*c.running()} for c in connections if not isinstance(c, Connection)
+        }
+
+        def is_any_running() -> bool:
+            for one, began in list(http1.items()):
+                if not (
+                    one in self._connections and one.is_busy and one.began == began
+                ):
+                    del http1[one]
+            for other, requests in list(http2.items()):
+                if not requests or requests.isdisjoint(other.running()):
+                    del http2[other]
+            if len(http1) == 1 and not http2:
+                next(iter(http1)).hold()
+            return bool(http1 or http2)
+
+        return is_any_running
+
     def wind_down(self, *, plain: bool) -> bool:
+        """Take a step toward having only blocking queries; return whether more are
+        needed.
+
+        This concerns the connections with TLS, and with ``plain`` also the others.
+        """
+        is_busy = any(listener.has_handshakes for listener in self._tls)
+        for connection in self._open_connections():
+            is_busy |= (plain or connection.is_tls) and connection.wind_down()
+        return is_busy
+
+    def finish_all(self) -> bool:
         """Take a step toward having no request; return whether more are needed.
 
-        This closes the connections with TLS. With ``plain``, it also closes the others
-        that use HTTP/2, and stops reading from the rest.
+        This ends the blocking queries, and closes the connections with TLS or HTTP/2.
         """
         is_busy = any(listener.has_handshakes for listener in self._tls)
         deadline = time.perf_counter() + _STEP_S
-        for connection in list(self._connections):
-            if isinstance(connection, Http2Connection):
-                is_busy |= (plain or connection.is_tls) and connection.wind_down()
-            elif isinstance(connection, Connection) and (plain or connection.is_tls):
-                # Ending a wait is the only expensive step, so a later call continues.
-                is_postponed = connection.blocked and time.perf_counter() > deadline
-                is_busy |= bool(is_postponed) or connection.wind_down()
+        for connection in self._open_connections():
+            # Ending a wait is the only expensive step, so a later call continues.
+            is_waiting = isinstance(connection, Connection) and connection.is_waiting
+            is_postponed = is_waiting and time.perf_counter() > deadline
+            is_busy |= is_postponed or connection.finish_all()
         return is_busy
 
     def idle_connections(self) -> list[int]:
-        """Return the descriptors to transfer, once ``wind_down`` has finished."""
+        """Return the descriptors to transfer, once ``finish_all`` is done."""
         return [
             connection.transport.get_extra_info("socket").fileno()
             for connection in self._connections
@@ -188,14 +238,18 @@ class HttpServer(ServerContext):
         """Let the connections that have waited during a pause exceed the limits."""
         self._backlog_until = asyncio.get_running_loop().time() + BACKLOG_S
 
+    def resume_reading(self) -> None:
+        """Read from the connections that are held."""
+        for connection in self._connections:
+            if isinstance(connection, Connection):
+                connection.resume()
+
     async def resume(self) -> None:
         """Undo ``pause_tls``, ``pause_plain`` and ``wind_down``."""
         self.expect_backlog()
         for listener in self._tls:
             listener.resume()
-        for connection in self._connections:
-            if isinstance(connection, Connection):
-                connection.resume()
+        self.resume_reading()
         for key in () if self._servers else self._plain:
             await self._listen(key)
 
