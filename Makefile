@@ -76,7 +76,7 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 .DEFAULT_GOAL := test
 .PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-operations test-posix test-windows test-image test-hosts test-pods dist dist-pins test-dist test-dist-full test-dist-arm64 release packages differential compare lowest mutate lint format docs docs-site \
-	bench $(BENCHMARKS) bench-client bench-client-restart bench-cluster bench-mesh bench-startup soak clean
+	bench $(BENCHMARKS) bench-client bench-client-restart bench-restart-pauses bench-cluster bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
@@ -300,6 +300,9 @@ bench-client: $(VENV)/.dev
 
 bench-client-restart: $(VENV)/.dev
 	$(SCRIPT) tests/bench/client_restart.py $(ARGS)
+
+bench-restart-pauses: $(VENV)/.dev
+	$(SCRIPT) tests/bench/restart_pauses.py $(ARGS)
 
 bench-cluster: $(VENV)/.dev
 	$(SCRIPT) tests/bench/three_servers.py $(ARGS)

@@ -119,7 +119,7 @@ class Memberlist:
         The causes are a malformed encoding, an unknown encryption key or a label.
         """
 
-        table = self._table = NodeTable(rng)
+        table = self.table = NodeTable(rng)
         self.nodes = table.nodes
         """Every known node by name, the dead and left ones included."""
         self.local = Node(
@@ -168,7 +168,7 @@ class Memberlist:
         settings = self._settings
         self._timers.at(now + settings.gossip_interval, self._gossip)
         self.gossip_rounds += 1
-        candidates = self._table.gossip
+        candidates = self.table.gossip
         if not candidates:
             return
         messages = self._outbox.broadcasts()
@@ -188,7 +188,7 @@ class Memberlist:
             self._settings.push_pull_interval, len(self.nodes)
         )
         self._timers.at(now + interval_s, self._push_pull)
-        for node in self._table.alive.pick(self._rng, 1):
+        for node in self.table.alive.pick(self._rng, 1):
             self._exchange(node.address, node.name, False, now)
 
     def _exchange(self, address: Address, name: str, join: bool, now: float) -> int:

@@ -47,7 +47,12 @@ class Keyring:
     ) -> None:
         self._ciphers: dict[bytes, AESGCM] = {}  # in order, primary first
         self._random_bytes = random_bytes
-        self._save = None
+        self._save = save
+        self.load(keys)
+
+    def load(self, keys: Iterable[bytes]) -> None:
+        """Install keys that are already saved."""
+        save, self._save = self._save, None
         for key in keys:
             self.add(key)
         self._save = save

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 from pyconsul.gossip.codec import encode_node
 from pyconsul.gossip.messages import Node, NodeState
@@ -91,6 +92,8 @@ class NodeTable:
         """The other nodes that are alive and not suspect."""
         self.gossip = RandomSet()
         """The other nodes that receive gossip: alive, suspect or recently dead."""
+        self.on_change: Callable[[str], None] = lambda _: None
+        """Receives the name of each remote node whose record changes."""
         self._rng = rng
         self._ring: list[Node] = []
         self._next = 0
@@ -123,6 +126,7 @@ class NodeTable:
         if node.name == self._local_name:
             return
         node.record = encode_node(node)
+        self.on_change(node.name)
         if state is NodeState.ALIVE:
             self.alive.add(node)
         else:
@@ -131,6 +135,24 @@ class NodeTable:
             self.gossip.discard(node)
         else:
             self.gossip.add(node)
+
+    def restore(self, node: Node, state: NodeState, changed_at: float) -> None:
+        """Add or update a remote node as this node's last process knew it."""
+        if (known := self.nodes.get(node.name)) is None:
+            self.add(known := node)
+        known.host, known.port = node.host, node.port
+        known.meta, known.versions = node.meta, node.versions
+        known.incarnation = node.incarnation
+        self.set_state(known, state, changed_at)
+        if state is NodeState.DEAD:
+            self.gossip.discard(known)
+
+    def remove(self, name: str) -> None:
+        """Remove a remote node, if it is known, before the first probe."""
+        if (node := self.nodes.pop(name, None)) is not None:
+            self._ring.remove(node)
+            self.alive.discard(node)
+            self.gossip.discard(node)
 
     def next_target(self, now: float, dead_for_s: float) -> Node | None:
         """Return the next alive or suspect node to probe.

@@ -21,6 +21,7 @@ from pyconsul.lib.timeslice import SlicedWork, after_each_step
 from pyconsul.serf import codec
 from pyconsul.serf.delegate import MergeCheck, PoolDelegate
 from pyconsul.serf.former_members import FormerMembers
+from pyconsul.serf.handover import MemberTransfer
 from pyconsul.serf.leave import GracefulLeave
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.serf.members import MemberTable
@@ -127,6 +128,9 @@ class Serf:
             versions=versions,
             meters=meters,
         )
+        self.transfer = MemberTransfer(self, self._table)
+        self._table.on_change = self.transfer.note_change
+        self.memberlist.table.on_change = self.transfer.note_change
         self._every(settings.reap_interval_s, self._reap)
         self._every(settings.reconnect_interval_s, self.rejoining.reconnect)
         self._every(settings.queue_check_interval_s, self._check_queues)

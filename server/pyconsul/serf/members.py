@@ -77,6 +77,8 @@ class MemberTable:
         self.alive_count = 0
         self.is_staying = True
         """Whether this node is not leaving, and so refutes leave intents about it."""
+        self.on_change: Callable[[str], None] = lambda _: None
+        """Receives the name of each member that is removed or has a new intent."""
         self._names: list[str] = []  # for random choice
         self._local_name = local_name
         self._settings = settings
@@ -103,6 +105,22 @@ class MemberTable:
         Callers use this to select random members.
         """
         return self.states[self._names[position]].member
+
+    def restore(self, member: Member, status_ltime: int) -> None:
+        """Add or replace a member as this node's last process knew it, silently."""
+        name = member.name
+        if (state := self.states.get(name)) is None:
+            state = self.states[name] = MemberState(member, position=len(self._names))
+            self._names.append(name)
+            self._index(member)
+        else:
+            self._update(state, member)
+        state.status_ltime = status_ltime
+        for status, names in ((Status.FAILED, self.failed), (Status.LEFT, self.left)):
+            if member.status is status:
+                names[name] = None
+            else:
+                names.pop(name, None)
 
     # Events from memberlist.
 
@@ -169,6 +187,7 @@ class MemberTable:
         state.status_ltime = intent.ltime
         if state.member.status is Status.LEAVING:
             self._update(state, replace(state.member, status=Status.ALIVE))
+        self.on_change(intent.node)
         return True
 
     def leave_intent(self, intent: LeaveIntent, now: float) -> bool:
@@ -203,6 +222,7 @@ class MemberTable:
             return False
         else:
             state.status_ltime = intent.ltime
+        self.on_change(intent.node)
         if intent.prune:
             self._on_prune(state.member)
         return True
@@ -255,6 +275,7 @@ class MemberTable:
         if last != name:
             self._names[state.position] = last
             self.states[last].position = state.position
+        self.on_change(name)
         self._on_forgotten(name)
         self._emit(
             MemberEvent(kind="reap", members=[state.member], is_pruned=is_pruned)

@@ -53,6 +53,10 @@ class Rejoiner:
         self._serf.rng.shuffle(self._untried)
         self._serf.at(self._serf.now, self._try_next)
 
+    def cancel(self) -> None:
+        """Try no member of the snapshot, because this node already knows its pool."""
+        self._untried.clear()
+
     def reconnect(self) -> None:
         """Try to reconnect to one randomly chosen failed member, or skip this attempt.
 

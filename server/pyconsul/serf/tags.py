@@ -14,9 +14,14 @@ from pyconsul.types.errors import TooLargeError
 MAGIC: Final = 255
 
 
+def pack_tags(tags: Mapping[str, str]) -> bytes:
+    """Encode tags as node metadata of any size."""
+    return bytes((MAGIC,)) + gomsgpack.pack(dict(sorted(tags.items())))
+
+
 def encode_tags(tags: Mapping[str, str]) -> bytes:
     """Encode tags as node metadata; raise ``TooLargeError`` above 512 bytes."""
-    meta = bytes((MAGIC,)) + gomsgpack.pack(dict(sorted(tags.items())))
+    meta = pack_tags(tags)
     if len(meta) > META_BYTES_MAX:
         raise TooLargeError(
             f"Encoded length of tags exceeds limit of {META_BYTES_MAX} bytes: "

@@ -16,7 +16,7 @@ HANDED_OVER = {
     "AgentTokens": "tokens",
     "CheckTags ExposedChecks FullAgent._runners": "checks",
     "ClientCaller": "servers",
-    "ClientDelegate._servers Segments": "gossip",
+    "ClientDelegate._servers Segments": "members",
     "ConfiguredWatches": "watches",
     "DnsServer": "dns",
     "DrainWatch": "drains",

@@ -27,6 +27,7 @@ from pyconsul.agent.tls_files import CertificateState
 from pyconsul.agent.watches.configured import WatchState
 from pyconsul.dns.handover import DnsState
 from pyconsul.net.gossip.options import PoolMemory
+from pyconsul.serf.handover import MemberRecord, PoolChanges
 from pyconsul.types.records import HealthCheck, UserEvent
 from pyconsul_support.system.listen import Listener
 
@@ -82,6 +83,8 @@ class Offer(Message):
     join_addresses: list[str] = []
     sends_ports: bool = False
     """Whether the state has ``sidecar_ports``, which version 0.10 omits."""
+    members: list[MemberRecord] | None = None
+    """The other members of the pool, which version 0.10 omits."""
 
     def renumber(self, renumber: Renumber) -> None:
         """Replace each descriptor with the function's result, in a fixed order."""
@@ -92,6 +95,9 @@ class Offer(Message):
 class Ready(Message):
     """The successor has bound its ports and reached a server."""
 
+    has_members: bool = False
+    """Whether it has restored the offer's members, and so needs only their changes."""
+
 
 class State(Message):
     """What the frozen agent has only in memory."""
@@ -100,7 +106,9 @@ class State(Message):
     must_reload: bool = False
     """Whether the successor might have read its configuration before a reload."""
     gossip: bytes = b""
-    """The members and clocks, as memberlist's push/pull message."""
+    """The members and clocks, as a push/pull message, if one side is version 0.10."""
+    pool_changes: PoolChanges | None = None
+    """What has changed since the offer, if the successor ``has_members``."""
     tokens: list[SetToken] = []
     member: PoolMemory | None = None
     sidecar_ports: dict[str, int] = {}

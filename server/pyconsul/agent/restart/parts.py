@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from pyconsul.agent.restart import earlier_ports
-from pyconsul.agent.restart.messages import Offer, State, Status
+from pyconsul.agent.restart.messages import Offer, Ready, State, Status
 from pyconsul.agent.restart.outage import join_addresses, require_cache_sources
 from pyconsul.agent.restart.successor import identity
 from pyconsul.types.errors import ConsulError, StartError
@@ -81,12 +81,14 @@ class Parts(msgspec.Struct, kw_only=True):
             sends_ports=True,
         )
 
-    def state(self, restart: Status, must_reload: bool) -> State:
+    def state(self, restart: Status, must_reload: bool, ready: Ready) -> State:
         """Return the agent's state, in the step in which its pause has begun."""
+        lan = self.pools.lan
         return State(
             restart=restart,
             must_reload=must_reload,
-            gossip=self.pools.lan.local_state(),
+            gossip=b"" if ready.has_members else lan.local_state(),
+            pool_changes=lan.transfer.changes() if ready.has_members else None,
             tokens=self.agent.tokens.set_through_api(),
             member=self.pools.lan.memory(),
             sidecar_ports=self.agent.sidecar_ports(),
@@ -111,6 +113,9 @@ class Parts(msgspec.Struct, kw_only=True):
         if (audit := self.listeners.http.audit) is not None:
             audit.continues = True
         self.agent.tokens.restore(offer.tokens)
+        if offer.members is not None:
+            await self.pools.lan.restore_members(offer.members)
+            offer.members = []
         if self.certificate is not None:
             if is_bridge:
                 await self.certificate.verify_settings(offer.servers)
@@ -191,7 +196,8 @@ class Parts(msgspec.Struct, kw_only=True):
         """Restore the members, before anything is synced or served."""
         if state.member is not None:
             self.pools.lan.restore(state.member)
-        await self.pools.lan.merge_state(state.gossip)
+        if state.gossip:
+            await self.pools.lan.merge_state(state.gossip)
         self.pools.postpone_first_joins()
         for address in offer.servers:
             # Only a server that gossip has not confirmed still has this name.

@@ -35,6 +35,7 @@ from pyconsul.agent.restart.program import Program
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.futures import succeed
 from pyconsul.lib.tasks import Tasks
+from pyconsul.lib.timeslice import await_sliced
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul_support.platform.processes import CAN_EXEC
 
@@ -128,6 +129,7 @@ class Restarter:
         elif not self.status.error:
             self._fail("an internal error has occurred; see the agent's log")
         self.parts.listeners.http.expect_restart(False)
+        self.parts.pools.lan.transfer.end()
         if not ready.done():
             ready.set_exception(ConsulError(self.status.error))
 
@@ -138,11 +140,13 @@ class Restarter:
         try:
             bridge = self._program.start_bridge()
             async with asyncio.timeout(PREPARE_S):
-                await self._await_successor(bridge.channel)
+                prepared = await self._await_successor(bridge.channel)
             succeed(ready, self.status)
             channel, pid = bridge.channel, bridge.pid
             await self._hand_over(
-                channel, lambda held: self._program.execute(channel, pid, held)
+                channel,
+                prepared,
+                lambda held: self._program.execute(channel, pid, held),
             )
         except TimeoutError:
             self._fail(f"the new program was not ready after {PREPARE_S:g}s")
@@ -181,8 +185,8 @@ class Restarter:
     async def _bridge(self, channel: Channel, on_orphaned: Callable[[], None]) -> None:
         while True:
             try:
-                await self._await_successor(channel)
-                await self._hand_over(channel, lambda _: os._exit(0))
+                prepared = await self._await_successor(channel)
+                await self._hand_over(channel, prepared, lambda _: os._exit(0))
             except PeerEndedError:
                 # A supervisor starts the main process again, which needs the ports.
                 log.error("The main process has ended during its restart. Exiting")
@@ -192,7 +196,7 @@ class Restarter:
 
     # -- both
 
-    async def _await_successor(self, channel: Channel) -> None:
+    async def _await_successor(self, channel: Channel) -> Ready:
         hello = await channel.receive(Hello)
         if hello.format != FORMAT:
             raise HandoverError(
@@ -200,11 +204,21 @@ class Restarter:
                 f"{hello.format}; stop and start the agent"
             )
         self.status = replace(self.status, version=hello.version, ports=hello.ports)
-        channel.send(self.parts.offer(self.lock))
-        await channel.receive(Ready)
+        members = await await_sliced(self.parts.pools.lan.transfer.begin())
+        offer = replace(self.parts.offer(self.lock), members=members)
+        channel.send(offer, self._block_limit_s)
+        return await channel.receive(Ready)
+
+    @property
+    def _block_limit_s(self) -> float | None:
+        # The bridge could not end a slow main process, so it has to wait.
+        return None if self._phase is Phase.BRIDGING else FREEZE_S
 
     async def _hand_over(
-        self, channel: Channel, replace_process: Callable[[HeldSignals], NoReturn]
+        self,
+        channel: Channel,
+        prepared: Ready,
+        replace_process: Callable[[HeldSignals], NoReturn],
     ) -> None:
         """Find a moment at which no work is unfinished, and replace the process."""
         parts = self.parts
@@ -219,7 +233,7 @@ class Restarter:
                 try:
                     async with contextlib.AsyncExitStack() as undo:
                         held = await pause.attempt(undo)
-                        self._commit(channel)
+                        self._commit(channel, prepared)
                         replace_process(held)
                 except BusyError as error:
                     if pause.is_last:
@@ -231,13 +245,12 @@ class Restarter:
         finally:
             parts.watches.set_paused(False)
 
-    def _commit(self, channel: Channel) -> None:
+    def _commit(self, channel: Channel, prepared: Ready) -> None:
         """Let the successor take over, while this agent is frozen."""
         parts = self.parts
         must_reload = self.was_reloaded or parts.agent.config.auto_reload_config
-        # The bridge could not end a slow main process, so it has to wait.
-        limit_s = None if self._phase is Phase.BRIDGING else FREEZE_S
-        channel.send(parts.state(self.status, must_reload), limit_s)
+        limit_s = self._block_limit_s
+        channel.send(parts.state(self.status, must_reload, prepared), limit_s)
         channel.read(Started, limit_s)
         channel.send(Commit())
         self._close_log()

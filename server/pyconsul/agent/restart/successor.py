@@ -101,7 +101,7 @@ class Successor:
 
     async def receive_state(self) -> State:
         """Let the other process stop serving, and return its state."""
-        self.channel.send(Ready())
+        self.channel.send(Ready(has_members=self.offer.members is not None))
         return await self.channel.receive(State)
 
     def commit(self, state: State) -> None:

@@ -39,6 +39,7 @@ from pyconsul.net.gossip.serf_snapshot import SerfSnapshotWriter
 from pyconsul.net.gossip.sockets import GossipTransport, SocketTransport
 from pyconsul.net.gossip.streams import StreamExchanges
 from pyconsul.serf.core import Serf
+from pyconsul.serf.handover import MemberRecord, MemberTransfer, PoolChanges
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, UserEvent
 from pyconsul.serf.outputs import (
@@ -82,7 +83,7 @@ class GossipPool:
         self._on_event = on_event
         self._loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment]
         self._serf: Serf = None  # type: ignore[assignment]
-        self._keyring = Keyring()
+        self._keyring = Keyring(save=self._store_keyring)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
@@ -109,12 +110,8 @@ class GossipPool:
         The pool tries to rejoin the members in the snapshot. Raises ``StartError``.
         """
         options = self.options
-        self._loop = asyncio.get_running_loop()
-        self._keyring = Keyring(
-            await asyncio.to_thread(
-                open_keyring, options.keyring_file, options.encrypt
-            ),
-            save=self._store_keyring,
+        self._keyring.load(
+            await asyncio.to_thread(open_keyring, options.keyring_file, options.encrypt)
         )
         streams = self._streams = StreamExchanges(
             options,
@@ -126,28 +123,38 @@ class GossipPool:
             self.rejections,
             self.meters,
         )
-        port = self._transport.bind()
         try:
-            snapshot = await self._open_snapshot()
-            self._serf = Serf(
-                options.name,
-                options.advertise_host or options.bind_host,
-                options.advertise_port or port,
-                settings=options.serf_settings(),
-                memberlist_settings=self.options.memberlist_settings(),
-                keyring=self._keyring,
-                tags=options.tags,
-                rng=random.Random(),
-                now=monotonic(),
-                snapshot=snapshot,
-                merge=options.merge,
-                meters=self.meters,
-            )
+            await self._create_core()
+            if self._snapshot is not None:
+                await self._snapshot.open()
             await self._transport.open(self._receive_packet, streams.accept)
         except BaseException:
             await self.stop()
             raise
         self._process_outputs()
+
+    async def _create_core(self) -> None:
+        """Create the protocol's state, unless it exists. This changes no file."""
+        if self._serf:
+            return
+        options = self.options
+        self._loop = asyncio.get_running_loop()
+        port = self._transport.bind()
+        snapshot = await self._load_snapshot()
+        self._serf = Serf(
+            options.name,
+            options.advertise_host or options.bind_host,
+            options.advertise_port or port,
+            settings=options.serf_settings(),
+            memberlist_settings=options.memberlist_settings(),
+            keyring=self._keyring,
+            tags=options.tags,
+            rng=random.Random(),
+            now=monotonic(),
+            snapshot=snapshot,
+            merge=options.merge,
+            meters=self.meters,
+        )
 
     async def stop(self) -> None:
         """Stop immediately without notifying other members. This is idempotent."""
@@ -194,9 +201,30 @@ class GossipPool:
         """Whether a graceful leave has begun, after which no join starts."""
         return self._left is not None
 
+    # -- restarts in place
+
     def flush_snapshot(self) -> bool:
         """Start writing the Serf snapshot now; return whether it is complete."""
         return self._snapshot is None or self._snapshot.flush()
+
+    @property
+    def transfer(self) -> MemberTransfer:
+        """The source of the members for this node's next process."""
+        return self._serf.transfer
+
+    async def restore_members(self, records: list[MemberRecord]) -> None:
+        """Learn of the members of this node's last process, before ``start``."""
+        await self._create_core()
+        await self._restore(self.transfer.restore(records))
+
+    async def apply_changes(self, changes: PoolChanges) -> None:
+        """Complete ``restore_members`` in the handover's pause, before ``start``."""
+        await self._restore(self.transfer.apply(changes, monotonic()))
+
+    async def _restore(self, work: SlicedWork[None]) -> None:
+        await await_sliced(after_each_step(work, self._process_outputs))
+        if self._snapshot is not None:
+            self._snapshot.discard_pending()
 
     def local_state(self) -> bytes:
         """Return the members and clocks as an unencrypted push/pull message."""
@@ -460,7 +488,7 @@ class GossipPool:
     def _default_port(self) -> int:
         return self.options.port or self.local_member().port
 
-    async def _open_snapshot(self) -> SnapshotState | None:
+    async def _load_snapshot(self) -> SnapshotState | None:
         options = self.options
         if options.snapshot_file is None:
             return None
@@ -469,7 +497,7 @@ class GossipPool:
             self.meters,
             rejoin_after_leave=options.rejoin_after_leave,
         )
-        return await self._snapshot.open()
+        return await self._snapshot.load()
 
     # -- outputs and timers -----------------------------------------------
 
@@ -484,7 +512,8 @@ class GossipPool:
                     self._execute(output)
         finally:
             self._processing = False
-        self._arm()
+        if self._streams is not None:  # Before its start, a pool must stay silent.
+            self._arm()
 
     def _execute(self, output: Any) -> None:
         match output:

@@ -39,12 +39,13 @@ class SerfSnapshotWriter:
         self._timer = Timer()
         self._writing: asyncio.Task[None] | None = None
 
-    async def open(self) -> SnapshotState:
-        """Open the Serf snapshot file for appending and return its recorded state.
-
-        Raises ``StartError`` if the file cannot be opened.
-        """
+    async def load(self) -> SnapshotState:
+        """Return the file's recorded state; raises ``StartError``."""
         self._log.load(await asyncio.to_thread(load_snapshot, self._path))
+        return self._log.state()
+
+    async def open(self) -> None:
+        """Open the file for appending; raises ``StartError``."""
         try:
             self._file = await open_in_thread(
                 lambda: SnapshotFile(self._path), SnapshotFile.close
@@ -53,7 +54,6 @@ class SerfSnapshotWriter:
             raise StartError(
                 f"Failed to open snapshot: {format_os_error(error)}"
             ) from error
-        return self._log.state()
 
     def append(self, line: str) -> None:
         """Buffer a line; it is written to the file after 500 ms."""
@@ -62,6 +62,11 @@ class SerfSnapshotWriter:
         self._appends.add((time.perf_counter() - began) * 1000)
         if not self._timer.is_pending and self._writing is None:
             self._timer.start(FLUSH_INTERVAL_S, self._begin)
+
+    def discard_pending(self) -> None:
+        """Drop the buffered lines, because another process has written them."""
+        self._log.size_bytes -= len(self._pending)
+        self._pending.clear()
 
     def flush(self) -> bool:
         """Start writing the buffered lines now; return whether all are written."""
