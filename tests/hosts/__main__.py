@@ -42,6 +42,8 @@ for variant in ["basic"] * (not options.only) + ["full"] * (not options.short):
     if not (is_built and (options.short or options.no_build)):
         images.build_tree(variant=variant)
 os.environ[DEBIAN] = str(images.debian_root(is_short=options.short))
+if options.only == "check_cluster_restart.py":
+    images.package_of(images.FIRST_IN_PLACE)
 if is_whole:
     images.previous_package()
     for version in images.ROLLBACK_VERSIONS:

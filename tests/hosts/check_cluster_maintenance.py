@@ -72,8 +72,9 @@ def test_roll_back_the_package_and_upgrade_again(dc, version):
     assert not any(dc.on_each(f"{check} || [ $? = 1 ]").values())
     dc.use_package(images.package_of(version))
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
-        dc.run(code("../../UPGRADING.md", "Roll back to 0.9")[0])
-        if version != "0.9":
+        if version != "0.10":
+            dc.run(code("../../UPGRADING.md", "Roll back to 0.9")[0])
+        if version not in ("0.10", "0.9"):
             dc.run(code("../../UPGRADING.md", "Roll back to 0.8")[0])
         if version == "0.5":
             dc.run(code("../../UPGRADING.md", "Roll back to 0.5")[0])

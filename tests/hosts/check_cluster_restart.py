@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pip
+import polling
 import pytest
 
 from pyconsul import __version__
@@ -25,6 +26,16 @@ _UNIT = "systemctl show -p MainPID -p InvocationID -p ActiveState pyconsul"
 _LOOKUPS = """while sleep 0.2; do
     dig +short +tries=1 +time=5 @127.0.0.1 -p 8600 web.service.consul | grep -c ^10
 done >> /var/log/lookups"""
+# curl reuses its connection, and prints 1 whenever it has needed a new one.
+_CONNECTION = """exec curl -s -m 20 -o /dev/null --rate 5/s \\
+    -w '%{stderr}%{http_code} %{num_connects}\\n' 'http://127.0.0.1:9191/[1-999999]' \\
+    2> /var/log/connection"""
+# A start loads this file before web.hcl, and would give it the port of web's sidecar.
+_SECOND_SIDECAR = """service {
+  name = "api"
+  port = 8081
+  connect { sidecar_service {} }
+}"""
 _COMMAND = """[Service]
 ExecStart=
 ExecStart={}/bin/pyconsul agent -config-dir=/etc/pyconsul -data-dir=/var/lib/pyconsul
@@ -71,6 +82,66 @@ def undisturbed(dc):
     for host in dc.clients:
         assert host.run("sort -u /var/log/lookups; systemctl stop lookups") == "2\n"
         host.run("journalctl -u pyconsul | fails grep -A 30 Traceback")
+
+
+@contextlib.contextmanager
+def open_mesh_connections(dc):
+    """Each host keeps one connection through both sidecars, and no request fails."""
+
+    def responses(host):
+        return host.path("/var/log/connection").read_text().split("\n")[:-1]
+
+    def await_responses():
+        for host in dc.clients:
+            count = len(responses(host))
+            polling.until(lambda h=host, n=count: len(responses(h)) > n + 10)
+
+    for host in dc.clients:
+        host.write("/etc/connection.sh", _CONNECTION)
+        host.run(": > /var/log/connection; systemd-run -u open sh /etc/connection.sh")
+    await_responses()
+    yield
+    await_responses()
+    for host in dc.clients:
+        first, *others = responses(host)
+        assert (first, {*others}) == ("200 1", {"200 0"})
+        host.run("systemctl stop open")
+
+
+def test_release_0_10_is_upgraded_in_place_and_returns(dc):
+    page, title = "operate/upgrade.md", "Upgrade all client agents"
+    allow, install, restart = code(page, title)
+    old = images.package_of(images.FIRST_IN_PLACE)
+
+    def switch_to(package, versions):
+        dc.use_package(package)
+        dc.run(install)
+        envoys = [host.run("systemctl show -P MainPID envoy") for host in dc.clients]
+        with (
+            undisturbed(dc),
+            dc.procedure(page, title, variant=versions),
+            open_mesh_connections(dc),
+        ):
+            output = dc.run(restart)
+            assert f"Agent restarted: {versions}" in output, output
+            assert "2 node(s): 2 ok" in output, output
+        assert envoys == [h.run("systemctl show -P MainPID envoy") for h in dc.clients]
+
+    dc.is_reusable = False
+    dc.run(code("use/exec.md", "ACL policy")[0])
+    dc.run(allow)
+    dc.use_package(old)
+    dc.run(install)
+    for host in dc.clients:
+        with dc.drained(host.name):
+            host.run("systemctl restart pyconsul")
+        host.write("/etc/pyconsul/api.hcl", _SECOND_SIDECAR)
+        host.run("systemctl reload pyconsul")
+    switch_to(None, f"0.10.0 -> {__version__}")
+    for host in dc.clients:
+        # Release 0.10 assigns the automatic ports again.
+        host.run("rm /etc/pyconsul/api.hcl; systemctl reload pyconsul")
+    switch_to(old, f"{__version__} -> 0.10.0")
 
 
 def test_the_package_the_archive_and_pip_upgrade_an_agent_in_place(dc, next_release):

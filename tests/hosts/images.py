@@ -12,6 +12,8 @@ CACHE = ROOT / "build/hosts"
 ROLLBACK_VERSIONS = [v for v in reversed(RELEASES) if v not in ("0.3", "0.4")]
 PREVIOUS = RELEASES["0.4"]
 """The last release whose unit had a fixed data directory and a built-in sandbox."""
+FIRST_IN_PLACE = "0.10"
+"""The first release that can restart in place."""
 _PACKAGES = "dbus iproute2 iputils-ping passwd procps sudo systemd"
 _CLUSTER_PACKAGES = """
     apt bind9-dnsutils curl haproxy jq nftables openssh-client openssh-server openssl
