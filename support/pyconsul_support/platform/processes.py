@@ -269,11 +269,13 @@ def spawn(
     *,
     group: bool,
     exited: Callable[[], None] | None = None,
+    executable: str = "",
 ) -> int:
     """Start a child that inherits the standard streams; return its PID for ``reap``.
 
     Unix reports its exit with SIGCHLD, and Windows by calling ``exited`` in a thread.
-    Raises OSError or ValueError.
+    On Unix, ``executable`` replaces the search for ``argv[0]``. Raises OSError or
+    ValueError.
     """
     if sys.platform == "win32":
         from . import windows_jobs
@@ -283,12 +285,12 @@ def spawn(
             job.notify(exited)
         return job.process.pid
     else:
-        reset = (signal.SIGPIPE, signal.SIGXFSZ)
+        path, reset = executable or argv[0], (signal.SIGPIPE, signal.SIGXFSZ)
         if group:
             return os.posix_spawnp(
-                argv[0], argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
+                path, argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
             )
-        return os.posix_spawnp(argv[0], argv, env, setsigmask=(), setsigdef=reset)
+        return os.posix_spawnp(path, argv, env, setsigmask=(), setsigdef=reset)
 
 
 def reap(pid: int) -> tuple[int, int] | None:

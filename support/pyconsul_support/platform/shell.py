@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 if sys.platform == "win32":
     _SYSTEM = os.environ.get("SYSTEMROOT", "C:\\Windows")
@@ -81,6 +82,36 @@ def command_argv(command: str) -> list[str]:
     else:
         is_plain = "=" not in argv[0] and argv[0] not in _WORDS
     return argv if is_plain and _SYNTAX.isdisjoint(command) else system_argv(command)
+
+
+@cache
+def drops_other_names() -> bool:
+    """Return whether the system's shell removes a variable such as ``a.b``.
+
+    dash does so, whereas bash and cmd pass it on.
+    """
+    if sys.platform == "win32":
+        return False
+    else:
+        return b"a.b=" not in _output("command -p env", {b"a.b": b"1"})
+
+
+def find_executable(word: str, env: Mapping[bytes, bytes]) -> str:
+    """Return the file that a Unix shell runs for a word, or ``""`` if there is none."""
+    path = {b"PATH": env[b"PATH"]} if b"PATH" in env else {}
+    found = os.fsdecode(_output('command -v -- "$0"', path, word)).removesuffix("\n")
+    return found if "/" in found and os.access(found, os.X_OK) else ""
+
+
+def _output(command: str, env: Mapping[bytes, bytes], *arguments: str) -> bytes:
+    from subprocess import DEVNULL, run
+
+    argv = [*system_argv(command), *arguments]
+    try:
+        done = run(argv, env=env, stdin=DEVNULL, capture_output=True, check=False)
+    except (OSError, ValueError):
+        return b""
+    return done.stdout
 
 
 def split(command: str) -> list[str]:

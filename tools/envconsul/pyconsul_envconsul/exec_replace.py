@@ -8,19 +8,21 @@ from pyconsul_client.errors import reason_of
 from pyconsul_support.platform import processes
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
+from pyconsul_toolkit.supervised_child import Program
 
 
 def exec_command(
-    argv: list[str], environment: Mapping[bytes, bytes], ready: Callable[[], None]
+    program: Program, environment: Mapping[bytes, bytes], ready: Callable[[], None]
 ) -> None:
-    """Replace this process with the command ``argv``. This function never returns.
+    """Replace this process with the program. This function never returns.
 
     The callback ``ready`` is called just before the replacement. Raises ToolError (exit
     status 14) if the program cannot be executed.
     """
+    argv = program.argv
     # Search envconsul's own PATH, as for a child; the new environment might have none.
     try:
-        path = processes.find_program(argv[0])
+        path = program.executable or processes.find_program(argv[0])
     except FileNotFoundError as error:
         text = f'exec: "{argv[0]}": executable file not found in $PATH'
         raise ToolError(exits.FAILED, text) from error

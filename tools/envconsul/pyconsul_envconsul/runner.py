@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 import time
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -88,9 +89,8 @@ class Runner:
         state.line.logins.close()
         from .exec_replace import exec_command
 
-        exec_command(
-            self.config.program.argv, state.environment(), state.notifier.ready
-        )
+        ready = state.notifier.ready
+        state.start(self.config.program, partial(exec_command, ready=ready))
 
     def run(self) -> int:
         """Run until the child exits or a stop signal; return the exit status."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_support.platform import signals
@@ -339,9 +340,8 @@ class Service:
     async def _run_command(self, program: Program) -> None:
         logger = self._state.config.logger
         try:
-            command = ChildProcess.spawn(
-                program, self._state.environment(), is_detached=True
-            )
+            spawn = partial(ChildProcess.spawn, is_detached=True)
+            command = self._state.start(program, spawn)
         except ToolError as error:
             logger.error(str(error))
             return

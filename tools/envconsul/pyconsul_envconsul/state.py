@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import reason_of
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.runtime.notify import NAMES, Notifier
 from pyconsul_toolkit.environ import inherited_environment
-from pyconsul_toolkit.supervised_child import ChildProcess
+from pyconsul_toolkit.supervised_child import ChildProcess, Program
 
+from .dropped_names import dropped_names, without_shell
 from .environment import collect, drop_oversized, encoded, filtered
 from .naming import sanitized
 from .sources import KeyValues, datacenter_of
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from .sources import QueryResult, Source, SourceQuery
 
     Results = Mapping[SourceQuery, QueryResult]
+
+T = TypeVar("T")
 
 
 class State:
@@ -55,6 +60,7 @@ class State:
         """The command and environment of the last start."""
         self.counts = {"changes": 0, "errors": 0, "reloads": 0}
         self._warned: set[str] = set()
+        self._has_warned_of_shell = False
         self.omissions = OmissionWarnings(self.warn_once)
 
     @property
@@ -232,9 +238,27 @@ class State:
 
     def spawn(self, exited: Callable[[], None] | None = None) -> ChildProcess:
         """Start the child, as ``ChildProcess.spawn`` does; raises ToolError."""
-        child = ChildProcess.spawn(self.config.program, self.environment(), exited)
+        spawn = partial(ChildProcess.spawn, exited=exited)
+        child = self.start(self.config.program, spawn)
         self.config.logger.debug(f"started the child, process {child.pid}")
         return child
+
+    def start(self, program: Program, run: Callable[[Program, Variables], T]) -> T:
+        """Call ``run`` with the environment, avoiding a shell that drops names."""
+        environment = self.environment()
+        dropped = dropped_names(program, environment)
+        if dropped and (direct := without_shell(program, environment)):
+            with suppress(ToolError):  # Only a shell runs a script without "#!".
+                return run(*direct)
+        own = [os.fsdecode(name) for name in dropped if name not in self.parent]
+        if own and not (self.config.once or self._has_warned_of_shell):
+            self._has_warned_of_shell = True
+            more = f" and {len(own) - 1} more" if len(own) > 1 else ""
+            self.config.logger.warn(
+                f"the command's shell drops the variable {own[0]!r}{more}; give the "
+                "command as a list of arguments, or rename them with -sanitize"
+            )
+        return run(program, environment)
 
     def mark_applied(self) -> None:
         """Record that the child has, or is about to get, the allowed variables."""

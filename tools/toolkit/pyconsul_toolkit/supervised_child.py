@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -40,6 +41,8 @@ class Program(NamedTuple):
     """``child`` or ``group`` names the recipient of signals, and disables routing."""
     has_arguments: bool = False
     """Whether the user gave a command line with arguments, and not a word or a list."""
+    executable: str = ""
+    """The file that runs instead of the shell, with the same signals and statuses."""
 
     @classmethod
     def of(cls, command: str | list[str]) -> Program:
@@ -83,7 +86,7 @@ class ChildProcess:
         self._status: int | None = None
         self._last_signal = self._stop_signal = 0
         self._ending: Task[None] | None = None
-        self._is_suspended = False
+        self._is_suspended = self._is_killed = False
         self.can_delay_kill: Callable[[], bool] = lambda: True
         """Returns whether processes can get more time than the kill timeout."""
         self.on_late_signal: Callable[[], None] = lambda: None
@@ -114,7 +117,9 @@ class ChildProcess:
         sys.stdout.flush()
         started_at = clock()
         try:
-            pid = processes.spawn(argv, env, group=group, exited=exited)
+            pid = processes.spawn(
+                argv, env, group=group, exited=exited, executable=program.executable
+            )
         except FileNotFoundError as error:
             text = f'exec: "{argv[0]}": executable file not found in $PATH'
             raise ToolError(FAILED, text) from error
@@ -136,8 +141,21 @@ class ChildProcess:
         if self._status is None and self._popen is not None:
             self._status = processes.peek_status(self._popen)
         elif self._status is None and (ended := processes.reap(self.pid)):
-            self._status = ended[1]
+            self._status = self._as_from_shell(ended[1])
         return self._status
+
+    def _as_from_shell(self, status: int) -> int:
+        """Report the status of a program as its omitted shell would have done."""
+        number = -status
+        is_ctrl_c = number == signal.SIGINT and not self._has_group
+        # Those two signals would also have ended the shell.
+        if number <= 0 or not self._program.executable or is_ctrl_c or self._is_killed:
+            return status
+        silent = self._last_signal, signal.SIGINT, signals.parse_signal("SIGPIPE")
+        if number not in silent:
+            with suppress(OSError):
+                print(signal.strsignal(number), file=sys.stderr, flush=True)
+        return 128 + number
 
     def meaning(self, status: int) -> int:
         """Return -N for a shell's status 128+N, if the shell was sent signal N."""
@@ -150,6 +168,7 @@ class ChildProcess:
         # The traps that keep a command's shell alive are not the application's.
         has_trap = any("trap " in word for word in self._program.argv)
         is_wrapped = self._program.shell and self._target == "group" and not has_trap
+        is_wrapped &= not self._program.executable
         return self._group.handling(number, is_wrapped=is_wrapped)
 
     def send(self, number: int) -> None:
@@ -249,6 +268,7 @@ class ChildProcess:
 
     def kill(self) -> None:
         """Kill the child and the processes that it has started."""
+        self._is_killed = True
         self._send(signals.SIGKILL, to_all=True)
         self._group.kill_detached()
 
