@@ -24,7 +24,8 @@ from .errors import CommandError
 
 NAMESPACE_FLAG = Flag(
     "namespace",
-    "Namespace of the request. Can also be set with CONSUL_NAMESPACE.",
+    "Consul Enterprise namespace. A pyconsul agent rejects a request that has one. "
+    "Can also be set with CONSUL_NAMESPACE.",
     group=HTTP_GROUP,
 )
 FORMAT_FLAG = Flag(

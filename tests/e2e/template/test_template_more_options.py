@@ -72,6 +72,7 @@ def test_a_wrong_reload_may_be_the_end(tmp_path: Path, start: Start) -> None:
     for flags, keys in (
         (("-on-reload-error=die",), {}),
         ((), {"on_reload_error": "die"}),
+        (("-on-reload-error=exit",), {}),
     ):
         source.write_text("{{ key('a') }}")
         one = start(write(tmp_path, block, exec=child, **keys), *flags)

@@ -248,3 +248,12 @@ def test_a_list_in_a_file_is_not_for_the_shell(tmp_path: Path) -> None:
     assert config(f"-config={path}").program.argv == ["a", "b c"]
     path.write_text('exec { command = ["a b"] }\nprefix { path = "a" }')
     assert config(f"-config={path}").program.shell
+
+
+@pytest.mark.parametrize("key", ["status_addr", "http_addr"])
+def test_the_status_address_has_two_spellings(key: str, tmp_path: Path) -> None:
+    (path := tmp_path / "c.hcl").write_text(f'{key} = "unix:file"')
+    words = "-prefix=a", f"-config={path}"
+    assert config(*words, "x").status_addr == "unix:file"
+    for flag in "-status-addr", "-http-addr":
+        assert config(*words, f"{flag}=unix:flag", "x").status_addr == "unix:flag"

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 USAGE = """\
 Usage: envconsul [options] [command...]
-       envconsul status -http-addr=ADDRESS
+       envconsul status -status-addr=ADDRESS
 
   Runs a command with Consul keys and services as environment variables, and
   restarts it when they change. The status subcommand shows the state of a
-  running envconsul process, which it contacts at -http-addr.
+  running envconsul process, which it contacts at -status-addr.
 
       $ envconsul -prefix=app/prod -exec-kill-signal=TERM gunicorn shop:app
       $ envconsul -prefix=app/prod -format=dotenv

@@ -121,9 +121,6 @@ class Settings(WorkloadSettings, group="Command Options"):
         offers="files",
     )
     exec = maybe_nested(common.SupervisedChild, group=common.EXEC)
-    http_addr = field(
-        text, "", "HOST:PORT or unix:PATH to serve /status, /metrics and /ready on."
-    )
     key = many(KeyBlock)
     missing_timeout = maybe(
         duration,
@@ -197,6 +194,9 @@ class Settings(WorkloadSettings, group="Command Options"):
         "Runs share it only if they have the same agent and sources. A file that "
         "other users can write to is ignored.",
     )  # fmt: skip
+    status_addr = field(
+        text, "", "HOST:PORT or unix:PATH to serve /status, /metrics and /ready on."
+    )
     tree = maybe(
         TREE,
         "Set to json to create one variable per leaf of each JSON object or array "
@@ -376,11 +376,11 @@ class CommandLine:
         Raises ToolError (exit status 15) if none is configured.
         """
         try:
-            address = str(self._merged_values(environ).get("http_addr", ""))
+            address = str(self._merged_values(environ).get("status_addr", ""))
         except (ClientError, ValueError) as error:
             raise ToolError(exits.BAD_CONFIG, str(error)) from error
         if not address:
-            raise ToolError(exits.BAD_CONFIG, "status: -http-addr is required")
+            raise ToolError(exits.BAD_CONFIG, "status: -status-addr is required")
         return address
 
     def _merged_values(self, environ: Mapping[str, str]) -> Values:
@@ -430,7 +430,7 @@ def _service_flag_kind(part: str) -> Kind:
 
 
 FLAGS = [
-    *setting_flags(SCHEMA),
+    *setting_flags(SCHEMA, aliases={"http-addr": "status_addr"}),
     Flag(
         "prefix",
         "KV prefix to read variables from; later prefixes override earlier ones.",

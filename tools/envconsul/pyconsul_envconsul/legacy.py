@@ -66,4 +66,7 @@ def flag_values(call: ToolArguments, warn: Callable[[str], object]) -> Values:
 
 def upgraded(values: Values, name: str, warn: Callable[[str], object]) -> Values:
     """Return a configuration file's values with the deprecated keys renamed."""
-    return deprecated_keys.upgraded(values, name, warn, _KEYS)
+    values = deprecated_keys.upgraded(values, name, warn, _KEYS)
+    if "http_addr" in (values := schema.with_lower_keys(values, ["http_addr"])):
+        values.setdefault("status_addr", values.pop("http_addr"))  # An alias
+    return values

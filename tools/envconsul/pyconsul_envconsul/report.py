@@ -43,8 +43,8 @@ class Report:
             self.metrics, self.status, self.problem, "envconsul_", lambda: self.health()
         )
         try:
-            async with serving(config.http_addr, page):
-                if path := split_address(config.http_addr)[0]:
+            async with serving(config.status_addr, page):
+                if path := split_address(config.status_addr)[0]:
                     os.chmod(path, 0o600)
                 await asyncio.Event().wait()
         except (ToolError, OSError) as error:

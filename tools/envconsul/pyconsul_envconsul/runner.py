@@ -127,7 +127,7 @@ class Runner:
             return False
 
         def on_wait() -> None:
-            if state.config.http_addr and not state.is_brief:
+            if state.config.status_addr and not state.is_brief:
                 raise _NeedsLoopError
 
         startup = Startup(state, Blocking(state.config.options), on_wait)

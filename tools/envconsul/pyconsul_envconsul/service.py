@@ -205,7 +205,7 @@ class Service:
 
     def _begin_status(self) -> None:
         state = self._state
-        if state.config.http_addr and not (state.is_brief or "status" in self._tasks):
+        if state.config.status_addr and not (state.is_brief or "status" in self._tasks):
             self._begin("status", self._report.serve())
 
     # The rollout and the registration

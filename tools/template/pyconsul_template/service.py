@@ -425,7 +425,7 @@ class Service:
         settings.
 
         If the configuration is invalid, the error is logged and this method waits for
-        the next request. With ``on_reload_error = "die"``, the error is raised instead.
+        the next request. With ``on_reload_error = "exit"``, the error is raised.
         """
         while True:
             await self._daemon.reload_requested.wait()
@@ -433,7 +433,7 @@ class Service:
                 try:
                     settings = self._load()
                 except (ConfigError, TemplateError) as error:
-                    if self._settings.on_reload_error == "die":
+                    if self._settings.on_reload_error != "keep":
                         raise
                     log.error("%s; keeping the previous configuration", error)
                     continue

@@ -75,20 +75,28 @@ def setting_flags(
     keys: Schema,
     others: Mapping[str, str] | None = None,
     kind: type[Kind] = Kind,
+    *,
+    aliases: Mapping[str, str] | None = None,
 ) -> list[Flag]:
     """Return a tool's command-line flags, generated from its configuration schema.
 
     ``keys`` is the schema, and ``kind`` is the class that parses the flags' values.
     ``others`` defines extra flags: it maps each flag name to the dotted path of the
-    configuration key that the flag sets. The standard flags ``-consul-auth``,
-    ``-config``, ``-version`` and ``-v`` are always included.
+    configuration key that the flag sets. ``aliases`` does the same, but its help only
+    names the key's own flag. The standard flags ``-consul-auth``, ``-config``,
+    ``-version`` and ``-v`` are always included.
     """
     rows = list(schema.flagged(keys))
     for name, path in (others or {}).items():
         group = getattr(keys[path.partition(".")[0]], "group", GENERAL)
         rows.append((name, path, schema.key_at(keys, path), group))
+    flags = [SettingFlag(*row, kind) for row in rows]
+    for name, path in (aliases or {}).items():
+        own, _, key, group = next(row for row in rows if row[1] == path)
+        flags.append(SettingFlag(name, path, key, group, kind))
+        flags[-1].help = f"Alias for -{own}."
     return [
-        *(SettingFlag(*row, kind) for row in rows),
+        *flags,
         Flag(
             "consul-auth",
             "HTTP basic authentication credentials, as USER or USER:PASSWORD.",

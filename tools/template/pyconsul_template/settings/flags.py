@@ -60,7 +60,10 @@ class _Value(Kind):
 
 FLAGS = [
     *setting_flags(
-        KEYS, {"http-addr": "status_addr", "retry": "consul.retry.backoff"}, _Value
+        KEYS,
+        {"retry": "consul.retry.backoff"},
+        _Value,
+        aliases={"http-addr": "status_addr"},
     ),
     STATUS_FORMAT,
     Flag(
@@ -75,7 +78,7 @@ FLAGS = [
         "the template's first output.",
         BOOL,
     ),
-    Flag("command-error-fatal", "Exit if a template's command fails.", BOOL),
+    Flag("command-error-fatal", "Alias for -on-command-error=exit.", BOOL),
     Flag(
         "data",
         "Render once with the data in this file instead of querying an agent.",
