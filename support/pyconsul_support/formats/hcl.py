@@ -89,6 +89,10 @@ def _dotted(path: _Path) -> str:
     return name if parent is None else f"{_dotted(parent)}.{name}"
 
 
+def _begins_with_brace(tokens: list[_Token]) -> bool:
+    return bool(tokens) and tokens[0][0] == _PUNCTUATION["{"]
+
+
 class _Lexer:
     def __init__(self, text: str, json: bool, max_elements: int) -> None:
         self._text = text
@@ -133,6 +137,10 @@ class _Lexer:
             elif letter == "<" and not self._json:
                 kind = "HEREDOC"
                 value, end = yield from self._heredoc()
+            elif letter == ":" and not self._json and _begins_with_brace(tokens):
+                raise self._error(
+                    "illegal char; remove the comment before the first { of a JSON file"
+                )
             else:
                 kind, value, end = self._word(letter)
             tokens.append((kind, value, at, end))

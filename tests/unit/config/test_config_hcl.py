@@ -37,6 +37,10 @@ def test_values(text: str, value: dict[str, Any]) -> None:
     [
         ("a: 1", "At 1:2: illegal char"),
         (
+            '// a\n{"b": 1}',
+            "At 2:5: illegal char; remove the comment before the first {",
+        ),
+        (
             '[{"a": 1}]',
             "At 1:1: expected: IDENT | STRING | ASSIGN | LBRACE got: LBRACK",
         ),
