@@ -17,6 +17,11 @@ from pyconsul_support.formats.host_port import join_host_port, split_host_port
 COMPACT_BYTES_MIN: Final = 128 * 1024
 COMPACT_BYTES_PER_NODE: Final = 128 * 2
 FLUSH_INTERVAL_S: Final = 0.5
+DEPARTED_KEPT: Final = 64
+"""How many of the latest failed or left members keep their address in a compaction.
+
+A network area reconnects only to addresses that are in its file.
+"""
 _NAME_CHARS_MAX: Final = 512
 _CLOCK_MAX: Final = (1 << 64) - 1
 
@@ -93,12 +98,16 @@ class SnapshotLog:
         return self.size_bytes > limit
 
     def compacted(self) -> bytes:
-        """Return the shortest Serf snapshot file that describes the current state.
+        """Return a short Serf snapshot file that describes the current state.
 
         The caller must replace the file with the result, because this object now tracks
         the result's length as the file's size.
         """
-        lines = [alive_line(name, address) for name, address in self._alive.items()]
+        departed = [name for name in self._addresses if name not in self._alive]
+        kept = {name: self._addresses[name] for name in departed[-DEPARTED_KEPT:]}
+        self._addresses = kept | self._alive
+        lines = [alive_line(*member) for member in self._addresses.items()]
+        lines += [f"not-alive: {name}" for name in kept]
         lines.append(f"clock: {self._clock}")
         event_clock = self._left_event_clock if self._left else self._event_clock
         lines.append(f"event-clock: {event_clock}")
@@ -108,7 +117,6 @@ class SnapshotLog:
         data = "".join(line + "\n" for line in lines)
         encoded = data.encode("utf-8", "surrogateescape")
         self.size_bytes = len(encoded)
-        self._addresses = dict(self._alive)
         return encoded
 
     def _apply(self, line: str) -> None:
@@ -120,7 +128,8 @@ class SnapshotLog:
             if name and parsed is not None and len(name) <= _NAME_CHARS_MAX:
                 self._alive[name] = self._addresses[name] = parsed
         elif kind == "not-alive":
-            self._alive.pop(rest, None)
+            if self._alive.pop(rest, None):
+                self._addresses[rest] = self._addresses.pop(rest)  # Now the latest.
         elif kind == "clock":
             self._clock = _parse_clock(rest, self._clock)
         elif kind == "event-clock":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from certificates import server_files
 from polling import until
 
-from pyconsul.testing import Agent, run_agent
+from pyconsul.testing import Agent, run_agent, run_cluster
 from pyconsul_client.errors import ApiError
 
 DIAGNOSTICS = "/v1/operator/diagnostics"
@@ -168,16 +169,74 @@ def test_a_declared_area_is_created_and_cannot_be_deleted() -> None:
             first.request("DELETE", f"{AREA}/{area['ID']}")
 
 
-def test_a_restored_datacenter_rejoins_the_servers_that_its_area_had_joined() -> None:
-    with run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second:
+def stores_addresses_of(agent: Agent, peer: Agent) -> bytes:
+    """Return a snapshot, as soon as it has the address of the peer's server."""
+    address = f"127.0.0.1:{peer.ports['server']}".encode()
+
+    def saved() -> bytes:
+        archive = agent.save_snapshot()
+        return archive if address in gzip.decompress(archive) else b""
+
+    return until(saved)
+
+
+def test_a_restored_copy_joins_the_peer_only_on_request() -> None:
+    with (
+        run_agent(name="n1", settings=PATIENT) as first,
+        run_agent(name="n2", settings={"datacenter": "dc2", **PATIENT}) as second,
+        run_cluster(1, settings=PATIENT) as staging,
+    ):
+        [copy] = staging.servers
         create(second, "dc1", tls=False)
-        with run_agent(name="n1", settings=PATIENT) as first:
-            assert join(first, create(first, "dc2", tls=False), second)["Joined"]
-            first.request("PUT", "/v1/kv/later", b"")
-            archive = first.save_snapshot()
-        with run_agent(name="rebuilt", settings=PATIENT) as rebuilt:
+        area = create(first, "dc2", tls=False)
+        assert join(first, area, second)["Joined"]
+        copy.restore_snapshot(stores_addresses_of(first, second))
+        until(lambda: "operator area join" in copy.log)
+        copy.restart()
+        until(lambda: copy.log.count("operator area join") > 1)
+        assert copy.request("GET", "/v1/catalog/datacenters") == ["dc1"]
+        assert join(copy, area, second)["Joined"]
+
+
+def test_a_restarted_server_finds_the_failed_server_that_replaced_its_peer() -> None:
+    east = {"datacenter": "dc2", "gossip_wan": {"suspicion_mult": 300}}
+    hasty = {"gossip_wan": {"probe_interval": "100ms", "probe_timeout": "50ms"}}
+    with (
+        run_cluster(1, settings=hasty) as hub,
+        run_agent(name="old", settings=east) as old,
+        run_cluster(1, settings=east) as branch,
+    ):
+        [first], [new] = hub.servers, branch.servers
+        area = create(first, "dc2", tls=False)
+        create(old, "dc1", tls=False)
+        assert join(first, area, old)["Joined"]
+        stores_addresses_of(first, old)
+        old.kill()
+        first.wait_for(f"{area}/members", lambda got: got[1]["Status"] == "failed")
+        create(new, "dc1", tls=False)
+        assert join(first, area, new)["Joined"]
+        stores_addresses_of(first, new)
+        new.wipe()  # It will not dial the hub.
+        first.wait_for(f"{area}/members", lambda got: "alive" not in statuses(got[1:]))
+        first.restart()
+        new.start()
+        create(new, "dc1", tls=False)
+        first.wait_for("/v1/catalog/nodes?dc=dc2")
+
+
+def test_a_restore_that_changes_a_declared_areas_id_leaves_no_peer() -> None:
+    settings = {"datacenter": "dc2", **PATIENT, **declare("dc1")}
+    with run_agent(name="n2", settings=settings) as second:
+        settings = PATIENT | declare("dc2", second)
+        with run_agent(name="n0", settings=PATIENT | declare("dc2")) as lost:
+            [saved] = lost.wait_for(AREA)
+            archive = lost.save_snapshot()
+        with run_agent(name="n1", settings=settings) as rebuilt:
+            rebuilt.wait_for("/v1/catalog/nodes?dc=dc2")
             rebuilt.restore_snapshot(archive)
-            rebuilt.wait_for("/v1/catalog/datacenters", lambda got: len(got) == 2)
+            rebuilt.wait_for(f"{AREA}/{saved['ID']}/members", lambda got: len(got) == 2)
+            second.wait_for("/v1/catalog/nodes?dc=dc1")
+            assert "Leave" not in second.log
 
 
 def test_an_area_without_use_tls_verifies_the_name_of_the_peers_servers(

@@ -7,7 +7,6 @@ import random
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from pyconsul.gossip.messages import Node
 from pyconsul.serf.broadcasts import BroadcastQueue
@@ -19,7 +18,7 @@ from pyconsul.serf.members import MemberTable
 from pyconsul.serf.messages import EventMessage, JoinIntent, LeaveIntent
 from pyconsul.serf.round_trips import SAMPLES_MAX, RoundTrips
 from pyconsul.serf.settings import CONSUL, Settings
-from pyconsul.serf.snapshot import COMPACT_BYTES_MIN, SnapshotLog
+from pyconsul.serf.snapshot import COMPACT_BYTES_MIN, DEPARTED_KEPT, SnapshotLog
 from pyconsul.types.coordinates import HEIGHT_MIN, Coord, estimate_rtt, origin
 
 
@@ -369,7 +368,7 @@ def test_snapshot_lines() -> None:
     again = SnapshotLog()
     again.load(log.compacted())
     assert state.addresses == state.alive | {"d": ("10.0.0.4", 8301)}
-    assert again.state() == log.state() == replace(state, addresses=state.alive)
+    assert again.state() == log.state() == state
 
 
 @pytest.mark.parametrize(("rejoin", "count"), [(False, 0), (True, 1)])
@@ -385,6 +384,17 @@ def test_a_left_snapshot_stays_left_when_compacted() -> None:
     log.add("alive: a 10.0.0.1:8301")
     log.add("leave")
     assert log.compacted().endswith(b"leave\n")
+
+
+def test_a_compaction_keeps_the_addresses_of_the_latest_departures() -> None:
+    log, names = SnapshotLog(), [f"n{number}" for number in range(2 * DEPARTED_KEPT)]
+    for name in names:
+        log.add(f"alive: {name} 10.0.0.1:8300")
+    for name in reversed(names):
+        log.add(f"not-alive: {name}")
+    log.load(log.compacted())
+    assert log.state().alive == {}
+    assert log.state().addresses.keys() == set(names[:DEPARTED_KEPT])
 
 
 def test_snapshot_compaction_rule() -> None:

@@ -4,6 +4,10 @@ Each server watches the area records in its state store. It opens a pool when an
 created and leaves the pool when the area is deleted. Servers in the local datacenter
 join each other automatically. The peer datacenter needs to be joined only once, through
 the address of one of its servers, because ``area_records.py`` then stores all of them.
+
+A server dials a stored address only if it has seen a member there itself, which its
+Serf snapshot records. The stored addresses also reach every cluster that restores a
+backup, and such a copy must not join the original's peer.
 """
 
 from __future__ import annotations
@@ -55,6 +59,11 @@ NO_TLS = (
 NOT_STORED = (
     "The area is in this server's configuration, but the leader has not created it. "
     "Add it to 'areas' on every server, and reload them"
+)
+NOT_SEEN = (
+    "This server has never been connected to the peer's servers, for example because "
+    "it was restored from a snapshot. If this cluster is not a copy and the peer is "
+    "reachable, run 'pyconsul operator area join'"
 )
 
 OnMembers = Callable[[str, MemberEvent], None]
@@ -224,9 +233,13 @@ class Areas:
         self._without_tls = {
             record.id: record for record in stored if record.id not in wanted
         }
+        peers = {record.peer_datacenter for record in wanted.values()}
         for area_id in self._open.keys() - wanted.keys():
             area = self._open.pop(area_id)
-            leaving = area.leave(forget=area_id not in known)
+            # After a restore, the same area can have another ID, and this server stays.
+            leaving = area.close(
+                leave=area.peer not in peers, forget=area_id not in known
+            )
             self._closing[area_id] = asyncio.create_task(leaving)
         for area_id, area in wanted.items():
             before = self._open.get(area_id)
@@ -238,23 +251,24 @@ class Areas:
                 await before.stop()
             if closing := self._closing.get(area_id):
                 await asyncio.wait([closing])
-            await self._start(area)
+            await self._start(area, before.seen if before else ())
         self._closing = {
             area_id: task for area_id, task in self._closing.items() if not task.done()
         }
         self._openings.retain(known.__contains__)
         for area_id, opened in self._open.items():
             remembered = remembered_servers(self._state, area_id)
-            opened.use_addresses([*wanted[area_id].retry_join, *remembered])
+            opened.use_addresses(wanted[area_id].retry_join, remembered)
         self.updated.set()
         self._is_current = not self._changed.is_set()
         async with self._reconciled:
             self._reconciled.notify_all()
 
-    async def _start(self, area: Area) -> None:
+    async def _start(self, area: Area, seen: Iterable[str]) -> None:
         opening = _OpenArea(
             self._config, area, self._tls, self._neighbours, self._on_area_members
         )
+        opening.seen.update(seen)
         try:
             await opening.start()
         except StartError as error:  # the next reconciliation retries
@@ -367,7 +381,10 @@ class _OpenArea:
             carrier=self.port,
         )
         self._id = area.id
-        self._addresses: list[str] = []
+        self.seen: set[str] = set()
+        """The addresses at which this server has had a member of the area."""
+        self._retry_join: Sequence[str] = []
+        self._stored: Sequence[str] = []
         self._departed: set[str] = set()
         """The addresses of the peer's servers that left since one of them joined."""
         self._neighbours = neighbours
@@ -380,6 +397,7 @@ class _OpenArea:
         Raises ``StartError`` if the pool cannot be started.
         """
         await self.pool.start()
+        self.seen.update(join_host_port(*one) for one in self.pool.former_addresses)
         self._tasks.start(self._keep_joining())
 
     async def stop(self) -> None:
@@ -387,11 +405,10 @@ class _OpenArea:
         await self._tasks.stop()
         await self.pool.stop()
 
-    def use_addresses(self, addresses: Sequence[str]) -> None:
+    def use_addresses(self, retry_join: Sequence[str], stored: Sequence[str]) -> None:
         """Set the addresses to join while no server of the peer is alive."""
-        unique = list(dict.fromkeys(addresses))
-        if unique != self._addresses:
-            self._addresses = unique
+        if (retry_join, stored) != (self._retry_join, self._stored):
+            self._retry_join, self._stored = retry_join, stored
             self.again.set()
 
     def peer_servers(self, stored: Sequence[str]) -> list[str]:
@@ -416,8 +433,8 @@ class _OpenArea:
         self._on_members(self._id, MemberEvent(kind="reap", members=members))
         self._on_members = _ignore
 
-    async def leave(self, *, forget: bool) -> None:
-        """Leave the network area's gossip pool gracefully.
+    async def close(self, *, leave: bool, forget: bool) -> None:
+        """Stop the network area's gossip pool, after a graceful leave if ``leave``.
 
         If ``forget`` is true, the Serf snapshot file that lists the pool's members is
         deleted.
@@ -425,7 +442,8 @@ class _OpenArea:
         await self._tasks.stop()
         self.end_paths()
         try:
-            await self.pool.leave()
+            if leave:
+                await self.pool.leave()
         finally:
             await self.stop()
         if forget and (file := self.pool.options.snapshot_file):
@@ -439,6 +457,7 @@ class _OpenArea:
                     self._departed.add(_address(member))
                 elif event.kind == "join":
                     self._departed.clear()
+                    self.seen.add(_address(member))
             self._on_members(self._id, event)
 
     async def join(self, address: str) -> AreaJoin:
@@ -495,14 +514,15 @@ class _OpenArea:
     async def _join_peer(self) -> str:
         """Join the servers of the other datacenter in this network area.
 
-        The area's ``RetryJoin`` addresses and the addresses of previously known servers
-        are tried in order. Nothing is done if a server of that datacenter is already a
-        live member. Return ``""`` on success, and otherwise the last join error.
+        The area's ``RetryJoin`` addresses and the stored addresses that this server has
+        seen are tried in order. Nothing is done if a server of that datacenter is
+        already a live member. Return ``""`` on success, and otherwise the last error.
         """
         if any(one.status is Status.ALIVE for one in self._peers(self.pool.members())):
             return ""
-        reason = ""
-        for address in self._addresses:
+        reason = NOT_SEEN if self._stored else ""
+        learned = filter(self.seen.__contains__, self._stored)
+        for address in dict.fromkeys((*self._retry_join, *learned)):
             joined = await self.join(address)
             if joined.joined:
                 return ""

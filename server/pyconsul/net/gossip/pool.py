@@ -97,6 +97,8 @@ class GossipPool:
         self._has_left = False
         self._on_silent: Callable[[str], None] = lambda _: None
         self._snapshot: SerfSnapshotWriter | None = None
+        self.former_addresses: list[tuple[str, int]] = []
+        """The addresses of the members in the Serf snapshot when the pool started."""
         self.packets_received = 0
         self.rejections = Rejections()
         self.meters = NO_METERS
@@ -497,7 +499,9 @@ class GossipPool:
             self.meters,
             rejoin_after_leave=options.rejoin_after_leave,
         )
-        return await self._snapshot.load()
+        state = await self._snapshot.load()
+        self.former_addresses = list(state.addresses.values())
+        return state
 
     # -- outputs and timers -----------------------------------------------
 
