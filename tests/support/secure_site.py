@@ -21,6 +21,8 @@ autopilot { server_stabilization_time = "1s", last_contact_threshold = "2s" }
 retry_interval = "1s"
 retry_interval_wan = "1s"
 """
+LOG_LINES = 100
+"""The lines of each agent's log that a failed test prints."""
 # The shell passes each call to the test, which forks the program to save CPU time.
 _PRELUDE = r"""
 set -e -o pipefail
@@ -45,6 +47,11 @@ def until(function):
     return polling.until(function, "a result", 60, (ClientError, OSError), 0.05)
 
 
+def _replace(source, target):
+    """Copy a file atomically, because a starting agent might be reading it."""
+    os.replace(shutil.copy2(source, f"{target}.new"), target)
+
+
 class SecureSite(contextlib.ExitStack):
     """Replaces the manual's addresses, such as 10.0.0.1, with loopback addresses."""
 
@@ -58,6 +65,12 @@ class SecureSite(contextlib.ExitStack):
             subprocess.Popen(["bash"], cwd=root, env=self._environ, **pipes)
         )
         self._send(_PRELUDE)
+
+    def __exit__(self, kind, error, traceback):
+        for node in self.nodes if isinstance(error, Exception) else ():
+            lines = node.log.splitlines()[-LOG_LINES:]
+            print(f"--- log of {node.name} at {node.ip}", *lines, sep="\n")
+        return super().__exit__(kind, error, traceback)
 
     def local(self, text):
         def replace(found):
@@ -116,7 +129,9 @@ class SecureSite(contextlib.ExitStack):
 
     def copy_files(self):
         for node in self.nodes:
-            shutil.copytree(node.source, node.config, dirs_exist_ok=True)
+            shutil.copytree(
+                node.source, node.config, copy_function=_replace, dirs_exist_ok=True
+            )
             node.token = self.token
 
     def lose_disk(self, node):
