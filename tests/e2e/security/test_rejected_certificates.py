@@ -38,6 +38,23 @@ def test_a_client_recovers_after_its_server_gets_a_new_mesh_root(tmp_path):
         )
 
 
+def test_a_client_without_a_certificate_reads_its_corrected_token(tmp_path):
+    with SecureSite(tmp_path) as site:
+        site.type("pyconsul secure-init -datacenter=shops 10.0.0.1")
+        site.start("10.0.0.1")
+        site.wait()
+        file = tmp_path / "shops/client/tokens.hcl"
+        correct = file.read_text()
+        file.write_text("")
+        client = site.start("10.0.0.9", "client")
+        until(lambda: "Permission denied" in client.log)
+        (client.config / "tokens.hcl").write_text("acl {")
+        until(lambda: "cannot read the agent token again" in client.log)
+        file.write_text(correct)
+        site.copy_files()
+        site.wait()
+
+
 def test_a_restarted_server_without_a_leader_does_not_blame_the_client(tmp_path):
     with SecureSite(tmp_path) as site:
         site.type("pyconsul secure-init -datacenter=shops 10.0.0.1 10.0.0.2")

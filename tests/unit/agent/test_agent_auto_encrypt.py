@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from certificates import server_files
+from endpoints_fakes import run
 
 from pyconsul.agent.cluster import auto_encrypt
 from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
@@ -109,6 +110,29 @@ def test_a_removed_root_is_no_longer_trusted():
         trusting.cancel()
 
     asyncio.run(act())
+
+
+def test_a_new_secondarys_server_trusts_its_ca_within_a_second():
+    pem = make_root("x.consul", Settings(), 7, time.time_ns()).certificate
+    roots = CARoots(active_root_id="a", roots=[CARoot(id="a", root_cert=pem)])
+    config = build(parse_flags(["-dev"], AGENT_FLAGS), HostFacts("box", list))
+
+    async def act():
+        tls, loop = AgentTls(config), asyncio.get_running_loop()
+        ready_at = loop.time() + 100
+
+        def call(_, args):
+            if loop.time() < ready_at:
+                raise error_from_text("CA has not finished initializing")
+            return loop.create_future() if args.min_query_index else Reply(roots, 1)
+
+        caller = SimpleNamespace(call=call)
+        trusting = asyncio.create_task(auto_encrypt.trust_agents(caller, "dc1", tls))
+        await asyncio.sleep(101.1)
+        assert tls.given.agents
+        trusting.cancel()
+
+    run(act)
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,14 @@ _INPUT = "It reads one connection; an error is about one message or an idle peri
 _HELPER = "It only computes a delay for a loop that reports."
 _REQUEST = "It retries within one request, whose caller gets the error."
 _RECOVERY = "It ends with the election, and Raft reports an unreachable peer."
+_ROUND = "It wakes the loop that reports a round of failures."
 EXEMPT = {
     "agent/restart/restarter.py:_bridge": "The restart's status has the error.",
     "agent/restart/restarter.py:_hand_over": "The restart fails with the reason.",
     "agent/api/remote_exec.py:call": "It copies the output of one job.",
     "agent/cluster/auto_encrypt.py:verify_settings": _REQUEST,
+    "agent/cluster/first_certificate.py:_request": _ROUND,
+    "agent/cluster/first_certificate.py:_try": _ROUND,
     "agent/cluster/older_recovery.py:ask": _RECOVERY,
     "agent/cluster/older_recovery.py:match_peers": _RECOVERY,
     "agent/cluster/pools.py:retry_delay_s": _HELPER,

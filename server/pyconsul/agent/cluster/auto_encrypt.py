@@ -15,22 +15,29 @@ import json
 import logging
 import ssl
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from pyconsul.agent.cluster.first_certificate import (
+    NO_SERVER,
+    FirstCertificate,
+    Steps,
+    log_failure,
+)
 from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.cluster.pools import retry_delay_s
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.tls_files import AgentTls, CertificateState, ReceivedTls
+from pyconsul.calls.watch import RETRY_S
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.lib.tasks import wait_for_event
-from pyconsul.net.rpc.insecure_client import call_without_certificate
+from pyconsul.net.rpc.insecure_client import call_without_certificate, probe_port
 from pyconsul.net.tls import IssuedCertificate, OutgoingTls, connect_streams, tls_error
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import ConsulError, PermissionDeniedError, StartError
@@ -209,22 +216,23 @@ class AutoEncryptClient:
             )
         log.warning('could not verify the CA file and agent token: error="%s"', failure)
 
-    async def fetch_initial(self) -> None:
-        """Obtain the first certificate, retrying until a server signs it."""
+    async def fetch_initial(
+        self, reload_token: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """Obtain the first certificate, retrying until a server signs it.
+
+        ``reload_token`` is called before each retry of a denied request.
+        """
         if self.expires_at:
             return
-
-        async def fetch() -> None:
-            await self._get(await self._first_servers())
-
-        most_s = self._config.retry_interval / SECOND
-        first = Operation(
-            "agent-certificate",
-            "no agent certificate yet",
-            level=logging.ERROR,
-            reveals="node",
+        steps = Steps(
+            discover=self._first_servers,
+            probe=lambda address: probe_port(address, self._tls.outgoing()),
+            request=self._request,
+            reload_token=reload_token,
         )
-        await first.retry(fetch, lambda failures: retry_delay_s(failures, most_s))
+        most_s = self._config.retry_interval / SECOND
+        await FirstCertificate(steps, most_s, self._random).fetch()
         log.info("automatically upgraded to TLS")
 
     def check_rejection(self, address: str) -> None:
@@ -333,37 +341,33 @@ class AutoEncryptClient:
 
         Raises ``ConsulError`` if no server issues a certificate.
         """
+        for address in servers:
+            try:
+                return await self._request(address)
+            except ConsulError as error:
+                log_failure(address, error)
+        raise ConsulError(NO_SERVER)
+
+    async def _request(self, address: str) -> None:
+        """Install a new certificate from one server; raises ``ConsulError``."""
         request = await make_request(self._config)
         args = CASignRequest(
             csr=request.csr, datacenter=self._config.datacenter, token=self._token()
         )
-        for address in servers:
-            try:
-                reply = await call_without_certificate(
-                    address, self._tls.outgoing(), "AutoEncrypt.Sign", args
-                )
-                response: SignedResponse = reply.value
-                self._tls.apply_received(
-                    tls_from_response(response, request.private_key)
-                )
-            except ConsulError as error:
-                log.error(
-                    'AutoEncrypt.Sign RPC failed: addr=%s error="%s"', address, error
-                )
-                continue
-            issued = response.issued_cert
-            life = issued.valid_before - issued.valid_after
-            part = self._random.uniform(*_RENEW_FRACTION)
-            # Count from now, because this clock can be days ahead of the server's.
-            self.due = time.time_ns() + int(life * part)
-            self._due_on_loop = asyncio.get_running_loop().time() + life * part / SECOND
-            self._renew_now.clear()
-            self.expires_at = issued.valid_before
-            self._root = response.connect_ca_roots.active_root_id
-            return
-        raise ConsulError(
-            "No servers successfully responded to the auto-encrypt request"
+        reply = await call_without_certificate(
+            address, self._tls.outgoing(), "AutoEncrypt.Sign", args
         )
+        response: SignedResponse = reply.value
+        self._tls.apply_received(tls_from_response(response, request.private_key))
+        issued = response.issued_cert
+        life = issued.valid_before - issued.valid_after
+        part = self._random.uniform(*_RENEW_FRACTION)
+        # Count from now, because this clock can be days ahead of the server's.
+        self.due = time.time_ns() + int(life * part)
+        self._due_on_loop = asyncio.get_running_loop().time() + life * part / SECOND
+        self._renew_now.clear()
+        self.expires_at = issued.valid_before
+        self._root = response.connect_ca_roots.active_root_id
 
 
 def _rejection(error: ConsulError) -> str:
@@ -399,7 +403,8 @@ async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
     The server needs them to verify the auto-encrypt certificates of client agents. This
     runs until it is cancelled.
     """
-    roots = RootsWatcher(caller, datacenter, Random())
+    # Until it has the roots, the server rejects certificates that its leader issues.
+    roots = RootsWatcher(caller, datacenter, Random(), retry_max_s=RETRY_S)
     try:
         await _follow_roots(roots, tls)
     finally:

@@ -11,13 +11,14 @@ from collections.abc import Callable
 from random import Random
 
 from pyconsul.agent.mesh.waiters import wait_until
-from pyconsul.calls.watch import Watch, default_backoff
+from pyconsul.calls.watch import RETRY_MAX_S, RETRY_S, Watch
 from pyconsul.lib.futures import succeed
 from pyconsul.lib.operations import Operation
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CARoots
 from pyconsul.types.messages import Caller, DCSpecificRequest
+from pyconsul_client.backoff import Backoff
 
 _WAIT = 10 * MINUTE
 _CA_INIT_WAIT = 5 * SECOND
@@ -30,10 +31,17 @@ class RootsWatcher:
     The query starts at the first wait and runs until ``stop`` is called.
     """
 
-    def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        datacenter: str,
+        random: Random,
+        retry_max_s: float = RETRY_MAX_S,
+    ) -> None:
         self._caller = caller
         self._datacenter = datacenter
         self._random = random
+        self._retry_max_s = retry_max_s
         self._roots = CARoots()
         self._waiting: set[Future[None]] = set()
         self._task: Task[None] | None = None
@@ -89,7 +97,7 @@ class RootsWatcher:
             "ConnectCA.Roots",
             DCSpecificRequest(datacenter=self._datacenter, max_query_time=_WAIT),
             operation=Operation("ca-roots", reveals="node"),
-            backoff=default_backoff(self._random),
+            backoff=Backoff(RETRY_S, self._retry_max_s, self._random.random),
         ):
             roots: CARoots = reply.value
             if roots != self._roots:

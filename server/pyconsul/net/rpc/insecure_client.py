@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from msgspec.structs import replace
+
 from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.net.rpc.framing import MIB, FramingError, PairReader, encode_pair
 from pyconsul.net.tls import TAG_TLS_INSECURE, OutgoingTls, connect_streams
@@ -36,17 +38,7 @@ async def call_without_certificate(
     request = encode_pair(
         {"Seq": 1, "ServiceMethod": method}, codec.args_to_plain(args)
     )
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            host, port = split_host_port(address)
-            reader, writer = await connect_streams(
-                host, port, tls, tag=TAG_TLS_INSECURE
-            )
-    except (OSError, ValueError) as error:
-        reason = str(error) or "i/o timeout"
-        raise ConsulError(
-            f"rpcinsecure error establishing connection: {reason}"
-        ) from None
+    reader, writer = await _connect(address, tls)
     replies = PairReader(_MAX_REPLY)
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -66,3 +58,30 @@ async def call_without_certificate(
     if refusal := str(header.get("Error", "")):
         raise error_from_text(f"rpcinsecure error making call: {refusal}")
     return codec.reply_from_plain(body, args)
+
+
+async def probe_port(address: str, tls: OutgoingTls) -> None:
+    """Raise ``ConsulError`` unless an address accepts a TCP connection.
+
+    The connection has the source address of a call, and sends no data.
+    """
+    _, writer = await _connect(address, replace(tls, names=_without_tls))
+    writer.transport.abort()
+
+
+def _without_tls(host: str, port: int) -> None:
+    """Return the certificate names that disable TLS for a connection."""
+
+
+async def _connect(
+    address: str, tls: OutgoingTls
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            host, port = split_host_port(address)
+            return await connect_streams(host, port, tls, tag=TAG_TLS_INSECURE)
+    except (OSError, ValueError) as error:
+        reason = str(error) or "i/o timeout"
+        raise ConsulError(
+            f"rpcinsecure error establishing connection: {reason}"
+        ) from None
