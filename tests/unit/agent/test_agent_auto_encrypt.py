@@ -16,6 +16,7 @@ from endpoints_fakes import run
 from pyconsul.agent.cluster import auto_encrypt
 from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
 from pyconsul.agent.tls_files import AgentTls
+from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
@@ -23,10 +24,11 @@ from pyconsul.mesh.certificates import make_root
 from pyconsul.mesh.settings import Settings
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.errors import error_from_text
+from pyconsul.net.rpc.insecure_client import call_without_certificate, probe_port
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.testing import run_agent
-from pyconsul.types.errors import StartError
-from pyconsul.types.mesh import CARoot, CARoots
+from pyconsul.types.errors import ConsulError, StartError
+from pyconsul.types.mesh import CARoot, CARoots, CASignRequest
 from pyconsul.types.messages import Reply
 
 
@@ -85,6 +87,27 @@ def test_it_is_renewed_when_the_root_changes(
             await pool.close()
 
         asyncio.run(act())
+
+
+def test_a_port_that_closes_each_connection_counts_as_an_outage(tmp_path):
+    [files] = server_files(tmp_path, "dc1")
+    settings = json.dumps({"ca_file": files.ca_file, "verify_outgoing": True})
+    flags = parse_flags(["-dev", "-hcl", settings], AGENT_FLAGS)
+    tls = AgentTls(build(flags, HostFacts("box", list))).outgoing()
+
+    async def act():
+        async with await asyncio.start_server(
+            lambda _, writer: writer.close(), "127.0.0.1", 0
+        ) as server:
+            address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            await probe_port(address, tls)
+            with pytest.raises(ConsulError) as caught:
+                await call_without_certificate(
+                    address, tls, "AutoEncrypt.Sign", CASignRequest()
+                )
+            assert is_unreachable(caught.value)
+
+    asyncio.run(act())
 
 
 def test_a_removed_root_is_no_longer_trusted():

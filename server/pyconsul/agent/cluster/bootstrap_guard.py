@@ -26,7 +26,7 @@ from pyconsul.lib.operations import Operation
 from pyconsul.lib.pem_expiry import issued_at
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.net.rpc.pool import RpcPool
-from pyconsul.net.tls import source_address
+from pyconsul.net.tls import TAG_TLS_INSECURE, source_address
 from pyconsul.serf.member import Member, Status
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul.types.messages import EmptyRequest
@@ -118,7 +118,9 @@ async def _peers(pool: RpcPool, address: str, timeout_s: float) -> list[str]:
 
 async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[str]:
     port = config.ports.server
-    queried: set[str] = set()
+    queried: dict[str, asyncio.Task[None]] = {}
+    clients: set[str] = set()
+    """The queried hosts that want a certificate. They must not crowd out a server."""
     found: list[str] = []
     ended = asyncio.Event()
 
@@ -131,16 +133,25 @@ async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[
             await wait_for_event(ended, ANNOUNCE_S)
 
     def query(host: str) -> None:
-        if host not in queried and len(queried) < _MAX_HOSTS:
-            queried.add(host)
-            group.create_task(poll(host))
+        if host in queried:
+            return
+        if len(queried) >= _MAX_HOSTS and clients:
+            queried.pop(clients.pop()).cancel()
+        if len(queried) < _MAX_HOSTS:
+            queried[host] = group.create_task(poll(host))
 
     class Listener(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            peer = transport.get_extra_info("peername")
-            transport.close()
-            if peer and server.is_serving():
-                query(peer[0])
+            self._transport = transport
+            self._host: str = (transport.get_extra_info("peername") or ("",))[0]
+            asyncio.get_running_loop().call_later(ANNOUNCE_S, transport.close)
+            if self._host and server.is_serving():
+                query(self._host)
+
+        def data_received(self, data: bytes) -> None:
+            self._transport.close()
+            if data[0] == TAG_TLS_INSECURE and self._host in queried:
+                clients.add(self._host)
 
     wait_s = await asyncio.to_thread(listen_time_s, config)
     log.info("Checking for an existing cluster before bootstrapping: wait=%ds", wait_s)

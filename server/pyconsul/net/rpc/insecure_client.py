@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.net.rpc.errors import error_from_text
+from pyconsul.net.rpc.errors import RpcConnectionError, error_from_text
 from pyconsul.net.rpc.framing import MIB, FramingError, PairReader, encode_pair
 from pyconsul.net.tls import TAG_TLS_INSECURE, OutgoingTls, connect_streams
 from pyconsul.types.errors import ConsulError
@@ -21,6 +21,7 @@ from pyconsul_support.formats.host_port import split_host_port
 TIMEOUT_S = 10.0
 _MAX_REPLY = 4 * MIB
 _READ = 1 << 16
+_NOT_LISTENING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError)
 
 
 async def call_without_certificate(
@@ -82,6 +83,8 @@ async def _connect(
             return await connect_streams(host, port, tls, tag=TAG_TLS_INSECURE)
     except (OSError, ValueError) as error:
         reason = str(error) or "i/o timeout"
-        raise ConsulError(
-            f"rpcinsecure error establishing connection: {reason}"
-        ) from None
+        text = f"rpcinsecure error establishing connection: {reason}"
+        # A server that is not ready, or a proxy before it, closes new connections.
+        if isinstance(error, _NOT_LISTENING):
+            raise RpcConnectionError(text, sent=False) from None
+        raise ConsulError(text) from None

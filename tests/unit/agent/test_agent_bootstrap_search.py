@@ -1,0 +1,47 @@
+"""The search for an existing cluster, while client agents wait for certificates."""
+
+import asyncio
+import socket
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul.agent.cluster import bootstrap_guard
+from pyconsul.net.tls import TAG_TLS_INSECURE
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8")
+def test_waiting_clients_do_not_crowd_out_an_added_server(monkeypatch):
+    async def peers(_pool, address, _timeout_s):
+        return ["a peer"] if address.startswith("127.0.0.9:") else []
+
+    monkeypatch.setattr(bootstrap_guard, "_peers", peers)
+    monkeypatch.setattr(bootstrap_guard, "_MAX_HOSTS", 2)
+    monkeypatch.setattr(bootstrap_guard, "listen_time_s", lambda _: 20)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    config = SimpleNamespace(bind_addr="127.0.0.1", ports=SimpleNamespace(server=port))
+
+    async def connect(host, data):
+        while True:
+            try:
+                reader, writer = await asyncio.open_connection(
+                    "127.0.0.1", port, local_addr=(host, 0)
+                )
+            except ConnectionRefusedError:
+                await asyncio.sleep(0.01)
+                continue
+            if data:
+                writer.write(data)
+                await asyncio.gather(reader.read(), return_exceptions=True)
+            return writer.close()
+
+    async def act():
+        search = asyncio.create_task(bootstrap_guard._search(config, None, []))
+        for number in range(2, 6):
+            await connect(f"127.0.0.{number}", bytes([TAG_TLS_INSECURE]))
+        await connect("127.0.0.9", b"")
+        assert await search == ["127.0.0.9"]
+
+    asyncio.run(act())
