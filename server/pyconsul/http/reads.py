@@ -349,7 +349,8 @@ def source_of(request: Request) -> QuerySource:
 """
 Shared parameters: near
 ?near: Sorts the results by estimated round-trip time from this node. `_agent` means
-    this agent's node.
+    this agent's node. If the node is unknown or has no coordinate, the results keep
+    their usual order.
 """
 
 
