@@ -2,54 +2,41 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.internal import NodeInfo
+from pyconsul.types.operator import Usage, is_server, usage_summary
 from pyconsul.types.records import HealthCheck
 
-NATIVE = "connect-native"
-MESH_KINDS = (
-    "api-gateway",
-    "connect-proxy",
-    "ingress-gateway",
-    "mesh-gateway",
-    "terminating-gateway",
-)
-_SERVERS = "consul"
 _COLUMNS = ("Passing", "Warning", "Critical")
 _SEVERITY = {"passing": 0, "warning": 1}
 _Totals = dict[str, list[int]]
 
 
-def usage_counts(nodes: Iterable[NodeInfo]) -> SlicedWork[dict[str, Any]]:
-    """Count the nodes, services and instances of one datacenter.
-
-    Billable instances exclude gateways, proxies and the ``consul`` service.
-    """
-    node_count = instances = billable = 0
+def usage_counts(dump: list[NodeInfo] | Usage) -> SlicedWork[Usage]:
+    """Count the nodes, services and instances, unless a server has done so."""
+    if isinstance(dump, dict):
+        return dump
+    native = servers = 0
     names: set[str] = set()
-    mesh = dict.fromkeys((*MESH_KINDS, NATIVE), 0)
-    for node in nodes:
-        node_count += 1
+    kinds = Counter[str]()
+    for node in dump:
         for service in node.services:
             yield
-            instances += 1
             names.add(service.service)
-            if service.kind in mesh:
-                mesh[service.kind] += 1
-            elif service.service != _SERVERS:
-                billable += 1
-            if (service.connect or {}).get("Native"):
-                mesh[NATIVE] += 1
-    return {
-        "Nodes": node_count,
-        "Services": len(names),
-        "ServiceInstances": instances,
-        "ConnectServiceInstances": dict(sorted(mesh.items())),
-        "BillableServiceInstances": billable,
-    }
+            kinds[service.kind] += 1
+            native += bool((service.connect or {}).get("Native"))
+            servers += is_server(service)
+    return usage_summary(
+        nodes=len(dump),
+        services=len(names),
+        kinds=kinds,
+        native=native,
+        servers=servers,
+    )
 
 
 def health_totals(dump: list[NodeInfo]) -> SlicedWork[dict[str, Any]]:

@@ -776,7 +776,13 @@ _TABLE = (
         ),
         LOCAL,
     ),
-    _read("Internal.NodeDump", DCSpecificRequest, _NODE_DUMP, BY_INSTANCE, LAZY),
+    _read(
+        "Internal.NodeDump",
+        DCSpecificRequest,
+        Custom("list[NodeInfo] | Usage"),
+        BY_INSTANCE,
+        LAZY,
+    ),
     _read("Internal.NodeInfo", NodeSpecificRequest, _NODE_DUMP, BY_INSTANCE),
     _read(
         "Internal.ServiceDump",

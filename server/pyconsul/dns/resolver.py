@@ -46,6 +46,7 @@ from pyconsul.dns.service_records import (
     translate_addresses,
     usable,
 )
+from pyconsul.lib.ip_addresses import canonical_address
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import (
     INVALID_GROUP,
@@ -653,10 +654,11 @@ class Resolver:
         response that is being built.
         """
         o = self._options
-        args = DCSpecificRequest(**self._read_options)
+        wanted = str(address)
+        args = DCSpecificRequest(only_address=wanted, **self._read_options)
         nodes: list[Row] = await self._call("Catalog.ListNodes", args, resolved)
-        for row in nodes:
-            if parse_address(row.record.address) == address:
+        for row in nodes:  # Older servers return all nodes.
+            if canonical_address(row.record.address) == wanted:
                 return node_name(row.record, self._options)
         service = await self._service_at(address, resolved)
         return f"{service}.service.{o.datacenter}.{o.domain}" if service else ""
@@ -681,8 +683,7 @@ class Resolver:
         type.
 
         Return ``None`` if the query must be forwarded to the recursors. PTR responses
-        are not cached, because finding the service that has an address requires a scan
-        of the catalog.
+        are not cached, because any change of a node or service would evict them.
         """
         address = parse_reverse(name)
         resolved = Resolved(Answer(), None)

@@ -103,7 +103,10 @@ def scoped(handler: _Handler[Q]) -> _Handler[Q]:
 @scoped
 def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ListNodes``: return the readable nodes as ``Node`` rows."""
-    read = server.state.nodes(args.node_meta_filters, args.scope)
+    if args.only_address and not args.node_meta_filters:
+        read = server.state.nodes_at(args.only_address, args.scope)
+    else:
+        read = server.state.nodes(args.node_meta_filters, args.scope)
     if not authz.allows_all:
         read.value = [r for r in read.value if authz.node_read(r.record.node)]
     return apply_filter(sort_records(server, args.source, read), args.filter, NODE)

@@ -54,11 +54,14 @@ from pyconsul.types.operator import (
 )
 
 T = TypeVar("T")
+_KIND = "Service.Kind"
 
 
 @scoped
 def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.NodeDump``: return all nodes with their services and checks."""
+    if args.only_counts and not args.filter and _reads_all(authz):
+        return server.state.catalog_usage(args.scope)
     return _visible(server.state.node_dump(args.scope), args.filter, authz)
 
 
@@ -69,6 +72,11 @@ def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> 
     The result is a list, which is empty if the node is unknown or unreadable.
     """
     return _visible(server.state.node_info(args.node_key), args.filter, authz)
+
+
+def _reads_all(authz: Authorizer) -> bool:
+    """Return whether no row is hidden, which otherwise only a scan can tell."""
+    return authz.allows_all or authz.reads_whole_catalog()
 
 
 def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
@@ -146,7 +154,13 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
     """
     if args.only_affected and not args.filter:
         return _affected(server, args, authz)
-    read = server.state.service_dump(args.scope)
+    selects = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
+    kinds = None
+    if selects and selects.excludes(_KIND, "") and _reads_all(authz):
+        # Each mesh gateway watches the instances of its own kind.
+        stored = server.state.catalog(args.scope).lookup.kind_counts
+        kinds = [kind for kind in stored if not selects.excludes(_KIND, kind)]
+    read = server.state.service_dump(args.scope, kinds)
     gateways: list[GatewayService] = read.depend_on(
         server.state.all_gateway_services(args.scope)
     )
@@ -156,7 +170,6 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
             for link in gateways
             if authz.service_read(link.service) and authz.service_read(link.gateway)
         ]
-    selects = compile_filter(args.filter, CHECK_SERVICE_NODE) if args.filter else None
 
     def readable(row: Row) -> Row | None:
         return row if can_read_instance(authz, row.record) else None

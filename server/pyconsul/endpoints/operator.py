@@ -9,7 +9,6 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.calls.catalog_totals import usage_counts
 from pyconsul.calls.watch import await_call
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
@@ -19,13 +18,12 @@ from pyconsul.endpoints.federation.datacenters import (
 from pyconsul.endpoints.federation.replication import ReplicationContext
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import fail, succeed, then_shielded
-from pyconsul.lib.timeslice import await_sliced, resolved
 from pyconsul.raft.messages import VOTER, Peer
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.internal import NodeInfo, RaftConfiguration, RaftServer
+from pyconsul.types.internal import RaftConfiguration, RaftServer
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 from pyconsul.types.operator import (
     AutopilotSetConfigRequest,
@@ -59,7 +57,8 @@ def raft_configuration(
     """
     _check_read(authz)
     log = server.log
-    names = {row.record.id: row.record.node for row in server.state.nodes().value}
+    nodes = (server.state.get_node_by_id(one.id) for one in log.configuration.servers)
+    names = {node.id: node.node for node in nodes if node}
     members = server.cluster.autopilot.servers()
     names |= {member.id: member.name for member in members.values()}
     names[server.options.node_id] = server.options.node_name
@@ -263,11 +262,10 @@ async def _usage(server: FederationContext, args: UsageRequest) -> Reply:
         allow_stale=args.allow_stale,
         min_query_index=args.min_query_index,
         max_query_time=args.max_query_time,
+        only_counts=True,
     )
     reply = await await_call(server, "Internal.NodeDump", query)
-    nodes: list[NodeInfo] = await await_sliced(resolved(server.state.node_dump().value))
-    counts = await await_sliced(usage_counts(nodes))
-    by_datacenter = {server.options.datacenter: counts}
+    by_datacenter = {server.options.datacenter: server.state.catalog_usage().value}
     for name in known_datacenters(server)[1:] if args.is_global else ():
         remote = replace(args, datacenter=name, is_global=False, min_query_index=0)
         try:

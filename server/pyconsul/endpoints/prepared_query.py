@@ -413,7 +413,7 @@ def _sort_origin(
     if near == "_agent":
         return args.agent
     if near == "_ip":
-        rows = server.state.nodes().value
+        rows = server.state.nodes_at(source.ip).value
         near = next(
             (
                 r.record.node

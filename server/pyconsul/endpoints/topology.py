@@ -47,7 +47,10 @@ def topology(server: Context, args: ServiceSpecificRequest, authz: Authorizer) -
         raise ConsulError("Must provide a service name")
     if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _TopologyBuilder(server, authz, args.service_name).read(args.service_kind)
+    builder = _TopologyBuilder(
+        server, authz, args.service_name, server.state.intentions()
+    )
+    return builder.read(args.service_kind)
 
 
 def intention_upstreams(
@@ -59,7 +62,7 @@ def intention_upstreams(
     """
     if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _TopologyBuilder(server, authz, args.service_name).reachable()
+    return _as_source(server, authz, args.service_name).reachable()
 
 
 def intention_destinations(
@@ -68,7 +71,13 @@ def intention_destinations(
     """``Internal.IntentionUpstreamsDestination``: list the allowed destinations."""
     if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _TopologyBuilder(server, authz, args.service_name).destinations()
+    return _as_source(server, authz, args.service_name).destinations()
+
+
+def _as_source(server: Context, authz: Authorizer, service: str) -> _TopologyBuilder:
+    """Return a builder that can decide only about the service's own connections."""
+    intentions = server.state.intentions_from({service, ANY})
+    return _TopologyBuilder(server, authz, service, intentions)
 
 
 class _TopologyBuilder:
@@ -78,7 +87,9 @@ class _TopologyBuilder:
     wakes when any of that data changes.
     """
 
-    def __init__(self, server: Context, authz: Authorizer, service: str) -> None:
+    def __init__(
+        self, server: Context, authz: Authorizer, service: str, intentions: Read
+    ) -> None:
         self._state = server.state
         self._datacenter = server.options.datacenter
         self._authz = authz
@@ -88,7 +99,7 @@ class _TopologyBuilder:
         self._hidden = False
         self._default = server.options.acl.intention_policy()
         self._intentions: dict[str, list[Intention]] = {}
-        for intention in self._track(server.state.intentions()):
+        for intention in self._track(intentions):
             self._intentions.setdefault(intention.destination_name, []).append(
                 intention
             )
@@ -153,10 +164,13 @@ class _TopologyBuilder:
         """Return the services that intentions allow this service to connect to.
 
         Each name maps to the reason: an exact intention, a wildcard intention or the
-        default policy. All services in the mesh are tested. ``virtual`` names
+        default policy. The services in the mesh are tested. ``virtual`` names
         additional services to test, which have no proxy.
         """
-        proxied = self._track_names(self._state.mesh_services())
+        # Unless a wildcard or the default allows it, a call needs its own intention.
+        is_open = self._reaches(self._service, ANY)
+        among = None if is_open else set(map(service_key, self._intentions))
+        proxied = self._track_names(self._state.mesh_services(among=among))
         names = {service_key(name): name for name in (*virtual, *proxied)}
         reasons = {
             name: self._reaches(self._service, name)

@@ -266,7 +266,7 @@ def _outcome(tree: Expression, field: str, value: str) -> bool | None:
     """Evaluate an expression for one known field; ``None`` means that others matter."""
     if isinstance(tree, Match):
         is_comparison = tree.operator in (Operator.EQUAL, Operator.NOT_EQUAL)
-        if tree.selector != (field,) or not is_comparison:
+        if tree.selector != tuple(field.split(".")) or not is_comparison:
             return None
         return (tree.value == value) == (tree.operator is Operator.EQUAL)
     if isinstance(tree, Not):

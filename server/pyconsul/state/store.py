@@ -6,7 +6,6 @@ I/O. See ``docs/design/state.md``.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import (
     Callable,
     Collection,
@@ -77,7 +76,7 @@ from pyconsul.types.messages import (
     TxnOp,
     TxnResponse,
 )
-from pyconsul.types.operator import AutopilotConfig
+from pyconsul.types.operator import SERVERS, AutopilotConfig
 from pyconsul.types.overrides.records import OverrideCommand
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
@@ -542,16 +541,13 @@ class StateStore:
         """Return the number of records of each type."""
         tables = self._tables
         catalog = tables.catalog
+        kinds, typical = catalog.lookup.kind_counts, catalog.lookup.services_of_kind
+        servers = typical.get("", {}).get(service_key(SERVERS), 0)
         return {
             "nodes": len(catalog.nodes),
             "services": len(catalog.groups),
-            "service_instances": sum(len(g.members) for g in catalog.groups.values()),
-            "billable_service_instances": sum(
-                not instance.svc.kind
-                for name, group in catalog.groups.items()
-                if name != "consul"
-                for instance in group.members.values()
-            ),
+            "service_instances": sum(kinds.values()),
+            "billable_service_instances": kinds.get("", 0) - servers,
             "kv_entries": len(tables.kv.rows),
             "sessions": len(tables.sessions),
             "prepared_queries": len(tables.queries),
@@ -559,9 +555,13 @@ class StateStore:
             "peerings": len(self.table(PEERINGS)),
         }
 
-    def config_entry_counts(self) -> Counter[str]:
-        """Return the number of config entries of each kind."""
-        return Counter(kind for kind, _ in self._config.rows)
+    def catalog_usage(self, scope: Scope = LOCAL) -> Read:
+        """Read the ``Usage`` of a catalog, with the index of ``node_dump``."""
+        return self._reads_in(scope).usage()
+
+    def config_entry_counts(self) -> dict[str, int]:
+        """Return the number of config entries of each stored kind."""
+        return self._config.counts()
 
     def importing_scopes(self) -> list[Scope]:
         """Return the scopes of the peers whose catalogs have nodes, sorted by name."""
@@ -578,6 +578,10 @@ class StateStore:
     def nodes(self, meta: Meta = None, scope: Scope = LOCAL) -> Read:
         """Read all nodes, as ``Node`` rows sorted by name."""
         return self._reads_in(scope).nodes(meta)
+
+    def nodes_at(self, address: str, scope: Scope = LOCAL) -> Read:
+        """Read the ``Node`` rows with any spelling of an address, sorted by name."""
+        return self._reads_in(scope).nodes_at(address)
 
     def services(self, meta: Meta = None, scope: Scope = LOCAL) -> Read:
         """Read all service names, as a dict from each name to its distinct tags."""
@@ -708,9 +712,11 @@ class StateStore:
         """
         return self._reads_of(service).downstream_proxies(service)
 
-    def mesh_services(self, scope: Scope = LOCAL) -> Read:
-        """Read the sorted names of all proxied and Connect-native services."""
-        return self._reads_in(scope).mesh_services()
+    def mesh_services(
+        self, scope: Scope = LOCAL, among: Iterable[ServiceKey] | None = None
+    ) -> Read:
+        """Read the sorted names of the proxied and Connect-native services."""
+        return self._reads_in(scope).mesh_services(among)
 
     def mesh_instances(self) -> Iterator[NodeService]:
         """Yield each proxy, Connect-native instance and configured terminating gateway.
@@ -784,7 +790,7 @@ class StateStore:
 
     def config_kinds(self) -> set[str]:
         """Return the kinds of which config entries are stored."""
-        return self._config.stored_kinds()
+        return set(self._config.counts())
 
     def api_gateway_entries(self) -> Read:
         """Read the ``ConfigEntry`` records of API gateways, routes and certificates."""
@@ -796,6 +802,14 @@ class StateStore:
         Without ``destinations``, all intentions are read.
         """
         return self._tables.known_intentions.read(destinations)
+
+    def intentions_from(self, sources: Collection[str]) -> Read:
+        """Read the part of ``intentions()`` with these exact source names."""
+        return self._tables.known_intentions.from_sources(sources)
+
+    def intentions_with_id(self, intention_id: str) -> Read:
+        """Read the part of ``intentions()`` with a legacy ID, which is not empty."""
+        return self._tables.known_intentions.with_id(intention_id)
 
     def discovery_chain(self, compile_request: CompileRequest) -> Read:
         """Read a service's compiled discovery ``Chain``; raises ``ChainError``."""
@@ -849,9 +863,14 @@ class StateStore:
         """Read the sorted names of the local services with an instance of a kind."""
         return self._reads_in(LOCAL).names_of_kind(kind)
 
-    def service_dump(self, scope: Scope = LOCAL) -> Read:
-        """Read all instances, as ``CheckServiceNode`` rows sorted by service name."""
-        return self._reads_in(scope).service_dump()
+    def service_dump(
+        self, scope: Scope = LOCAL, kinds: Iterable[str] | None = None
+    ) -> Read:
+        """Read all instances, as ``CheckServiceNode`` rows sorted by service name.
+
+        With ``kinds``, it omits the services that have no instance of these kinds.
+        """
+        return self._reads_in(scope).service_dump(kinds)
 
     def coordinates(self, node: NodeKey | None = None) -> Read:
         """Read the coordinates of all nodes or one node, sorted by node and segment."""

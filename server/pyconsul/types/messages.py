@@ -109,12 +109,20 @@ class CatalogQuery(QueryOptions, frozen=True, kw_only=True):
 
 
 class DCSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
-    """Request for datacenter-wide lists, such as ``Catalog.ListNodes``."""
+    """Request for datacenter-wide lists, such as ``Catalog.ListNodes``.
+
+    Older servers ignore the fields that start with ``only``, so the caller must also
+    accept the whole list.
+    """
 
     node_meta_filters: dict[str, str] | None = None
     source: QuerySource = NO_SOURCE
     only_affected: _NewerFlag = False
     """Whether ``Internal.ServiceDump`` can omit the healthy services."""
+    only_address: Annotated[str, Trait.NEWER] = ""
+    """The address whose nodes are all that ``Catalog.ListNodes`` needs to return."""
+    only_counts: _NewerFlag = False
+    """Whether ``Internal.NodeDump`` can return the ``Usage`` instead of the nodes."""
 
 
 class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):

@@ -5,15 +5,15 @@ Wire names follow ``rpc-schema.json``, and durations are integer nanoseconds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
 from pyconsul.types.field_table import Trait
 from pyconsul.types.messages import QueryOptions, WriteOptions
-from pyconsul.types.records import Record, ServiceInstance
+from pyconsul.types.records import NodeService, Record, ServiceInstance
 
 SERF_STATUSES = ("none", "alive", "leaving", "left", "failed")
 
@@ -199,6 +199,46 @@ class UsageRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for ``Operator.Usage``; ``is_global`` selects all datacenters."""
 
     is_global: bool = msgspec.field(name="Global", default=False)
+
+
+_NATIVE = "connect-native"
+_MESH_KINDS = (
+    "api-gateway",
+    _NATIVE,
+    "connect-proxy",
+    "ingress-gateway",
+    "mesh-gateway",
+    "terminating-gateway",
+)
+SERVERS = "consul"
+
+Usage = dict[str, Any]
+"""The counts under their names in ``/v1/operator/usage``."""
+
+
+def is_server(service: NodeService) -> bool:
+    """Return whether an instance is the registration of a server."""
+    return service.service == SERVERS and service.kind not in _MESH_KINDS
+
+
+def usage_summary(
+    *, nodes: int, services: int, kinds: Mapping[str, int], native: int, servers: int
+) -> Usage:
+    """Combine the counts; ``kinds`` has the number of instances of each kind.
+
+    Billable instances exclude gateways, proxies and servers.
+    """
+    mesh = {kind: kinds.get(kind, 0) for kind in _MESH_KINDS}
+    instances = sum(kinds.values())
+    billable = instances - sum(mesh.values()) - servers
+    mesh[_NATIVE] += native
+    return {
+        "Nodes": nodes,
+        "Services": services,
+        "ServiceInstances": instances,
+        "ConnectServiceInstances": mesh,
+        "BillableServiceInstances": billable,
+    }
 
 
 class DatacenterIdentity(Record, frozen=True, kw_only=True):

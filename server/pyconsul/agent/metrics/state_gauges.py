@@ -16,4 +16,5 @@ def report_usage(metrics: Metrics, state: StateStore, datacenter: str) -> None:
             metrics.gauge(f"state.{name}", count, labels)
     counts = state.config_entry_counts()
     for kind in KINDS:
-        metrics.gauge("state.config_entries", counts[kind], (*labels, ("kind", kind)))
+        count = counts.get(kind, 0)
+        metrics.gauge("state.config_entries", count, (*labels, ("kind", kind)))

@@ -38,7 +38,7 @@ from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
+from pyconsul.state.tables.declared import BY_LINK, POLICIES, ROLES, TOKENS, UNDECODABLE
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLRole,
@@ -249,7 +249,13 @@ def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[ACLToken]:
             "can only filter by one of policy, role, serviceName, or methodName at a "
             "time"
         )
-    records = table.where("AuthMethod", by_method) if by_method else table.all()
+    links = {"policy": args.policy, "role": args.role, "service": args.service_name}
+    if by_method:
+        records = table.where("AuthMethod", by_method)
+    elif link := next((pair for pair in links.items() if pair[1]), None):
+        records = table.where_any(BY_LINK, (link, UNDECODABLE))
+    else:
+        records = table.all()
     both = args.include_local == args.include_global
     for record in records:
         if not both and record.local != args.include_local:

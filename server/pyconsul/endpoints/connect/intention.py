@@ -80,8 +80,8 @@ def get(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Read
             if (i.source_peer, i.source_name) == source and not i.source_sameness_group
         ]
     else:
-        read = server.state.intentions()
-        intentions = [i for i in read.value if i.id == args.intention_id]
+        read = server.state.intentions_with_id(args.intention_id)
+        intentions = read.value
     if not intentions:
         raise NotFoundError("Intention not found")
     if not all(_can_read(authz, intention) for intention in intentions):
@@ -99,18 +99,19 @@ def match(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
     if not all(authz.intention_read(entry.name) for entry in wanted.entries or ()):
         raise PermissionDeniedError
     entries = wanted.entries or []
-    destinations: list[ServiceKey] = []
-    if wanted.type == "destination":
-        destinations = [_ANY, *(service_key(entry.name) for entry in entries)]
-    read = server.state.intentions(destinations)
+    names = [WILDCARD, *(entry.name for entry in entries)]
+    if wanted.type == "source":
+        read = server.state.intentions_from(set(names))
+    else:
+        read = server.state.intentions([*map(service_key, names)])
     intentions: list[Intention] = read.value
     matches: list[list[Intention]] = []
     for entry in entries:
         check_namespace(wanted.type, entry.namespace)
         if wanted.type == "source":
-            names = (entry.name, WILDCARD)
+            own = (entry.name, WILDCARD)
             matches.append(
-                [i for i in intentions if i.source_name in names and not i.source_peer]
+                [i for i in intentions if i.source_name in own and not i.source_peer]
             )
         else:
             applying = _with_destination(intentions, {service_key(entry.name)})

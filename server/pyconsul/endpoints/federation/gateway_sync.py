@@ -24,7 +24,7 @@ from pyconsul.mesh.server_names import WAN_FEDERATION_META_KEY
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import FEDERATION_STATES
-from pyconsul.types.catalog_keys import LOCAL, service_key
+from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import FederationState, FederationStateRequest
@@ -41,21 +41,14 @@ class GatewayDirectory:
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
-        self._names: list[str] = []
-        self._names_version: object = None
 
     def local(self) -> Read:
         """Read this datacenter's gateways. A new service name does not fire a cell."""
         state = self._state
-        # Finding the names takes a scan of the catalog, which a restore replaces.
-        version = state.catalog(LOCAL), state.table_index(f"service_kind.{_KIND}")
-        if version != self._names_version:
-            self._names_version = version
-            self._names = state.names_of_kind(_KIND).value
         read = Read(None, 1, ())
         read.value = [
             row.record
-            for name in self._names
+            for name in state.names_of_kind(_KIND).value
             for row in read.depend_on(state.check_service_nodes(service_key(name)))
             if _is_wan_gateway(row.record.service)
         ]

@@ -2,6 +2,7 @@
 
 The counts are computed from ``Internal.NodeDump``, so the endpoint also works with
 Consul servers that have no usage RPC. It therefore counts only what the token can read.
+If that is the whole catalog, a current server returns the counts instead of the dump.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 def usage(request: Request) -> HandlerResult:
     """Return one datacenter's usage counts, or every datacenter's with ``?global``."""
     options = read_options(request)
+    options["only_counts"] = True
     if "global" not in request.query:
         name = options.get("datacenter") or request.app.options.datacenter
         args, respond = DCSpecificRequest(**options), partial(_usage_response, name)
@@ -44,7 +46,7 @@ def _require_operator(
     """
     if not request.app.options.acl_enabled:
         return Reply(None)
-    now = replace(args, min_query_index=0)
+    now = replace(args, min_query_index=0, only_counts=False)
     return request.app.caller.call("Operator.AutopilotGetConfiguration", now)
 
 

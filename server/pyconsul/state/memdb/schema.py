@@ -7,7 +7,7 @@ code.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar, cast
 
 import msgspec
@@ -61,6 +61,8 @@ class Schema(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     Each index name maps to a function that returns the values under which a record is
     indexed.
     """
+    unwatched: Collection[str] = ()
+    """The indexes that no read watches, so that writes need not mark their values."""
     also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
     """A function that names other tables to mark as modified when a record is written.
 
@@ -144,6 +146,11 @@ class Table(Generic[R]):
         """
         keys = self._secondary[name].get(value)
         return [self.rows[key].record for key in sorted(keys)] if keys else []
+
+    def where_any(self, name: str, values: Iterable[Any]) -> list[R]:
+        """Like ``where``, for the records that have at least one of the values."""
+        keys = {key for value in values for key in self._secondary[name].get(value, ())}
+        return [self.rows[key].record for key in sorted(keys)]
 
     def list(self) -> Read:
         """Return all records, sorted by key, as a query result (``Read``)."""
@@ -252,7 +259,7 @@ class Table(Generic[R]):
 
     def _mark_indexed(self, index: int, record: R) -> None:
         for name, values in self.schema.indexes.items():
-            for value in values(record):
+            for value in () if name in self.schema.unwatched else values(record):
                 self.journal.mark(self.item_where(name, value), index)
 
     # -- snapshots

@@ -19,7 +19,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from weakref import WeakSet
 
 import msgspec
 from msgspec.structs import astuple
@@ -50,8 +51,10 @@ from pyconsul.state.tables.catalog_rows import (
     destination_keys,
     upstream_keys,
 )
-from pyconsul.state.tables.check_index import CheckIndex
+from pyconsul.state.tables.catalog_scans import Scan
 from pyconsul.state.tables.coordinates import CoordinateTable
+from pyconsul.state.tables.indexes.catalog import CatalogIndex
+from pyconsul.state.tables.indexes.checks import CheckIndex
 from pyconsul.state.tables.overrides import Deriver, OverrideTable, RuleChange
 from pyconsul.types.catalog_keys import LOCAL, NodeKey, Scope, ServiceKey
 from pyconsul.types.errors import CommandError
@@ -73,6 +76,7 @@ Such a cell fires when a proxy that has the service as an upstream changes.
 """
 
 R = TypeVar("R", Node, NodeService, HealthCheck)
+T = TypeVar("T")
 _CHANGED_NAMES_MAX = 256
 _Groups = dict[ServiceKey, InstanceGroup]
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
@@ -122,10 +126,12 @@ class Catalog:
         "groups",
         "items",
         "journal",
+        "lookup",
         "names",
         "nodes",
         "overrides",
         "rules",
+        "scans",
         "scope",
         "sessions",
         "virtual_ips",
@@ -137,6 +143,9 @@ class Catalog:
         self.journal = journal
         self.items = CatalogItems(journal, scope)
         self.check_index = CheckIndex()
+        self.lookup = CatalogIndex()
+        self.scans: WeakSet[Scan[Any, Any]] = WeakSet()
+        """The unfinished dumps. A blocking query can drop one without running it."""
         self.rules = rules
         self.dropped: list[DroppedRecord] = []
         self.sessions: SessionTable | None = None
@@ -249,6 +258,7 @@ class Catalog:
         self.rules = rules
         self.check_index.by_status.clear()
         for entry in self.nodes.values():
+            self._before_write(entry)
             entry.fold = rules.fold
             self.check_index.add(entry, entry.checks.values())
             for key, old in [*entry.instances.items()]:
@@ -369,6 +379,7 @@ class Catalog:
             self._record_changes(("", None, stored))
             entry = self._new_entry(key, stored)
             journal.put(self.nodes, key, entry)
+            self._with_undo(self.lookup.add_node, self.lookup.remove_node, entry)
             self._drain_changed(index, None, _drain_of(entry))
         else:
             self._set_node_row(entry, Row(stored))
@@ -384,6 +395,7 @@ class Catalog:
         return stored
 
     def _set_node_row(self, entry: NodeEntry, row: Row) -> None:
+        self._before_write(entry)
         old = entry.row
         journal = self.journal
         old_id = old.record.id.lower()
@@ -394,8 +406,16 @@ class Catalog:
         self._install_node_row(entry, row)
 
     def _install_node_row(self, entry: NodeEntry, row: Row) -> None:
+        self.lookup.remove_node(entry)
         entry.row = row
+        self.lookup.add_node(entry)
         entry.invalidate_rows()
+
+    def _before_write(self, entry: NodeEntry) -> None:
+        """Let unfinished dumps copy a node before it or one of its records changes."""
+        if self.scans:
+            for scan in self.scans:
+                scan.save(entry)
 
     def _check_name(self, node: Node, known: NodeEntry | None) -> None:
         """Raise ``CommandError`` if a node with another ID has the name of ``node``.
@@ -437,7 +457,9 @@ class Catalog:
         if entry is None:
             return
         journal = self.journal
+        self._before_write(entry)
         journal.remove(self.nodes, entry.key)
+        self._with_undo(self.lookup.remove_node, self.lookup.add_node, entry)
         node_id = entry.node.id.lower()
         if node_id and self.by_id.get(node_id) is entry:
             journal.remove(self.by_id, node_id)
@@ -521,6 +543,7 @@ class Catalog:
         )
         instance = self._new_instance(entry, stored)
         journal = self.journal
+        self._before_write(entry)
         journal.put(entry.instances, entry.fold(stored.id), instance)
         self._record_changes((entry.node.node, old and old.registered, stored))
         versions = (instance,) if old is None else (old, instance)
@@ -547,6 +570,7 @@ class Catalog:
         instance = entry.instance(service_id) if entry is not None else None
         if entry is None or instance is None:
             return
+        self._before_write(entry)
         for check in entry.checks_of(service_id):
             self.delete_check(index, node, check.check_id)
         if instance.drain:
@@ -600,18 +624,17 @@ class Catalog:
         journal.watch.touch(journal.watch.services, service)
 
     def _with_undo(
-        self,
-        do: Callable[[Instance], None],
-        undo: Callable[[Instance], None],
-        instance: Instance,
+        self, do: Callable[[T], None], undo: Callable[[T], None], row: T
     ) -> None:
         if self.journal.undo is not None:
-            self.journal.undo.append(lambda: undo(instance))
-        do(instance)
+            self.journal.undo.append(lambda: undo(row))
+        do(row)
 
     def _add_to_groups(self, instance: Instance) -> None:
         service = instance.svc
-        _join_group(self.groups, self._service_key(service.service), instance)
+        key = self._service_key(service.service)
+        _join_group(self.groups, key, instance)
+        self.lookup.add_instance(key, instance)
         self.check_index.set_drained(instance, instance.drain is not None)
         self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
@@ -622,7 +645,9 @@ class Catalog:
 
     def _remove_from_groups(self, instance: Instance) -> None:
         service = instance.svc
-        _leave_group(self.groups, self._service_key(service.service), instance)
+        key = self._service_key(service.service)
+        _leave_group(self.groups, key, instance)
+        self.lookup.remove_instance(key, instance)
         self.check_index.set_drained(instance, False)
         self._note_change(service.service)
         for destination in destination_keys(service, self.scope):
@@ -691,6 +716,7 @@ class Catalog:
     def _derive_node(self, index: int, entry: NodeEntry) -> None:
         """Apply the current rules to a node. Its instances' drains change with it."""
         if (drain := self.overrides.node_drain(entry.key)) != entry.drain:
+            self._before_write(entry)
             old, entry.drain = _drain_of(entry), drain
             entry.invalidate_rows()
             self.journal.bump("checks", index)
@@ -739,6 +765,7 @@ class Catalog:
     def _show(
         self, instance: Instance, service: NodeService, drain: Drain | None
     ) -> None:
+        self._before_write(instance.node_entry)
         instance.show(service, drain)
         self.check_index.set_drained(instance, drain is not None)
 
@@ -817,6 +844,7 @@ class Catalog:
     def _put_check(
         self, index: int, entry: NodeEntry, check_id: str, row: Row | None
     ) -> None:
+        self._before_write(entry)
         old = self._install_check(entry, check_id, row)
         if self.journal.undo is not None:
             self.journal.undo.append(lambda: self._install_check(entry, check_id, old))
@@ -956,6 +984,7 @@ class Catalog:
     def free(self) -> None:
         """Free all records, in steps that do not block other threads for long."""
         for entry in self.nodes.values():
+            self._before_write(entry)
             for part in entry.containers():
                 part.clear()
         self.sessions = self.coordinates = self.virtual_ips = None
@@ -967,6 +996,7 @@ class Catalog:
             self.downstreams,
             self.check_index.drained,
             *self.check_index.by_status.values(),
+            *self.lookup.containers(),
         ):
             while rows:
                 rows.popitem()
@@ -982,6 +1012,7 @@ class Catalog:
         entry = self.nodes.get(key)
         if entry is None:
             entry = self.nodes[key] = self._new_entry(key, self._in_scope(node))
+            self.lookup.add_node(entry)
             if node.id:
                 self.by_id[node.id.lower()] = entry
         return entry

@@ -7,13 +7,13 @@ depends on, which wake blocking queries when the result changes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
-from pyconsul.lib.ip_addresses import parse_ip
-from pyconsul.lib.timeslice import SlicedWork, for_each, value_or_lazy
+from pyconsul.lib.timeslice import value_or_lazy
 from pyconsul.state.memdb.watch import (
     Cell,
     InstanceKey,
@@ -40,20 +40,22 @@ from pyconsul.state.tables.catalog_rows import (
     NodeEntry,
     distinct_tags,
 )
-from pyconsul.state.tables.check_index import CheckKey
+from pyconsul.state.tables.catalog_scans import Scan
+from pyconsul.state.tables.indexes.checks import CheckKey
 from pyconsul.types.catalog_keys import NodeKey, ServiceKey, name_of
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
+from pyconsul.types.operator import SERVERS, is_server, usage_summary
 from pyconsul.types.records import (
     FAILED_STATUSES,
     HealthCheck,
     Node,
-    NodeService,
     NodeServices,
 )
 
 Meta = Mapping[str, str] | None
 Tags = Sequence[str] | None
+_KEY = attrgetter("key")
 _HEX = frozenset("0123456789abcdefABCDEF")
 
 
@@ -78,18 +80,23 @@ class CatalogReads:
 
     def nodes(self, meta: Meta) -> Read:
         """Return the nodes that match the metadata filter, sorted by name."""
-        rows = [e.row for e in self._entries() if _matches(e.node, meta)]
-        return self._read(rows, "nodes")
+        return self._read([entry.row for entry in self._entries(meta)], "nodes")
+
+    def nodes_at(self, address: str) -> Read:
+        """Return the nodes with an address, which is compared as in ``services_at``."""
+        entries = sorted(self._catalog.lookup.nodes_at(address), key=_KEY)
+        return self._read([entry.row for entry in entries], "nodes")
 
     def services(self, meta: Meta) -> Read:
         """Return service names with their distinct tags."""
         if meta:
-            return self._read(self._collect(meta), "nodes", "services")
+            names = distinct_tags(self._instances(meta))
+            return self._read(names, "nodes", "services")
         # Most writes change neither a name nor a tag, so the last result still holds.
         catalog = self._catalog
         changed = catalog.changed_names
         if changed is None or not all(map(self._is_listed, changed)):
-            catalog.names = self._collect(None)
+            catalog.names = self._collect()
         catalog.changed_names = set()
         return self._read(catalog.names, "services")
 
@@ -99,25 +106,15 @@ class CatalogReads:
         group = catalog.groups.get(catalog.scope.service_key(name))
         return group is not None and group.tags() == {name: catalog.names.get(name)}
 
-    def _collect(self, meta: Meta) -> dict[str, list[str]]:
+    def _collect(self) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}
         for group in self._groups():
-            if meta:
-                chosen = [
-                    i for i in group.ordered() if _matches(i.node_entry.node, meta)
-                ]
-                names |= distinct_tags(chosen)
-            else:
-                names |= group.tags()
+            names |= group.tags()
         return names
 
     def all_instances(self, meta: Meta) -> Read:
         """Return the instances on the nodes that match ``meta``, by service name."""
-        rows = [
-            instance.service_row()
-            for instance in self._instances()
-            if not meta or _matches(instance.node_entry.node, meta)
-        ]
+        rows = [instance.service_row() for instance in self._instances(meta)]
         return self._read(rows, "nodes", "services")
 
     def service_nodes(
@@ -170,10 +167,11 @@ class CatalogReads:
         cell = Cell(catalog.journal.watch.tables, DOWNSTREAMS_CELL_PREFIX + service)
         return Read(rows, self._read(None, "services").index, (cell,), cacheable=False)
 
-    def mesh_services(self) -> Read:
+    def mesh_services(self, among: Iterable[ServiceKey] | None = None) -> Read:
         """Return the names of the services that have a proxy or are Connect-native."""
         names: set[str] = set()
-        for group in self._catalog.connect.values():
+        groups = self._catalog.connect
+        for group in filter(None, map(groups.get, groups if among is None else among)):
             service = group.first
             names.add(service.proxy_destination or service.service)
         return self._read(sorted(names), "services")
@@ -183,12 +181,8 @@ class CatalogReads:
 
         IP addresses are compared by value, so ``::1`` matches ``0:0:0:0:0:0:0:1``.
         """
-        wanted = _address(address)
-        rows = [
-            instance.service_row()
-            for instance in self._instances()
-            if any(_address(known) == wanted for known in _addresses(instance.svc))
-        ]
+        found = sorted(self._catalog.lookup.instances_at(address), key=_KEY)
+        rows = [instance.service_row() for instance in self._by_service(found)]
         return self._read(rows, "services", "nodes")
 
     def _choose(
@@ -198,13 +192,22 @@ class CatalogReads:
         group = groups.get(service)
         if group is None:
             return []
-        chosen = group.ordered()
-        if meta:
-            chosen = [i for i in chosen if _matches(i.node_entry.node, meta)]
+        chosen = self._members(group, meta) if meta else group.ordered()
         if tags:
             wanted = {tag.lower() for tag in tags}
             chosen = [i for i in chosen if wanted <= _lower_tags(i)]
         return chosen
+
+    def _members(self, group: InstanceGroup, meta: Mapping[str, str]) -> list[Instance]:
+        """Return a group's sorted instances on the nodes that match ``meta``."""
+        members, entries = group.members, self._catalog.lookup.candidates(meta)
+        size = len(members)
+        if len(entries) < size and sum(len(e.instances) for e in entries) < size:
+            nearby = (i for entry in entries for i in entry.instances.values())
+            found = sorted((i for i in nearby if i.key in members), key=_KEY)
+        else:
+            found = group.ordered()
+        return [i for i in found if _matches(i.node_entry.node, meta)]
 
     def node_services(self, node: NodeKey, overridden: bool = False) -> Read:
         """Return a node together with its registered or overridden services.
@@ -290,13 +293,11 @@ class CatalogReads:
 
     def service_checks(self, service: ServiceKey, meta: Meta) -> Read:
         """Return the checks of a service's instances."""
-        group, name = self._catalog.groups.get(service), name_of(service)
-        instances = group.ordered() if group else ()
+        instances, name = self._choose(service, None, meta, False), name_of(service)
         checks_of = self._shown_checks()
         rows = [
             row
             for entry in dict.fromkeys(instance.node_entry for instance in instances)
-            if _matches(entry.node, meta)
             for row in checks_of(entry)
             if _is_check_of(entry, row.record, name)
         ]
@@ -328,10 +329,8 @@ class CatalogReads:
         If one does, the result stays valid until the checks of its node change.
         """
         checks_of = self._shown_checks()
-        for entry in self._catalog.nodes.values():
-            if _matches(entry.node, meta) and any(
-                test(row.record) for row in checks_of(entry)
-            ):
+        for entry in self._entries(meta) if meta else self._catalog.nodes.values():
+            if any(test(row.record) for row in checks_of(entry)):
                 return self._checks_read(True, meta, CHECKS_ON + entry.key)
         return self._checks_read(False, meta)
 
@@ -345,8 +344,7 @@ class CatalogReads:
         return self._narrow(read, node_meta, *items) if items else read
 
     def _all_checks(self, meta: Meta) -> Iterator[Row]:
-        entries = (entry for entry in self._entries() if _matches(entry.node, meta))
-        return chain.from_iterable(map(self._shown_checks(), entries))
+        return chain.from_iterable(map(self._shown_checks(), self._entries(meta)))
 
     def _indexed_checks(self, statuses: Collection[str], meta: Meta) -> list[Row]:
         """Return the shown checks with these statuses, in the order of a scan."""
@@ -365,7 +363,7 @@ class CatalogReads:
 
     def _shown_drains(self) -> Iterator[tuple[CheckKey, Row]]:
         catalog = self._catalog
-        entries = filter(None, map(catalog.nodes.get, catalog.overrides.nodes()))
+        entries = filter(None, map(catalog.nodes.get, catalog.overrides.nodes))
         for entry, owner in chain(
             ((entry, entry) for entry in entries),
             ((one.node_entry, one) for one in catalog.check_index.drained.values()),
@@ -374,22 +372,28 @@ class CatalogReads:
                 yield (entry.key, entry.fold(row.record.check_id)), row
 
     def node_dump(self) -> Read:
-        """Return all nodes with their services and checks; many give a ``LazyValue``.
-
-        Each node is then read at its own time, which is never before the index.
-        """
-        nodes = value_or_lazy(self._node_infos())
+        """Return all nodes with their services and checks, possibly a ``LazyValue``."""
+        checks_of = self._shown_checks()
+        scan = Scan[NodeEntry, NodeInfo](
+            lambda entry: _node_info(entry, checks_of(entry)), lambda entry: (entry,)
+        )
+        self._catalog.scans.add(scan)
+        nodes = value_or_lazy(scan.run(self._entries(None)))
         return self._read(nodes, "nodes", "services", "checks")
 
-    def _node_infos(self) -> SlicedWork[list[NodeInfo]]:
-        infos: list[NodeInfo] = []
-
-        def add(key: NodeKey) -> None:
-            if (entry := self._catalog.nodes.get(key)) is not None:
-                infos.append(_node_info(entry, self._shown_checks()(entry)))
-
-        yield from for_each(sorted(self._catalog.nodes), add)
-        return infos
+    def usage(self) -> Read:
+        """Return the ``usage_counts`` of ``node_dump``, with the same index."""
+        catalog, lookup = self._catalog, self._catalog.lookup
+        group = catalog.groups.get(catalog.scope.service_key(SERVERS))
+        servers = [one.svc for one in group.members.values()] if group else []
+        counts = usage_summary(
+            nodes=len(catalog.nodes),
+            services=len(lookup.name_counts),
+            kinds=lookup.kind_counts,
+            native=lookup.native_count,
+            servers=sum(map(is_server, servers)),
+        )
+        return self._read(counts, "nodes", "services", "checks")
 
     def node_info(self, node: NodeKey) -> Read:
         """Return a node with its services and checks, in a list that can be empty."""
@@ -401,32 +405,49 @@ class CatalogReads:
 
     def names_of_kind(self, kind: str) -> Read:
         """Return the sorted names of the services that have an instance of a kind."""
-        names = [
-            group.name
-            for group in self._catalog.groups.values()
-            if any(instance.svc.kind == kind for instance in group.members.values())
-        ]
-        return self._catalog.table_read(sorted(names), "services")
+        names = [group.name for group in self._groups((kind,))]
+        return self._read(names, "services")
 
-    def service_dump(self) -> Read:
-        """Return all instances with their health; many give a ``LazyValue``."""
-        rows = value_or_lazy(self._check_rows())
+    def service_dump(self, kinds: Iterable[str] | None = None) -> Read:
+        """Return all instances with their health; many give a ``LazyValue``.
+
+        With ``kinds``, it omits the services that have no instance of these kinds.
+        """
+        scan = Scan[Instance, Row](Instance.check_row, lambda e: e.instances.values())
+        self._catalog.scans.add(scan)
+        lists = [group.ordered() for group in self._groups(kinds)]
+        rows = value_or_lazy(scan.run(chain.from_iterable(lists)))
         return self._read(rows, "nodes", "services", "checks")
 
-    def _check_rows(self) -> SlicedWork[list[Row]]:
-        # Building the rows is slow. Collecting them in one step keeps them consistent.
-        groups = map(InstanceGroup.ordered, [*self._catalog.groups.values()])
-        yield from for_each(chain.from_iterable(groups), Instance.check_row)
-        return [one.health_row or one.check_row() for one in self._instances()]
+    def _groups(self, kinds: Iterable[str] | None = None) -> list[InstanceGroup]:
+        groups, of_kind = self._catalog.groups, self._catalog.lookup.services_of_kind
+        keys = groups
+        if kinds is not None:
+            keys = {key for kind in kinds for key in of_kind.get(kind, ())}
+        return sorted(map(groups.__getitem__, keys), key=attrgetter("name"))
 
-    def _groups(self) -> list[InstanceGroup]:
-        return sorted(self._catalog.groups.values(), key=attrgetter("name"))
+    def _instances(self, meta: Meta) -> Iterator[Instance]:
+        """Return the instances on the matching nodes, by service name, node and ID."""
+        if not meta:
+            return chain.from_iterable(map(InstanceGroup.ordered, self._groups()))
+        on_nodes = map(NodeEntry.sorted_instances, self._entries(meta))
+        return self._by_service(chain.from_iterable(on_nodes))
 
-    def _instances(self) -> Iterator[Instance]:
-        return chain.from_iterable(map(InstanceGroup.ordered, self._groups()))
+    def _by_service(self, instances: Iterable[Instance]) -> Iterator[Instance]:
+        """Sort instances by the name of their service, and otherwise keep the order."""
+        groups, service_key = self._catalog.groups, self._catalog.scope.service_key
+        by_key: defaultdict[ServiceKey, list[Instance]] = defaultdict(list)
+        for instance in instances:
+            by_key[service_key(instance.svc.service)].append(instance)
+        keys = sorted(by_key, key=lambda key: groups[key].name)
+        return chain.from_iterable(map(by_key.__getitem__, keys))
 
-    def _entries(self) -> list[NodeEntry]:
-        return sorted(self._catalog.nodes.values(), key=attrgetter("key"))
+    def _entries(self, meta: Meta) -> list[NodeEntry]:
+        """Return the nodes that match ``meta``, sorted by name."""
+        if not meta:
+            return sorted(self._catalog.nodes.values(), key=_KEY)
+        candidates = self._catalog.lookup.candidates(meta)
+        return sorted((e for e in candidates if _matches(e.node, meta)), key=_KEY)
 
 
 def _node_info(entry: NodeEntry, checks: list[Row]) -> NodeInfo:
@@ -461,18 +482,6 @@ def _is_check_of(entry: NodeEntry, check: HealthCheck, service: str) -> bool:
     # A check keeps the old name if its instance is registered under another name.
     instance = entry.instance(check.service_id)
     return instance is None or instance.svc.service.lower() == service
-
-
-def _addresses(service: NodeService) -> Iterator[str]:
-    if service.address:
-        yield service.address
-    for tagged in (service.tagged_addresses or {}).values():
-        yield tagged.address
-
-
-def _address(text: str) -> object:
-    """Normalize an address for comparison; host names are returned unchanged."""
-    return parse_ip(text) or text
 
 
 def _lower_tags(instance: Instance) -> set[str]:

@@ -369,19 +369,20 @@ class InstanceGroup:
     The group caches the sorted order of its instances.
     """
 
-    __slots__ = ("_ordered", "_tags", "members")
+    __slots__ = ("_first", "_ordered", "_tags", "members")
 
     def __init__(self) -> None:
         self.members: dict[InstanceKey, Instance] = {}
+        self._first: Instance | None = None
         self._ordered: list[Instance] | None = None
         self._tags: dict[str, list[str]] | None = None
 
     @property
     def first(self) -> NodeService:
         """The service of the first instance in sorted order."""
-        if self._ordered:
-            return self._ordered[0].svc
-        return self.members[min(self.members)].svc
+        if self._first is None:
+            self._first = self.members[min(self.members)]
+        return self._first.svc
 
     @property
     def name(self) -> str:
@@ -391,11 +392,14 @@ class InstanceGroup:
     def add(self, instance: Instance) -> None:
         """Add an instance, replacing any instance with the same key."""
         self.members[instance.key] = instance
+        if self._first is not None and instance.key <= self._first.key:
+            self._first = instance
         self._ordered = self._tags = None
 
     def remove(self, instance: Instance) -> None:
         """Remove an instance from the group."""
-        self.members.pop(instance.key, None)
+        if self.members.pop(instance.key, None) is self._first:
+            self._first = None
         self._ordered = self._tags = None
 
     def invalidate_tags(self) -> None:

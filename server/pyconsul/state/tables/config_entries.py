@@ -85,6 +85,8 @@ if TYPE_CHECKING:  # Client agents import this module, but have no catalog.
 CONFIG_ENTRY = 22
 GATEWAYS = "gateway-services"
 WILDCARD = "*"
+BY_SOURCE, BY_LEGACY_ID = "source", "legacy ID"
+"""The names of the indexes that find entries by a field of one of their intentions."""
 
 _ROUTING_OF = "routing of "
 """The prefix of the watched item of one service's config entries.
@@ -336,9 +338,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         """Wrap ``value`` in a query result (``Read``) that watches one entry."""
         return self.items_read(value, self.entry_item(kind, name))
 
-    def stored_kinds(self) -> set[str]:
-        """Return the kinds of which entries are stored, including unsupported ones."""
-        return {kind for kind, _ in self.rows}
+    def counts(self) -> dict[str, int]:
+        """Return the number of entries of each stored kind, even an unsupported one."""
+        return {kind: len(keys) for kind, keys in self._secondary[_KIND].items()}
 
     def api_gateway_entries(self) -> Read:
         """Read the entries of API gateways and what they refer to."""
@@ -725,6 +727,12 @@ def _linked(entry: ConfigEntry) -> set[ServiceKey]:
     return {service_key(name) for name in decoded(entry).configured_services()}
 
 
+def _in_sources(field: str, entry: ConfigEntry) -> set[str]:
+    if entry.kind != ServiceIntentions.KIND:
+        return set()
+    return {source.get(field) or "" for source in entry.fields.get("Sources") or ()}
+
+
 def _schema(rules: Rules) -> Schema[ConfigEntry]:
     def key(entry: ConfigEntry) -> tuple[str, str]:
         # Log rules 1 could not write intentions, so these never have exact keys.
@@ -746,7 +754,10 @@ def _schema(rules: Rules) -> Schema[ConfigEntry]:
             _DEFAULT_GROUPS: lambda entry: [True] if _is_default_group(entry) else [],
             _API_GATEWAYS: lambda entry: [True] * (entry.kind in _API_GATEWAY_KINDS),
             _DESTINATIONS: lambda entry: [True] if _is_destination(entry) else [],
+            BY_SOURCE: partial(_in_sources, "Name"),
+            BY_LEGACY_ID: lambda entry: _in_sources("LegacyID", entry) - {""},
         },
+        unwatched=(BY_SOURCE, BY_LEGACY_ID),
         also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
         commands={CONFIG_ENTRY: ConfigEntryTable.apply},
     )

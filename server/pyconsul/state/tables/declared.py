@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 from msgspec import Struct
-from msgspec.structs import fields
+from msgspec.structs import fields, replace
 
+from pyconsul.acl.templates import SERVICE_TEMPLATE
 from pyconsul.state.memdb.schema import (
     TRANSIENT_INDEX_PREFIX,
     Schema,
@@ -114,7 +115,25 @@ def _wire_map_schema(name: str, number: int, key: str = "") -> Schema[Plain]:
     )
 
 
-TOKENS = _record_schema(
+BY_LINK = "Link"
+"""The index of tokens by pairs of ``policy``, ``role`` or ``service`` and its key."""
+UNDECODABLE = "undecodable", ""
+"""The value in that index of a token whose links are unknown."""
+
+
+def _links(token: ACLToken) -> Iterable[tuple[str, str]]:
+    if isinstance(token, _UndecodableRecord):
+        return (UNDECODABLE,)
+    links = {("service", one.service_name) for one in token.service_identities or ()}
+    for policy in token.templated_policies or ():
+        if policy.template_name == SERVICE_TEMPLATE:
+            links.add(("service", policy.variable))
+    links.update(("policy", link.id) for link in token.policies or ())
+    links.update(("role", link.id) for link in token.roles or ())
+    return links
+
+
+_TOKENS = _record_schema(
     ACLToken,
     "acl-tokens",
     17,
@@ -122,6 +141,9 @@ TOKENS = _record_schema(
     lambda token: token.accessor_id or token.secret_id,
     SecretID=lambda token: token.secret_id,
     AuthMethod=lambda token: token.auth_method,
+)
+TOKENS = replace(
+    _TOKENS, indexes={**_TOKENS.indexes, BY_LINK: _links}, unwatched=(BY_LINK,)
 )
 POLICIES = _record_schema(
     ACLPolicy,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,7 +11,11 @@ from pyconsul.entry_kinds.sameness_group import SamenessGroup, referenced_groups
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions, jwt_requirement
 from pyconsul.state.memdb.schema import Table
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.config_entries import ConfigEntryTable
+from pyconsul.state.tables.config_entries import (
+    BY_LEGACY_ID,
+    BY_SOURCE,
+    ConfigEntryTable,
+)
 from pyconsul.state.tables.intentions import KIND
 from pyconsul.types.catalog_keys import ServiceKey, service_key
 from pyconsul.types.config_entries import ConfigEntry
@@ -61,10 +65,35 @@ class IntentionReads:
                 if intention.id not in migrated
                 and (not wanted or service_key(intention.destination_name) in wanted)
             ]
-        intentions.sort(key=precedence_key)
         items = [config.entry_item(KIND, name) for name in wanted]
+        return self._sorted_read(intentions, *items or [config.kind_item(KIND)])
+
+    def from_sources(self, sources: Collection[str]) -> Read:
+        """Read the intentions that have one of these exact source names."""
+        return self._select(BY_SOURCE, sources, lambda one: one.source_name)
+
+    def with_id(self, intention_id: str) -> Read:
+        """Read the intentions that have a legacy ID, which must not be empty."""
+        return self._select(BY_LEGACY_ID, (intention_id,), lambda one: one.id)
+
+    def _select(
+        self, index: str, values: Collection[str], field: Callable[[Intention], str]
+    ) -> Read:
+        """Read a part of all intentions, with the index and the cells of the whole."""
+        config = self._config
+        if len(self._legacy):  # The table is empty after the migration.
+            lists = [self.read().value]
+        else:
+            entries = config.where_any(index, values)
+            lists = [self._for_destination(entry.name) for entry in entries]
+        found = [one for part in lists for one in part if field(one) in values]
+        return self._sorted_read(found, config.kind_item(KIND))
+
+    def _sorted_read(self, intentions: list[Intention], *items: str) -> Read:
+        config = self._config
+        intentions.sort(key=precedence_key)
         groups = config.kind_item(SamenessGroup.KIND)
-        read = config.items_read(intentions, *items or [config.kind_item(KIND)], groups)
+        read = config.items_read(intentions, *items, groups)
         read.depend_on(self._legacy.as_read(None))
         return read
 

@@ -64,11 +64,13 @@ class _Effect(NamedTuple):
 class OverrideTable:
     """The rules by lowercase name, and grouped by the service and node they select."""
 
-    __slots__ = ("groups", "rows")
+    __slots__ = ("groups", "nodes", "rows")
 
     def __init__(self) -> None:
         self.rows: dict[str, Override] = {}
         self.groups: dict[_GroupKey, tuple[Override, ...]] = {}
+        self.nodes: set[NodeKey] = set()
+        """The nodes that a rule selects without selecting a service."""
 
     def find(self, name: str) -> Override | None:
         """Return the rule with this name, ignoring case."""
@@ -81,10 +83,6 @@ class OverrideTable:
     def group_of(self, rule: Override) -> tuple[Override, ...]:
         """Return the stored rules with the same service and node as ``rule``."""
         return self.groups.get(_group_key(rule), ())
-
-    def nodes(self) -> list[NodeKey]:
-        """Return the nodes that a rule selects without selecting a service."""
-        return [NodeKey(node) for service, node in self.groups if not service]
 
     def has_inherited(self, service: str, node: NodeKey) -> bool:
         """Return whether a service's sidecars on a node can inherit from a rule."""
@@ -125,14 +123,19 @@ class OverrideTable:
             group = self.groups.pop(_group_key(old))
             if others := tuple(other for other in group if other is not old):
                 self.groups[_group_key(old)] = others
+            elif not old.service:
+                self.nodes.discard(NodeKey(_group_key(old)[1]))
         if rule is not None:
             self.rows[name.lower()] = rule
             self.groups[_group_key(rule)] = (*self.group_of(rule), rule)
+            if not rule.service:
+                self.nodes.add(NodeKey(_group_key(rule)[1]))
 
     def with_rule(self, name: str, rule: Override | None) -> OverrideTable:
         """Return a copy in which one rule is replaced."""
         table = OverrideTable()
         table.rows, table.groups = self.rows.copy(), self.groups.copy()
+        table.nodes = self.nodes.copy()
         table.put(name, rule)
         return table
 

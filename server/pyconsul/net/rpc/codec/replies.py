@@ -67,7 +67,7 @@ from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
 from pyconsul.types.gotime import write_time
-from pyconsul.types.internal import ServiceDump
+from pyconsul.types.internal import NodeInfo, ServiceDump
 from pyconsul.types.messages import Reply, Row, TxnResponse
 from pyconsul.types.operator import (
     SERF_STATUSES,
@@ -76,6 +76,7 @@ from pyconsul.types.operator import (
     KeyringResponse,
     ServerHealth,
     ServerState,
+    Usage,
 )
 from pyconsul.types.prepared_queries import PreparedQuery, QueryDns, QueryResult
 from pyconsul.types.records import (
@@ -168,6 +169,23 @@ _dump = ReplyFormat(
         ),
     ),
 )
+
+
+_nodes = record_list("Dump", NodeInfo)
+
+
+def _nodes_to_plain(reply: Reply, args: Any) -> Plain:
+    value: list[NodeInfo] | Usage = reply.value
+    if isinstance(value, dict):
+        return with_meta(reply, Usage=value)
+    return _nodes.write(reply, args)
+
+
+def _nodes_from_plain(plain: Any, args: Any) -> Reply:
+    held = as_map(plain, "reply")
+    if args.only_counts and "Usage" in held:
+        return reply_from_meta(as_map(held["Usage"], "Usage"), held, args)
+    return _nodes.read(held, args)
 
 
 # -- sessions
@@ -437,6 +455,9 @@ CUSTOM_FORMATS: dict[str, ReplyFormat] = {
         lambda reply, args: meta(reply), _fired_from_plain
     ),
     "Internal.KeyringOperation": ReplyFormat(_keyring_to_plain, _keyring.read),
+    "Internal.NodeDump": ReplyFormat(
+        _nodes_to_plain, _nodes_from_plain, many="Dump", has_large_items=True
+    ),
     "Internal.ServiceDump": _dump,
     "KVS.Apply": ReplyFormat(_applied_to_plain, _applied_from_plain),
     "KVS.Get": optional_row("Entries", DirEntry),

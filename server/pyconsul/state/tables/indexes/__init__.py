@@ -1,0 +1,1 @@
+"""The indexes of the catalog, which are derived from its rows."""
