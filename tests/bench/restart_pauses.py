@@ -3,9 +3,9 @@
     make bench-restart-pauses ARGS='--members 100 20000'
 
 A client agent joins emulated members, with gossip encryption and without a server. A
-probe sends a request every 5 ms. The pauses are its two longest waits in a restart. The
-CPU time is what both agent processes have used in such a wait, which varies less on a
-busy machine. The table has the medians of all rounds.
+probe sends a request every 5 ms. A pause is its longest wait in the 0.2 s before a
+successor logs that it serves. Other waits come from sending the members, and from
+push/pulls. The table has the medians of all rounds.
 """
 
 import argparse
@@ -21,40 +21,30 @@ import time
 from pathlib import Path
 
 import polling
-import psutil
 from cluster import Cluster
 from fleet_emulator.client_agent import ClientAgent, Tasks
 from fleet_emulator.gossip_pool import GossipPool
 
 KEY = os.urandom(32)
+SERVES = b"Serving until the main process has loaded", b"Restart complete"
 
 
-def cpu_times(pid):
-    """Return the CPU seconds of the main threads of the agent and its bridge."""
-    times = {}
-    for process in (main := psutil.Process(pid), *main.children()):
-        with contextlib.suppress(OSError):
-            text = Path(f"/proc/{process.pid}/schedstat").read_text()
-            times[process.pid] = int(text.split()[0]) / 1e9
-    return times
-
-
-def restart(agent):
-    """Return the wall time and the CPU time of the first and of the second pause."""
+def restart(agent, log):
+    """Return the first pause, the second pause and the longest wait, in seconds."""
     words = [*agent.PROGRAM, "restart", f"-http-addr={agent.address}:8500"]
-    waits = []
+    waits, pauses = {}, []
     with subprocess.Popen(words, stdout=subprocess.DEVNULL) as command:
-        while command.poll() is None:
-            before, began = cpu_times(agent.process.pid), time.monotonic()
+        while len(pauses) < len(SERVES) and not command.poll():
+            began = time.monotonic()
             agent.get("/v1/agent/checks")
-            wall_s, after = time.monotonic() - began, cpu_times(agent.process.pid)
-            cpu_s = sum(after[pid] - before[pid] for pid in after.keys() & before)
-            waits.append((wall_s, began, cpu_s))
+            ended = time.monotonic()
+            waits[ended] = ended - began
+            if SERVES[len(pauses)] in log.read():
+                pauses.append(max(s for at, s in waits.items() if at > ended - 0.2))
             time.sleep(0.005)
     if command.returncode:
         sys.exit("the restart has failed")
-    pauses = sorted(sorted(waits)[-2:], key=lambda wait: wait[1])
-    return [figure for wall_s, _, cpu_s in pauses for figure in (wall_s, cpu_s)]
+    return *pauses, max(waits.values())
 
 
 def restart_repeatedly(pool, rounds):
@@ -75,10 +65,12 @@ def restart_repeatedly(pool, rounds):
         agent.eventually("/v1/agent/self", bool)
         polling.until(knows_all, "the join", 120, 0.5)
         results = []
-        for _ in range(rounds):
-            time.sleep(2)  # The agent finishes its retry_join.
-            results.append(restart(agent))
-            assert knows_all()
+        with open(agent.folder / "log", "rb") as log:
+            for _ in range(rounds):
+                time.sleep(7)  # The agent repeats its retry_join.
+                log.seek(0, os.SEEK_END)
+                results.append(restart(agent, log))
+                assert knows_all()
     return map(statistics.median, zip(*results, strict=True))
 
 
@@ -94,8 +86,8 @@ def main():
     parser.add_argument("--members", type=int, nargs="+", default=[100, 20000])
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     arguments = parser.parse_args()
-    print("| Members | First pause | Its CPU time | Second pause | Its CPU time |")
-    print("|--:|--:|--:|--:|--:|")
+    print("| Members | First pause | Second pause | Longest wait |")
+    print("|--:|--:|--:|--:|")
     for members in arguments.members:
         figures = asyncio.run(measure(members, arguments.rounds))
         print(f"| {members:,} |", *(f"{s:.3f} s |" for s in figures), flush=True)

@@ -48,6 +48,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("agent")
 FLOOD_S = 60.0
+REJOIN_S = 5.0
+"""Seconds after a handover before a member of a pool repeats its join.
+
+The state of a large pool would delay the requests that have waited for the handover.
+"""
 FIRST_RETRY_S = 1.0
 """Seconds before the first join retry.
 
@@ -122,6 +127,7 @@ class Pools:
         """Returns the pools of the network areas, which the server manages."""
         self._not_joined: dict[str, Sequence[str]] = {}
         """The ``start_join`` addresses that failed at startup, by pool name."""
+        self._is_joined = False
         self.found_servers: Sequence[str] = ()
         """Servers that were found at startup, to join along with ``retry_join``."""
         self.join_error = ""
@@ -234,8 +240,12 @@ class Pools:
                 log.warning(text, where, error)
                 self._not_joined[where] = addresses
 
-    def postpone_first_joins(self) -> None:
-        """Leave the ``start_join`` addresses to ``keep_joining``."""
+    def postpone_first_joins(self, *, is_joined: bool) -> None:
+        """Leave the ``start_join`` addresses to ``keep_joining``.
+
+        With ``is_joined``, the agent counts as ready, and joins after ``REJOIN_S``.
+        """
+        self._is_joined = is_joined
         self._not_joined["LAN"] = self._config.start_join
 
     async def keep_joining(self, joined: Callable[[], None]) -> None:
@@ -248,10 +258,14 @@ class Pools:
         config = self._config
 
         async def join_lan() -> None:
+            if self._is_joined:
+                joined()
+                await asyncio.sleep(REJOIN_S)
             addresses = (*self.found_servers, *config.retry_join)
             await self._join_addresses(addresses, wan=False)
             self.join_error = ""
-            joined()
+            if not self._is_joined:
+                joined()
 
         async with asyncio.TaskGroup() as group:
             group.create_task(join_lan())

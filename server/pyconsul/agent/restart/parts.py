@@ -198,7 +198,10 @@ class Parts(msgspec.Struct, kw_only=True):
             self.pools.lan.restore(state.member)
         if state.gossip:
             await self.pools.lan.merge_state(state.gossip)
-        self.pools.postpone_first_joins()
+        is_unchanged = offer.join_addresses == join_addresses(self.agent.config)
+        self.pools.postpone_first_joins(
+            is_joined=is_unchanged and self.pools.alive() > 1
+        )
         for address in offer.servers:
             # Only a server that gossip has not confirmed still has this name.
             self.client.caller.remove_server(address)
