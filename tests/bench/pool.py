@@ -2,7 +2,7 @@
 
     make bench-pool
     make bench-pool ARGS='--members 66000 --segments 14 --steps rest --against none'
-    make bench-pool ARGS='--steps churn'
+    make bench-pool ARGS='--members 20000 --steps churn --against none'
 
 The agents have ACLs, TLS and gossip encryption, and Consul gets one core. The other
 members are emulated (``pool_members.py``) in a new network namespace. The results are
@@ -242,6 +242,7 @@ class Run:
                     int(one.get("Max", one.get("Value")))
                     for one in metrics["Samples"] + metrics["Gauges"]
                     if one["Name"].endswith("memberlist.queue.broadcasts")
+                    and one["Labels"].get("network") == "lan"
                 ),
                 default=None,
             )
@@ -251,7 +252,7 @@ class Run:
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--members", type=int, default=20_000)
+    parser.add_argument("--members", type=int, default=5000)
     parser.add_argument("--segments", type=int, default=0, help="Consul has none")
     parser.add_argument("--steps", default="exchange,rest,failure")
     parser.add_argument("--program", default=str(BIN / "pyconsul"))
