@@ -111,6 +111,8 @@ def open_mesh_connections(dc):
 def test_release_0_10_is_upgraded_in_place_and_returns(dc):
     page, title = "operate/upgrade.md", "Upgrade all client agents"
     allow, install, restart = code(page, title)
+    downgrades = "s/--yes/& --allow-downgrades/"
+    install = f'eval "$(declare -f install_package | sed "{downgrades}")"\n{install}'
     old = images.package_of(images.FIRST_IN_PLACE)
 
     def switch_to(package, versions):
