@@ -24,6 +24,7 @@ from pyconsul.agent.network_paths import TIMEOUT_S, PathTest, ping_clients
 from pyconsul.agent.self_test import SelfTest
 from pyconsul.agent.tls_files import AgentTls, tls_files
 from pyconsul.config.model import AgentConfig
+from pyconsul.doctor.findings import name_list
 from pyconsul.lib.cluster_clock import ClusterClock
 from pyconsul.lib.operations import current_registry
 from pyconsul.lib.tasks import Tasks
@@ -63,6 +64,7 @@ servers.
 _QUERY_SHARE = 0.75
 """The share of a query's time for which an agent waits for its connection tests."""
 _LIMITS_REPORTED = 3
+_CHECKS_NAMED = 4
 _CACHES = frozenset({"http_kept_answer_bytes"})
 """The size limits of caches, which are not reported because a full cache is normal."""
 _USAGE_MAX_AGE_S = 1.0
@@ -204,6 +206,7 @@ class Diagnostics:
                 *self._self_test.failures,
                 *self._gossip_failures(),
                 *self._certificate_failures(),
+                *self._forbidden_checks(),
             ),
             operations=self._failing_operations(),
             paths=tuple(paths),
@@ -266,6 +269,11 @@ class Diagnostics:
             if not names & {name, name.replace("server", "*", 1)}:
                 return [Failure("certificate", "name", name)]
         return []
+
+    def _forbidden_checks(self) -> list[Failure]:
+        if not (ids := self._agent.forbidden_checks):
+            return []
+        return [Failure("registration", "script", name_list(ids, _CHECKS_NAMED))]
 
     def _gossip_failures(self) -> list[Failure]:
         failures = [

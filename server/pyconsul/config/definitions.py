@@ -243,6 +243,13 @@ class ServiceDefinition(ServiceFields, frozen=True, kw_only=True, omit_defaults=
             definitions.insert(0, self.check)
         return definitions
 
+    @property
+    def has_script_check(self) -> bool:
+        """Whether the service or its sidecar has a script or Docker check."""
+        sidecar = self.connect and self.connect.sidecar_service
+        checks = [*self.all_checks, *(sidecar.all_checks if sidecar else ())]
+        return any(check.args for check in checks)
+
 
 def validate_meta(
     meta: Mapping[str, str] | None, *, reserved: bool = True, kind: str = ""

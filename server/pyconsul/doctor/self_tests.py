@@ -31,7 +31,8 @@ _JOIN_FIX = (
 _KEY_FIX = (
     "Either agent can be the wrong one; 'pyconsul members' shows which is outside the "
     "cluster. Give it the key from 'pyconsul keyring -list' in encrypt, move "
-    "serf/local.keyring out of its data_dir, and restart it."
+    "serf/local.keyring and, on a server, serf/remote.keyring out of its data_dir, and "
+    "restart it."
 )
 _GATEWAY_FIX = (
     "Run 'pyconsul connect envoy -gateway=mesh -register -expose-servers' in that "
@@ -115,6 +116,13 @@ _EXPLANATIONS = {
         "The catalog is outdated, because ACLs deny the registration of {}",
         "Register again with a valid token that has service:write, or node:write for a "
         "node check. The agent's log shows the missing permission.",
+    ),
+    ("registration", "script"): Explanation(
+        "warning",
+        "Services can look healthy, because enable_script_checks is off and script "
+        "checks from the API are not loaded: {}",
+        "Define each check in a configuration file, register it with another type, or "
+        "remove it with PUT /v1/agent/check/deregister/ID. The agent's log lists all.",
     ),
     ("gossip", "key"): Explanation(
         "warning",

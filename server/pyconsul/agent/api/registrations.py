@@ -145,6 +145,11 @@ class Registrations:
         file.
         """
         self._configured_checks: set[str] = set()
+        self.forbidden_checks: dict[str, HealthCheck] = {}
+        """The script checks in ``data_dir`` that the configuration keeps from loading.
+
+        Their files stay until they are deregistered or replaced.
+        """
         self._pending: list[NodeService] = []
         """The services that are being written to disk and are not registered yet."""
         ports = config.ports
@@ -254,6 +259,10 @@ class Registrations:
         """Return the local check with this ID, or ``None``."""
         return self.local.check(check_id)
 
+    def has_check(self, check_id: str) -> bool:
+        """Return whether a check is registered, even if it is not loaded."""
+        return self.check(check_id) is not None or check_id in self.forbidden_checks
+
     def on_local_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Subscribe to local state changes; return the unsubscribe function."""
         return subscribe(self.local.on_change, callback)
@@ -278,7 +287,7 @@ class Registrations:
 
         Use a new object for each request.
         """
-        return RecordWrites(authz, LocalOwners(self.local))
+        return RecordWrites(authz, LocalOwners(self.local, self.forbidden_checks))
 
     def planned_records(
         self, definition: ServiceDefinition
@@ -301,7 +310,8 @@ class Registrations:
         before the change is applied.
         """
         validate_service(definition)
-        self._allow_scripts(definition.all_checks)
+        if definition.has_script_check:
+            self._require_scripts()
         plans = self._plan_services(definition, definition.token or token)
         for plan in plans:
             self._check_lengths(plan.service, *(check.check for check in plan.checks))
@@ -378,7 +388,7 @@ class Registrations:
         else:
             self._configured_services.discard(service.id)
         named = {planned.check.check_id for planned in plan.checks}
-        for check in self.local.checks_of(service.id) if replace_checks else ():
+        for check in self._removable_checks(service.id) if replace_checks else ():
             if check.check_id not in named and not _maintenance(check):
                 self._remove_check(check.check_id)
         for planned in plan.checks:
@@ -396,10 +406,18 @@ class Registrations:
             self.local.remove_service(removed_id)
             self._check_tags.service_removed(removed_id)
             self._configured_services.discard(removed_id)
-            for check in self.local.checks_of(removed_id):
+            for check in self._removable_checks(removed_id):
                 self._remove_check(check.check_id)
             self._token_origins.by_user.pop((StoredService, removed_id), None)
             self._store.drop_service(removed_id)
+
+    def _removable_checks(self, service_id: str) -> list[HealthCheck]:
+        """Return a service's checks, including those that are stored but not loaded."""
+        forbidden = self.forbidden_checks.values()
+        return [
+            *self.local.checks_of(service_id),
+            *(check for check in forbidden if check.service_id == service_id),
+        ]
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
         """Return a tuple with the ID of the sidecar to deregister along with a service.
@@ -432,7 +450,8 @@ class Registrations:
         ``authorize`` checks the request's ACL permissions.
         """
         validate_check(definition)
-        self._allow_scripts([definition])
+        if definition.args:
+            self._require_scripts()
         plan = self._plan_check(definition, definition.token or token)
         self._check_lengths(plan.check)
         return self._register_check(plan, authorize)
@@ -489,6 +508,7 @@ class Registrations:
         ``configured`` is true if the check is defined in a configuration file.
         """
         check = plan.check
+        self.forbidden_checks.pop(check.check_id, None)
         old = self.local.check(check.check_id)
         if old is not None:
             # Conflicts among the files are reported after all of them are loaded.
@@ -549,6 +569,7 @@ class Registrations:
         if runner is not None:
             runner.stop()
         self._definitions.pop(check_id, None)
+        self.forbidden_checks.pop(check_id, None)
         self._configured_checks.discard(check_id)
         self.exposed_checks.forget(check_id)
         self.local.remove_check(check_id)
@@ -582,10 +603,8 @@ class Registrations:
         what = "the check was updated, but its result was not saved"
         return then(written, lambda _: None, lambda error: _disk_error(what, error))
 
-    def _allow_scripts(self, checks: Iterable[CheckDefinition]) -> None:
-        if self.config.enable_script_checks:
-            return
-        if any(check.args for check in checks):
+    def _require_scripts(self) -> None:
+        if not self.config.enable_script_checks:
             raise ConsulError(SCRIPTS_DISABLED)
 
     # -- AgentApi: maintenance ---------------------------------------------

@@ -43,7 +43,7 @@ class _Checks:
 
     def _require_write(self, authz: Authorizer, check_id: str) -> None:
         """Require write permission on a check's service, or its node if it has none."""
-        if self._agent.check(check_id) is not None:
+        if self._agent.has_check(check_id):
             writes = self._agent.record_writes(authz)
             # Consul names the check's service even if the token cannot read it.
             require_write(writes.check(self._agent.node_name, check_id), authz)
