@@ -77,6 +77,7 @@ _KINDS: Final = frozenset(
         *(f"{resource}_prefix" for resource in NAMED_RESOURCES),
     )
 )
+_ATTRIBUTES: Final = frozenset((*UNNAMED_RESOURCES, "policy", "intentions"))
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 
 
@@ -132,15 +133,22 @@ def as_legacy(rule: Rule) -> Rule:
 
 
 def load(
-    text: str, *, is_stored: bool = False, failure: str = "Failed to parse ACL rules"
+    text: str,
+    *,
+    is_stored: bool = False,
+    is_written: bool = False,
+    failure: str = "Failed to parse ACL rules",
 ) -> SlicedWork[dict[str, Any]]:
     """Parse the HCL of ACL rules; a ``ConsulError`` starts with ``failure``.
 
-    The size limit does not apply to rules that are already stored.
+    Rules that a write contains must give each attribute one value. Neither that nor
+    the size limit applies to rules that are already stored.
     """
+    single = _ATTRIBUTES if is_written and not is_stored else ()
     limit = sys.maxsize if is_stored else ELEMENTS_MAX
     try:
-        return (yield from hcl.load_steps(text, mixed=True, max_elements=limit))
+        steps = hcl.load_steps(text, mixed=True, max_elements=limit, single=single)
+        return (yield from steps)
     except hcl.TooLargeError as error:
         ELEMENTS_MAX.reached()
         raise ConsulError(
@@ -181,7 +189,7 @@ def check_enforceable(text: str, *, is_stored: bool = False) -> SlicedWork[None]
     there would silently have no effect. ``is_stored`` is true if an update keeps the
     policy's rules.
     """
-    document = yield from load(text, is_stored=is_stored)
+    document = yield from load(text, is_stored=is_stored, is_written=True)
     _remember(text, (yield from rules_in(document)))
     for name in _tenancy_blocks(document):
         raise ConsulError(
@@ -193,10 +201,19 @@ def check_enforceable(text: str, *, is_stored: bool = False) -> SlicedWork[None]
 def check_legacy(text: str, *, is_stored: bool = False) -> SlicedWork[None]:
     """Raise ``ConsulError`` if the rules of a new legacy token are invalid."""
     try:
-        document = yield from load(text, is_stored=is_stored)
+        document = yield from load(text, is_stored=is_stored, is_written=True)
         _remember(text, (yield from rules_in(document)))
     except ConsulError as error:
         raise ConsulError(f"ACL rule compilation failed: {error}") from None
+
+
+def has_conflict(text: str) -> SlicedWork[bool]:
+    """Return whether stored rules repeat an attribute with different values."""
+    try:
+        yield from hcl.load_steps(text, mixed=True, single=_ATTRIBUTES)
+    except hcl.HclError as error:
+        return isinstance(error, hcl.ConflictError)
+    return False
 
 
 def tenancy_blocks(text: str) -> dict[str, Any]:

@@ -195,6 +195,13 @@ def _tokens(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
     if (more := len(expiring) - NAMES_SHOWN) > 0:
         fix = "Run 'pyconsul acl token list' to see them."
         yield Finding("warning", f"Additional tokens that expire soon: {more}.", fix)
+    if names := cluster.conflicting_policies:
+        yield Finding(
+            "warning",
+            "ACL policies repeat an attribute with different values, and the last one "
+            f"applies even after deny: {name_list(names)}.",
+            "Keep only the intended value, with 'pyconsul acl policy update'.",
+        )
 
 
 def _precautions(*precautions: tuple[Callable[[AgentReport], bool], str, str]) -> Check:

@@ -345,6 +345,17 @@ class Cluster:
         return self._read("acl/tokens", list[Token], "acl:read")
 
     @cached_property
+    def conflicting_policies(self) -> list[str]:
+        """The names of the ACL policies that repeat an attribute.
+
+        There are none if ACLs are disabled, or if the agent lacks or blocks the route.
+        """
+        path = "internal/acl/conflicts"
+        if self._get(path)[0] in (401, 403, 404):
+            return []
+        return self._read(path, list[str], "acl:read")
+
+    @cached_property
     def peerings(self) -> list[Peering]:
         """The cluster peerings; there are none if the agent does not support them."""
         self._require_leader()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from typing import Any, TypeVar, cast
 
 from ..errors import SettingsError
@@ -67,6 +67,10 @@ class HclError(SettingsError):
 
 class TooLargeError(HclError):
     """The text has more elements than the caller allows."""
+
+
+class ConflictError(HclError):
+    """An attribute that must have one value has two in the same object."""
 
 
 _Token = tuple[str, Any, int, int]
@@ -293,8 +297,14 @@ def _dedent(body: str, closing: str) -> str:
 
 class _Parser:
     def __init__(
-        self, text: str, tokens: list[_Token], mixed: bool, max_elements: int
+        self,
+        text: str,
+        tokens: list[_Token],
+        mixed: bool,
+        max_elements: int,
+        single: Collection[str],
     ) -> None:
+        self._single = single
         self._text = text
         self._elements = len(tokens) - 1
         self._max_elements = max_elements
@@ -335,6 +345,7 @@ class _Parser:
         self._enter()
         items: dict[str, Any] = {}
         labels: dict[str, list[bool]] = {}
+        assigned: dict[str, str] = {}
         while (kind := self._kind()) != end:
             if kind == "EOF":
                 line, column = _line_and_column(self._text, len(self._text))
@@ -342,11 +353,26 @@ class _Parser:
                 raise HclError(f"{where}: object expected closing RBRACE got: EOF")
             if kind == "RBRACE":
                 raise self._error("object expected closing EOF got: RBRACE")
+            first = self._tokens[self._at]
             yield from self._item(items, labels, path)
+            if self._single:
+                self._check_single(first, items[first[1]], assigned)
             if self._kind() == "COMMA":
                 self._at += 1
         self._depth -= 1
         return items
+
+    def _check_single(self, key: _Token, value: Any, assigned: dict[str, str]) -> None:
+        """Compare a value with the earlier ones of its object, without case."""
+        name = key[1].lower()
+        if name in self._single and not isinstance(value, list):
+            folded = str(value).lower()
+            if assigned.setdefault(name, folded) != folded:
+                line, column = _line_and_column(self._text, key[2])
+                raise ConflictError(
+                    f"At {line}:{column}: {name} is already set to a different value; "
+                    "keep only one of the two"
+                )
 
     def _item(
         self, items: dict[str, Any], labels: dict[str, list[bool]], parent: _Path
@@ -472,18 +498,25 @@ def loads(text: str, *, mixed: bool = False) -> dict[str, Any]:
 
 
 def load_steps(
-    text: str, *, mixed: bool = False, max_elements: int = sys.maxsize
+    text: str,
+    *,
+    mixed: bool = False,
+    max_elements: int = sys.maxsize,
+    single: Collection[str] = (),
 ) -> Steps[dict[str, Any]]:
     """Parse like ``loads``, in a generator that pauses about every millisecond.
 
     Raises ``TooLargeError`` if the text has more than ``max_elements`` tokens,
     comments, escapes and heredoc lines, or 16 times as many characters. Each label of
     a block after the first counts as 4.
+
+    Raises ``ConflictError`` if an object gives different values to an attribute whose
+    lowercase name is in ``single``. For other attributes, the last value applies.
     """
     start = text.lstrip()[:1]
     # Lex a top-level list as JSON too, so the error is about the list, not its colons.
     tokens = yield from _Lexer(text, start in ("{", "["), max_elements).tokens()
-    parser = _Parser(text, tokens, mixed, max_elements)
+    parser = _Parser(text, tokens, mixed, max_elements, single)
     document = yield from parser.document(start == "{")
     while len(tokens) > _FREED_PER_STEP:
         del tokens[-_FREED_PER_STEP:]

@@ -92,6 +92,7 @@ _ACL = [
     Case("GET acl/tokens"),
     Case("GET acl/tokens", **_SECRET),
     Case("PUT acl/update", {"ID": "$legacy"}),
+    Case("GET internal/acl/conflicts"),
     Case("POST internal/acl/authorize", [{"Resource": "acl", "Access": "read"}]),
 ]
 

@@ -199,6 +199,7 @@ class ServerDelegate:
         self._bootstraps = bool(
             config.bootstrap or config.raw.get("bootstrap", config.dev_mode)
         )
+        acl = acl_options(config)  # It must see whether the Raft directory is new.
         store: LogStore = MemoryStore()
         peers_file: Path | None = None
         if config.data_dir:
@@ -250,7 +251,7 @@ class ServerDelegate:
                     for host in config.grpc_tls_addrs
                 ),
                 version=config.version,
-                acl=acl_options(config),
+                acl=acl,
                 connect=connect_options(config),
                 auto_config=auto_config_options(config, pools),
                 keep_leases=config.keep_leases,

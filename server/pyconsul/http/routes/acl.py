@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from base64 import b64encode
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.acl.rules import Level
 from pyconsul.acl.templates import TEMPLATES, PolicyTemplate, is_for_service
+from pyconsul.calls.acl_conflicts import ConflictingPolicies
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -29,7 +32,13 @@ from pyconsul.http.bodies.decoding import (
 )
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.bodies.json_stream import array_stream
-from pyconsul.http.reads import array_builder, read, read_options, write_options
+from pyconsul.http.reads import (
+    array_builder,
+    read,
+    read_options,
+    token_of,
+    write_options,
+)
 from pyconsul.http.routes.acl_common import (
     READ_ONLY_FIELDS,
     TEMPLATE_VARIABLES,
@@ -337,6 +346,14 @@ def add_routes(routes: Routes) -> None:
     Body: _AUTHORIZATION_REQUEST
     Example: /v1/internal/acl/authorize [{"Resource": "key", "Segment": "app/",
         "Access": "read"}]
+    """
+    conflicts = partial(list_conflicts, ConflictingPolicies())
+    routes.add("internal/acl/conflicts", GET=conflicts, acl=ACL_READ)
+    """
+    GET /v1/internal/acl/conflicts
+    Lists the names of the policies that repeat an attribute with different values, for
+    `pyconsul doctor`. This endpoint is a pyconsul extension.
+    Example: /v1/internal/acl/conflicts
     """
     routes.add("acl/explain", GET=explain, acl=rpc_acl("ACL.Explain"))
     """
@@ -726,6 +743,12 @@ def authorize(request: Request) -> HandlerResult:
         ]
 
     return write_one(request, "ACL.Authorize", args, to_json)
+
+
+def list_conflicts(finder: ConflictingPolicies, request: Request) -> HandlerResult:
+    """Return the names of the policies that repeat an attribute."""
+    names = asyncio.ensure_future(finder.names(request.app.caller, token_of(request)))
+    return then(names, lambda found: json_response(request, found))
 
 
 def explain(request: Request) -> HandlerResult:

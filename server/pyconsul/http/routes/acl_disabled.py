@@ -64,6 +64,7 @@ def add_routes(routes: Routes) -> None:
     for pattern in _PUT:
         routes.add("acl/" + pattern, PUT=reject, acl=_DISABLED)
     routes.add("internal/acl/authorize", POST=reject, acl=_DISABLED)
+    routes.add("internal/acl/conflicts", GET=reject, acl=_DISABLED)
 
 
 def reject(request: Request) -> HandlerResult:

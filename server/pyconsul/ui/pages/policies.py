@@ -187,7 +187,10 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
         rules=form.get("rules").replace("\r\n", "\n"),
         datacenters=split_names(form.get("datacenters")) or None,
     )
-    if policy is not None and policy.id in BUILTIN_POLICIES:
+    if policy is not None and (
+        policy.id in BUILTIN_POLICIES
+        or given.rules == policy.rules.replace("\r\n", "\n")
+    ):
         given = replace(given, rules=policy.rules)
     if unfit := _unfit(policy):
         return await _policy_form(visit, policy, given, unfit)
