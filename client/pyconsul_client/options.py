@@ -404,6 +404,18 @@ def from_flags(flags: Flags, environ: Mapping[str, str] | None = None) -> Option
 
 
 def _set_address(options: Options, address: str) -> None:
+    try:
+        _parse_address(options, address)
+    except OptionsError:
+        if "@" not in address:
+            raise
+        host = address.rpartition("@")[2]  # The rest can be a password.
+        raise OptionsError(
+            f"invalid address {'<hidden>@' + host!r}: it cannot contain credentials"
+        ) from None
+
+
+def _parse_address(options: Options, address: str) -> None:
     scheme, separator, rest = address.partition("://")
     if not separator:
         scheme, rest = "", address
@@ -429,7 +441,8 @@ def _set_address(options: Options, address: str) -> None:
         port = str(options.implied_port)
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
         raise OptionsError(f'invalid port "{port}" in address "{address}"')
-    if not address.isprintable() or " " in address:
+    # A password would pass for a part of an IPv6 address, and appear in every error.
+    if not address.isprintable() or " " in address or ":" in host.rpartition("@")[0]:
         raise OptionsError(f"invalid address {address!r}")
     options.host = host or "127.0.0.1"
     options.port = int(port)

@@ -28,6 +28,7 @@ from pyconsul.lib.garbage import CollectionPacer
 from pyconsul.types.errors import ConfigError, ConsulError, format_os_error
 from pyconsul_support.platform import event_loop
 from pyconsul_support.platform import host as platform_host
+from pyconsul_support.secret_values import quotable
 from pyconsul_support.system.journal import print_error
 from pyconsul_support.system.terminal import hint
 
@@ -56,7 +57,8 @@ def agent_main(flags: ParsedFlags) -> int:
 
 def _start(flags: ParsedFlags, program: Program, successor: Successor | None) -> int:
     if flags.operands:
-        return _fail(f"==> Unexpected extra arguments: [{' '.join(flags.operands)}]")
+        extra = " ".join(map(quotable, flags.operands))
+        return _fail(f"==> Unexpected extra arguments: [{extra}]")
     host = host_facts()
     try:
         config = build(flags, host)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 HIDDEN = "hidden"
-_SETTING = re.compile(r'([^\s=]+)\s*=\s*("(?:\\.|[^"\\])*"?|(?:\\.|[^\s\\])*)')
+_SETTING = re.compile(r'([^\s=]+)\s*=\s*("(?:\\.|[^"\\])*"?|(?:\\.|[^\s\\])*)|\S+')
 _SECRET_WORDS = ("token", "secret", "password", "passwd", "key_file", "encrypt", "auth")
 _PASSWORD = re.compile(r"(://[^\s/?#:@]*:)[^\s/?#]*@")
 _USER = re.compile(r"://[^\s/?#:@]+@")
@@ -100,6 +100,8 @@ def redact_join_entry(text: str) -> str:
         return text
 
     def shown(setting: re.Match[str]) -> str:
+        if setting[1] is None:  # A stray word can be a part of a secret.
+            return HIDDEN
         name = setting[1].lower()
         secret = any(word in name for word in (*_SECRET_WORDS, "key"))
         hide = secret and name not in ("tag_key", "label_key")

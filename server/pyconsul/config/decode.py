@@ -6,6 +6,7 @@ Consul's error messages, which include the path of the field.
 
 from __future__ import annotations
 
+import re
 from typing import Any, cast
 
 from pyconsul.config.key_hints import suggest_key
@@ -20,6 +21,8 @@ from pyconsul.config.key_types import (
 )
 from pyconsul.config.schema import SCHEMA
 from pyconsul.types.errors import ConfigError, multi_error
+from pyconsul_support.redaction import HIDDEN
+from pyconsul_support.secret_values import is_secret_setting, quotable
 from pyconsul_support.system.secret_sources import (
     SecretReader,
     find_reference,
@@ -112,6 +115,7 @@ class _Decoder:
 
     def _reject_key(self, key: str, spec: Obj, path: str) -> None:
         hint = suggest_key(key, spec) if len(self.unknown) < _MAX_HINTS else ""
+        key = quotable(key)
         self.unknown.append((f"{path}.{key}" if path else key) + hint)
 
     def _block(self, raw: Any, path: str) -> dict[str, Any]:
@@ -150,9 +154,12 @@ class _Decoder:
             return int(raw)
         if name == "float64" and (whole or real):
             return float(raw)
+        # A number or a boolean cannot be secret, whatever the setting's name.
+        keys = re.findall(r"[^.\[\]]+", re.sub(r"\[\d+]", "", path))
+        shown = _go_format(raw, keys if name == "string" else [])
         self.problems.append(
             f"'{path}' expected type '{name}', got unconvertible type "
-            f"'{self._type(raw)}', value: '{_go_format(raw)}'"
+            f"'{self._type(raw)}', value: '{shown}'"
         )
         return None
 
@@ -175,19 +182,25 @@ class _Decoder:
         return "[]interface {}"
 
 
-def _go_format(raw: Any) -> str:
-    """Format a parsed value as Go's ``%v`` does, for error messages."""
+def _go_format(raw: Any, keys: list[str]) -> str:
+    """Format the value of the setting ``keys`` as Go's ``%v`` does, without secrets."""
     if isinstance(raw, bool):
         return "true" if raw else "false"
+    if is_secret_setting(keys):
+        return HIDDEN
     if isinstance(raw, float):
         return f"{raw:g}"
     if isinstance(raw, list):
-        return "[" + " ".join(_go_format(item) for item in cast("list[Any]", raw)) + "]"
+        items = (_go_format(item, keys) for item in cast("list[Any]", raw))
+        return "[" + " ".join(items) + "]"
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
-        pairs = (f"{key}:{_go_format(given[key])}" for key in sorted(given))
+        pairs = (
+            f"{quotable(key)}:{_go_format(given[key], [*keys, key])}"
+            for key in sorted(given)
+        )
         return "map[" + " ".join(pairs) + "]"
-    return "<nil>" if raw is None else str(raw)
+    return "<nil>" if raw is None else quotable(str(raw))
 
 
 def _unwrap_blocks(raw: Any) -> Any:

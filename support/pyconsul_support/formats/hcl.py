@@ -3,7 +3,7 @@
 Every block or object becomes a **list that contains one dict**. A repeated key appends
 to that list, and block labels become nested objects. ``=`` is optional only before
 ``{``. Text that begins with ``{`` is parsed as JSON. Errors include the line and column
-(``At 2:1: ...``).
+(``At 2:1: ...``), and quote no text that can be secret.
 
 Parsing takes linear time. It is written as generators that pause regularly, so that an
 event loop can parse a large text in time slices.
@@ -17,6 +17,8 @@ from collections.abc import Collection, Generator
 from typing import Any, TypeVar, cast
 
 from ..errors import SettingsError
+from ..redaction import HIDDEN
+from ..secret_values import is_secret_setting, quotable
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
@@ -33,6 +35,7 @@ _PLAIN_STRING = re.compile(r'"([^"\\\n$]{0,4096}+)"')
 _STRING_RUN = re.compile(r'[^"\\\n${}]{1,4096}|.', re.DOTALL)
 _INT_MAX = (1 << 63) - 1
 _NUMBER = re.compile(r"-?(0[xX][0-9a-fA-F]+|[0-9]+(\.[0-9]*)?([eE][+-]?[0-9]+)?)")
+_LONG_INTEGER = re.compile(r"-?(0[xX].+|0[0-7]+|[1-9][0-9]{,4299})")
 _HEREDOC = re.compile(r"<<(-?)([A-Za-z0-9_]+)[ \t]*\r?\n")
 _PAIR = re.compile(r"u([dD][89abAB][0-9a-fA-F]{2})\\u([dD][c-fC-F][0-9a-fA-F]{2})")
 _PUNCTUATION = {
@@ -47,6 +50,7 @@ _PUNCTUATION = {
     ".": "PERIOD",
 }
 _JSON_PUNCTUATION = {**_PUNCTUATION, ":": "ASSIGN"}
+_BRACES = ("LBRACE", "RBRACE")
 _ESCAPES = {
     "a": "\a",
     "b": "\b",
@@ -88,9 +92,18 @@ def _error_at(text: str, at: int, problem: str) -> HclError:
     return HclError(f"At {line}:{column}: {problem}")
 
 
-def _dotted(path: _Path) -> str:
+def _keys(path: _Path) -> list[str]:
     parent, name = path
-    return name if parent is None else f"{_dotted(parent)}.{name}"
+    return [] if parent is None else [*_keys(parent), name]
+
+
+def _dotted(path: _Path) -> str:
+    return ".".join(("root", *map(quotable, _keys(path))))
+
+
+def _unquoted(path: _Path) -> str:
+    key = _dotted(path).removeprefix("root.")
+    return f"the value of {key} needs double quotes"
 
 
 def _begins_with_brace(tokens: list[_Token]) -> bool:
@@ -182,7 +195,8 @@ class _Lexer:
             raise self._error(f"illegal char{shown}")
         return kind, None, at + 1
 
-    def _number(self, word: str, kind: str) -> int | float:
+    def _number(self, word: str, kind: str) -> int | float | None:
+        """Return ``None`` for an invalid number, so the parser can name its key."""
         if kind == "FLOAT":
             value = float(word)
             whole = "." not in word and value.is_integer()
@@ -192,10 +206,8 @@ class _Lexer:
         try:
             value = int(word, 8) if octal else int(word, 0)
         except ValueError:
-            raise self._error(f"illegal number {word}") from None
-        if abs(value) > _INT_MAX:
-            raise HclError(f'strconv.ParseInt: parsing "{word}": value out of range')
-        return value
+            return None
+        return value if abs(value) <= _INT_MAX else None
 
     def _string(self) -> Steps[tuple[str, int]]:
         """Scan a quoted string; return its value and end offset.
@@ -313,6 +325,8 @@ class _Parser:
         self._at = 0
         self._pause_at = _ELEMENTS_PER_STEP
         self._depth = 0
+        self._latest: _Path = None, "root"
+        """The path of the latest value."""
 
     def _kind(self) -> str:
         return self._tokens[self._at][0]
@@ -388,7 +402,7 @@ class _Parser:
             if self._is_pause_due():
                 yield
         if not keys or token[0] not in ("ASSIGN", "LBRACE"):
-            raise self._key_error(len(keys))
+            raise self._key_error(len(keys), parent)
         name = keys[0]
         path = parent, name
         if token[0] == "ASSIGN":
@@ -414,21 +428,36 @@ class _Parser:
         else:
             raise self._error(f"{_dotted(path)}: unknown type *ast.ObjectType", token)
 
-    def _key_error(self, key_count: int) -> HclError:
+    def _key_error(self, key_count: int, parent: _Path) -> HclError:
         kind = self._kind()
         if not key_count or kind == "NUMBER":
             return self._error(
                 f"expected: IDENT | STRING | ASSIGN | LBRACE got: {kind}"
             )
         keys = self._tokens[self._at - key_count : self._at][:MAX_DEPTH]
-        written = " ".join(self._text[start:end] for _, _, start, end in keys)
+        # The words can be the rest of the previous value, or a value without its "=".
+        first = self._at - key_count
+        follows_value = first > 0 and self._tokens[first - 1][0] not in _BRACES
+        is_rest = follows_value and is_secret_setting(_keys(self._latest))
+        words: list[str] = []
+        path = _keys(parent)
+        for _, name, start, end in keys:
+            is_value = is_secret_setting(path)
+            words.append(
+                HIDDEN if is_rest or is_value else quotable(self._text[start:end])
+            )
+            path = path if is_value else [*path, name]
+        written = " ".join(words)
         return self._error(
             f"key '{written}' expected start of object ('{{') or assignment ('=')"
         )
 
     def _value(self, path: _Path) -> Steps[Any]:
         kind, value, start, end = self._tokens[self._at]
+        self._latest = path
         match kind:
+            case "NUMBER" | "FLOAT" if value is None or self._starts_secret(path):
+                raise self._number_error(self._text[start:end], path)
             case "STRING" | "NUMBER" | "FLOAT" | "BOOL" | "HEREDOC":
                 self._at += 1
                 return value
@@ -440,9 +469,27 @@ class _Parser:
                 return [{}]
             case _:
                 line, column = _line_and_column(self._text, start)
-                raise self._error(
-                    f"Unknown token: {line}:{column} {kind} {self._text[start:end]}"
-                )
+                shown = self._text[start:end]
+                if kind == "IDENT" and quotable(shown, _keys(path)) == HIDDEN:
+                    shown = f"{HIDDEN}; {_unquoted(path)}"
+                raise self._error(f"Unknown token: {line}:{column} {kind} {shown}")
+
+    def _starts_secret(self, path: _Path) -> bool:
+        """Return whether a number starts an unquoted secret, as in ``token = 12ab``.
+
+        Its rest would become a key, which later errors quote. Stored ACL rules, which
+        are ``mixed``, must parse as they always have.
+        """
+        kind, _, start, _ = self._tokens[self._at + 1]
+        is_joined = kind == "IDENT" and start == self._tokens[self._at][3]
+        return is_joined and not self._mixed and is_secret_setting(_keys(path))
+
+    def _number_error(self, word: str, path: _Path) -> HclError:
+        if is_secret_setting(_keys(path)):
+            return self._error(_unquoted(path))
+        if _LONG_INTEGER.fullmatch(word):
+            return HclError(f'strconv.ParseInt: parsing "{word}": value out of range')
+        return self._error(f"illegal number {word}")
 
     def _list(self, path: _Path) -> Steps[list[Any]]:
         self._at += 1

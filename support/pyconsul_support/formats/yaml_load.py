@@ -24,6 +24,8 @@ from yaml.events import (
     SequenceStartEvent,
 )
 
+from ..secret_values import quotable
+
 DEPTH_MAX = 60
 NODES_MAX = 1_000_000
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9_]*|0x[0-9a-fA-F_]+|0o?[0-7_]+|0b[01_]+)")
@@ -95,6 +97,7 @@ class _Reader:
         self._events: Iterator[Any] = cast("Any", yaml).parse(text, loader)
         self._anchors: dict[str, tuple[Any, int, int]] = {}
         """Each anchor's value, node count and nesting depth."""
+        self._keys: list[str] = []
         self._nodes = 0
         self._deepest = 0
 
@@ -125,7 +128,8 @@ class _Reader:
     def _node(self, event: Any, depth: int) -> Any:
         if isinstance(event, AliasEvent):
             if event.anchor not in self._anchors:
-                what = f"unknown anchor '{event.anchor}' referenced"
+                anchor = quotable(event.anchor, self._keys)
+                what = f"unknown anchor '{anchor}' referenced"
                 raise _error(event.start_mark, what)
             value, nodes, levels = self._anchors[event.anchor]
             self._count(event, nodes, depth + levels)
@@ -137,7 +141,7 @@ class _Reader:
         self._deepest = depth
         self._count(event, 1, depth)
         if isinstance(event, ScalarEvent):
-            value = self._scalar(event)
+            value = self._convert(event)
         elif isinstance(event, SequenceStartEvent):
             value = self._list(depth + 1)
         else:
@@ -147,6 +151,14 @@ class _Reader:
             self._anchors[event.anchor] = value, self._nodes - before, levels
         self._deepest = max(self._deepest, deepest)
         return value
+
+    def _convert(self, event: Any) -> Any:
+        try:
+            return self._scalar(event)
+        except YamlError as error:
+            shown = quotable(event.value, self._keys)
+            text = str(error).replace(f"`{event.value}`", f"`{shown}`")
+            raise YamlError(text) from None
 
     def _list(self, depth: int) -> list[Any]:
         items: list[Any] = []
@@ -161,7 +173,9 @@ class _Reader:
             if not isinstance(event, ScalarEvent):
                 raise _error(event.start_mark, "invalid map key: not a scalar")
             key: str = event.value
+            self._keys.append(key)
             value = self._node(next(self._events), depth)
+            self._keys.pop()
             if key == "<<" and event.implicit[0]:
                 merged += value if isinstance(value, list) else [value]
             elif key in mapping:

@@ -400,6 +400,9 @@ def _invalid(unknown: list[str], schema: Schema, where: str) -> str:
     import re
     from difflib import get_close_matches
 
+    from pyconsul_support.secret_values import quotable
+
+    unknown = [quotable(str(key)) for key in unknown]
     key_path = re.sub(r"\[\d+\]", "", where)
     close = get_close_matches(unknown[0], schema, 1)
     hint = f" (did you mean {close[0]}?)" if close else ""

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from ..errors import SettingsError
 from ..platform.files import memory_file
+from ..secret_values import quotable
 from .text_file import read_text
 
 SOURCES = ("from_env", "from_file", "from_credential")
@@ -60,7 +61,8 @@ class SecretReader:
         if source == "from_env":
             text = os.environ.get(name, "").rstrip("\r\n")
             if not text:
-                raise ValueError(f"the environment variable {name} is unset or empty")
+                shown = quotable(name)  # A template might have expanded the variable.
+                raise ValueError(f"the environment variable {shown} is unset or empty")
             if as_path:
                 return _memory_file(text)
         else:

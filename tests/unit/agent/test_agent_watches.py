@@ -115,7 +115,7 @@ def test_types(given: dict[str, Any], path: str, params: tuple[Any, ...]) -> Non
         (
             {"args": ["a"], "key": "x", "nope": "y"},
             'Failed to parse watch (map[string]interface {}{"args":[]interface {}{"a"}'
-            ', "key":"x", "nope":"y", "type":"key"}): Invalid parameters: [nope]',
+            ', "key":"x", "nope":"hidden", "type":"key"}): Invalid parameters: [nope]',
         ),
     ],
 )

@@ -25,6 +25,7 @@ from pyconsul_client.errors import ClientError, FlagError, OptionsError, Setting
 from pyconsul_support import release
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.secret_values import quotable
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.values import duration, integer, number
 
@@ -198,7 +199,7 @@ class Tool(Command):
         operands = super().parse_args(ctx, args)
         takes_operands = self.runs_command and not ctx.verb
         if operands and not takes_operands and not ctx.resilient_parsing:
-            self.refuse(ctx, f"unexpected argument: {operands[0]}")
+            self.refuse(ctx, f"unexpected argument: {quotable(operands[0])}")
         return operands
 
     def get_help(self, ctx: click.Context) -> str:

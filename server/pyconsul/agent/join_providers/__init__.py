@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import cast
 
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.secret_values import quotable
 
 Settings = Mapping[str, str]
 Provider = Callable[[Settings], Awaitable[list[str]]]
@@ -99,10 +100,12 @@ def parse_settings(text: str) -> dict[str, str]:
         equals = text.find("=", at)
         key = text[at:equals] if equals >= 0 else text[at:]
         if equals < 0 or not key or any(letter.isspace() for letter in key):
+            if not key:
+                raise DiscoverError("discover: invalid format: value without a key")
+            # The word can be the rest of the previous value.
+            word = quotable(key.split()[0], [*settings][-1:])
             raise DiscoverError(
-                f"discover: invalid format: key without a value: {key.split()[0]!r}"
-                if key.split()
-                else "discover: invalid format: value without a key"
+                f"discover: invalid format: key without a value: {word!r}"
             )
         value, at = _value(text, equals + 1)
         if key in settings:
@@ -126,7 +129,7 @@ def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> N
     The positional arguments after ``settings`` name the settings that ``provider``
     supports.
     """
-    unknown = sorted(settings.keys() - set(known))
+    unknown = sorted(map(quotable, settings.keys() - set(known)))
     if unknown:
         raise DiscoverError(f"discover-{provider}: unknown settings: {unknown}")
 

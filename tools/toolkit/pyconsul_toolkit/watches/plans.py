@@ -16,7 +16,7 @@ from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-from .spec import AGENT_ONLY, make_spec
+from .spec import AGENT_ONLY, PARAMETERS, make_spec
 
 _OWN_KEYS = frozenset(
     (
@@ -29,6 +29,11 @@ _OWN_KEYS = frozenset(
         "token",
     )
 )
+_QUOTED_KEYS = PARAMETERS | {
+    *("type", "datacenter", "service_id", "handler_type", "program"),
+    *("method", "timeout", "tls_skip_verify"),
+}
+"""The keys whose values errors show. An unknown key might be a misspelled token."""
 _MOST_WATCHES = Limit(1000, "watches")
 """Watches configured in one process; a configuration with more is rejected."""
 
@@ -237,16 +242,22 @@ def _text(raw: Mapping[str, Any], name: str) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _go_map(raw: Any) -> str:
-    """Format a watch definition in Go syntax for an error, with the token hidden."""
+def _go_map(raw: Any, key: str = "") -> str:
+    """Format a watch, or the value of its ``key``, in Go syntax and without secrets."""
     if isinstance(raw, bool):
         return "true" if raw else "false"
-    if isinstance(raw, Mapping):
+    if isinstance(raw, Mapping) and key in ("", "http_handler_config"):
         given = cast("Mapping[str, Any]", raw)
-        hidden = {key: given[key] if key != "token" else "hidden" for key in given}
-        inner = ", ".join(f'"{key}":{_go_map(hidden[key])}' for key in sorted(hidden))
+        inner = ", ".join(
+            f'"{name}":{_go_map(given[name], name or "?")}' for name in sorted(given)
+        )
         return f"map[string]interface {{}}{{{inner}}}"
-    if isinstance(raw, list):
-        inner = ", ".join(_go_map(item) for item in cast("list[Any]", raw))
+    if isinstance(raw, list) and key in ("args", "tag"):
+        inner = ", ".join(
+            _go_map(item, "program" if key == "args" and not at else key)
+            for at, item in enumerate(cast("list[Any]", raw))
+        )
         return f"[]interface {{}}{{{inner}}}"
+    if key not in _QUOTED_KEYS or not isinstance(raw, str | int | float):
+        return '"hidden"'
     return f'"{raw}"' if isinstance(raw, str) else str(raw)

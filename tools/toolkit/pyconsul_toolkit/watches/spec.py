@@ -24,6 +24,7 @@ _ALLOWED = {
     "event": frozenset(("name",)),
     "query": frozenset(("query", "stale")),
 }
+PARAMETERS = frozenset[str]().union(*_ALLOWED.values())
 
 
 class Spec(NamedTuple):

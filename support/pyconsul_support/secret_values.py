@@ -1,0 +1,45 @@
+"""Decide which parts of a configuration an error message can quote.
+
+A parser has no schema, and a key can be misspelled, so both the name of a setting and
+the form of its value count.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from .redaction import HIDDEN
+
+_KEYWORDS = ("true", "false", "yes", "no", "on", "off", "null", "none")
+_LONGEST = 512
+"""A longer text is hidden without a search, which would delay the event loop."""
+_SECRET_BLOCK = r"(tokens?|headers?|password|encrypt)$"
+_SECRET_NAME = (
+    rf"{_SECRET_BLOCK}|(secret|secretid|passwd|passphrase|credentials?|.key|jwt|auth"
+    r"|authorization|url|body|args|command|handler|custom|env|headervalue)$"
+)
+_GENERATED = (
+    r"[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}"  # part of a UUID
+    r"|(?=[A-Za-z]{0,64}[0-9])(?=[0-9]{0,64}[A-Za-z])[A-Za-z0-9]{16}"
+)
+_EMBEDDED = r"://[^/]*(@|/.|\?)|(?i:key|token|secret|password)\w{0,16} ?="
+"""A URL with more than a host, as of a webhook, or a cloud auto-join credential."""
+
+
+def is_secret_setting(path: Sequence[str]) -> bool:
+    """Return whether the setting with these keys, outermost first, can be secret."""
+    names = [re.sub(r"[-_]", "", key[-64:].lower()) for key in path]
+    return any(re.search(_SECRET_NAME, name) for name in names[-1:]) or any(
+        re.search(_SECRET_BLOCK, name) for name in names[:-1]
+    )
+
+
+def quotable(text: str, path: Sequence[str] = ()) -> str:
+    """Return a key, or a value of the setting ``path``, unless it can be secret."""
+    if text.lower() in _KEYWORDS:
+        return text
+    if len(text) > _LONGEST:
+        return HIDDEN
+    is_secret = is_secret_setting(path) or re.search(f"{_GENERATED}|{_EMBEDDED}", text)
+    return HIDDEN if is_secret else text
