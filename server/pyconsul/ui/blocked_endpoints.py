@@ -22,11 +22,16 @@ _Paths = str | Callable[[Any], Iterable[str]]
 class BlockedError(ConsulError):
     """A page needs an endpoint that the agent's configuration blocks."""
 
+    def __init__(self, path: str, prefix: str) -> None:
+        super().__init__(f"Endpoint is blocked by agent configuration: {path}")
+        self.prefix = prefix
+
 
 def check_endpoint(blocked: tuple[str, ...], path: str) -> None:
     """Raise ``BlockedError`` if the path below ``/v1/`` has a ``blocked`` prefix."""
-    if f"/v1/{path}".startswith(blocked):
-        raise BlockedError(f"Endpoint is blocked by agent configuration: /v1/{path}")
+    for prefix in blocked:
+        if f"/v1/{path}".startswith(prefix):
+            raise BlockedError(f"/v1/{path}", prefix)
 
 
 def endpoints_of(method: str, args: Any) -> Iterable[str]:

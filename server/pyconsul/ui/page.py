@@ -23,7 +23,7 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller, QueryOptions, Reply
 from pyconsul.types.records import CLOCK_TOLERANCE
 from pyconsul.types.timeline.records import Timeline
-from pyconsul.ui.blocked_endpoints import check_endpoint
+from pyconsul.ui.blocked_endpoints import BlockedError, check_endpoint
 from pyconsul.ui.diagnoses import TokenDiagnosis
 from pyconsul.ui.forms import Form
 from pyconsul.ui.urls import escape_path, relative_root, segment
@@ -144,6 +144,12 @@ class PageRequest:
     """Detects changes to the state store data that this request reads. It is set only
     if the page is rendered for the page cache.
     """
+    blocked: dict[str, str] = field(default_factory=dict[str, str])
+    """The prefix in ``block_endpoints`` that has stopped a call, by method.
+
+    The page then says that it is incomplete. A template must not describe the result
+    of such a method as empty.
+    """
     has_leader: bool = True
     max_age_s: float | None = None
     """Seconds until the page is stale. A page sets it if its data cannot be watched."""
@@ -167,6 +173,7 @@ class PageRequest:
         empty = await self.read_or(
             Timeline(), "Internal.Timeline", follow=False, until=1, wants_now=True
         )
+        self.blocked.pop("Internal.Timeline", None)  # The page lacks no data.
         offset = empty.now - time.time_ns() if empty.now else 0
         self.clock_offset = offset if abs(offset) > CLOCK_TOLERANCE else 0
 
@@ -221,7 +228,7 @@ class PageRequest:
 
         If the RPC fails or times out, return the fallback value that the caller passed
         as the first argument. The timeout is short because some RPCs take seconds to
-        fail when the cluster has no leader.
+        fail when the cluster has no leader. A blocked call is recorded in ``blocked``.
         """
         try:
             async with asyncio.timeout(self.optional_timeout_s(self.datacenter)):
@@ -267,6 +274,9 @@ class PageRequest:
     async def _call(self, method: str, args: Any, rule: str) -> Reply:
         try:
             return await await_call(self.caller, method, args)
+        except BlockedError as error:
+            self.blocked[method] = error.prefix
+            raise
         except PermissionDeniedError as error:
             if rule and type(error) is PermissionDeniedError:
                 raise DeniedError(rule) from error

@@ -177,7 +177,7 @@ class Site:
         ``version`` is an optional object that is notified when any data that the
         handler read changes.
         """
-        visit.replies, visit.waits_s = [], []
+        visit.replies, visit.waits_s, visit.blocked = [], [], {}
         visit.version = version
         visit.has_leader = True
         visit.strict = strict
@@ -192,6 +192,7 @@ class Site:
                 return visit, outcome
         except ConsulError as error:
             visit.replies = []  # do not cache an error page
+            visit.blocked.clear()
             outcome = await _error_page(error, visit, is_form=handler is not None)
         loop = asyncio.get_running_loop()
         names = await datacenters(visit)

@@ -88,6 +88,30 @@ def test_a_prefix_blocks_only_the_pages_that_need_it(site, prefix, blocked, allo
     assert site.send((prefix,), f"GET {allowed}").startswith("200")
 
 
+@pytest.mark.parametrize(
+    ("prefix", "page", "untrue"),
+    [
+        ("/v1/connect", "services/orders?q=f", "by default"),
+        ("/v1/internal/ui/timeline", "services/orders?q=g", "no server has responded"),
+        ("/v1/kv", "search?q=database-url", "No name that you have permission"),
+        ("/v1/kv", "sessions?q=", "0 locked keys"),
+        ("/v1/kv", "rollouts?q=f", "No rollouts are visible"),
+        ("/v1/operator/autopilot/conf", "cluster?q=f", "Dead servers"),
+        ("/v1/kv", "overview?q=f", "Permission denied"),
+    ],
+)
+def test_a_blocked_part_of_a_page_is_not_shown_as_empty(site, prefix, page, untrue):
+    text = site.send((prefix,), f"GET {page}")
+    assert text.startswith("200")
+    assert f"blocks <code>{prefix}</code>" in text
+    assert untrue not in text
+
+
+@pytest.mark.parametrize("prefix", ["/v1/kv", "/v1/internal/ui/timeline"])
+def test_a_page_that_lacks_no_data_has_no_notice(site, prefix):
+    assert "incomplete" not in site.send((prefix,), f"GET nodes?q={len(prefix)}")
+
+
 def test_a_form_does_not_write_a_blocked_key(site):
     for key, status in ("blocked/key", 404), ("other/key", 200):
         site.send(("/v1/kv/blocked/",), "POST kv/create", {"key": key, "value": "1"})

@@ -18,6 +18,7 @@ from pyconsul.types.timeline.records import (
     Lane,
     Timeline,
 )
+from pyconsul.ui.blocked_endpoints import BlockedError
 from pyconsul.ui.filters import counted
 from pyconsul.ui.models.period import RANGES, Period, period_of
 from pyconsul.ui.page import PageRequest
@@ -31,6 +32,7 @@ _UNSUPPORTED = (
     "There is no timeline, because the server runs Consul or an older pyconsul, which "
     "keep no history."
 )
+_BLOCKED = "This agent blocks the endpoint for the timeline."
 _UNAVAILABLE = "The timeline is unavailable, because no server has responded."
 
 
@@ -151,6 +153,8 @@ async def _read(
             )
     except PermissionDeniedError:
         raise
+    except BlockedError:
+        return TimelineView(period, service, Timeline(), _BLOCKED)
     except (ConsulError, TimeoutError) as error:
         problem = _UNSUPPORTED if is_unknown_method(error) else _UNAVAILABLE
         return TimelineView(period, service, Timeline(), problem)

@@ -85,6 +85,10 @@ async def _match_rules(visit: PageRequest, rules: str) -> list[RuleMatches]:
     nodes = sorted(row.record.node for row in rows)
     known = {"service": services, "intention": services, "node": nodes}
     known |= {"session": nodes, "agent": nodes}
+    if "Catalog.ListServices" in visit.blocked:
+        del known["service"], known["intention"]
+    if "Catalog.ListNodes" in visit.blocked:
+        del known["node"], known["session"], known["agent"]
 
     def matches(rule: Rule, name: str) -> bool:
         return name.startswith(rule.name) if rule.prefix else name == rule.name

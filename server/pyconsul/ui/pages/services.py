@@ -156,9 +156,10 @@ async def one_service(visit: PageRequest) -> Outcome:
             "called": [
                 (upstream, by_name.get(upstream)) for upstream in called.get(name, ())
             ],
-            "rules": rules,
+            "rules": rules or (),
+            "has_rules": rules is not None,
             "overrides": overrides,
-            "decide": partial(_decide, rules),
+            "decide": partial(_decide, rules or ()),
             "opens": visit.options.default_intention.allows,
             "timeline": timeline,
             "dns": f"{name}.service.{scope}{visit.options.dns_domain}",
@@ -168,12 +169,14 @@ async def one_service(visit: PageRequest) -> Outcome:
     return TemplateResponse("service.html", make)
 
 
-async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
-    """Return the intentions that apply to destination ``name``, in precedence order."""
+async def _rules(visit: PageRequest, name: str) -> Sequence[Intention] | None:
+    """Return a destination's intentions in precedence order, or ``None`` if unknown."""
     wanted = IntentionMatchEntry(partition=NAMESPACE, namespace=NAMESPACE, name=name)
     match = IntentionQueryMatch(type="destination", entries=[wanted])
-    nothing: Sequence[Sequence[Intention]] = ((),)
+    nothing: Sequence[Sequence[Intention]] = [[]]
     found = await visit.read_or(nothing, "Intention.Match", match=match)
+    if found is nothing:
+        return None
     return sorted(found[0], key=precedence_key) if found else ()
 
 
