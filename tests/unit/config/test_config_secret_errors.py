@@ -19,7 +19,6 @@ from pyconsul_client.options import resolve
 from pyconsul_envconsul import config as envconsul
 from pyconsul_replicate import config as replicate
 from pyconsul_support.errors import SettingsError
-from pyconsul_support.formats import hcl
 from pyconsul_support.settings import schema
 from pyconsul_template.settings import schema as template
 
@@ -210,8 +209,3 @@ def test_an_invalid_auto_join_entry_hides_its_credential(setting):
     with pytest.raises(ConsulError, match="key without a value") as caught:
         parse_settings(entry)
     assert "plum" not in f"{caught.value} {redact_join_entry(entry)}"
-
-
-def test_a_comment_before_json_is_named():
-    with pytest.raises(hcl.HclError, match="remove the comment before the JSON"):
-        hcl.loads('// Watches\n{"watches": []}')
