@@ -50,10 +50,11 @@ exchange repairs no events, clocks or leaves.
 
 A live member takes two values, and one that has left within 24 hours takes three.
 """
-_MEMBER_FIELDS = {b"StatusLTimes": 2, b"LeftMembers": 1}
+_MEMBER_FIELDS = {"StatusLTimes": 2, "LeftMembers": 1}
 """The fields of Serf's state that list members, with the values per member."""
 _MEMBERS_PER_STEP = 128
 _STATE_FIELDS_MAX = 256  # Serf's state has six.
+_KEY_BYTES_MAX = 32
 _NIL, _MAP_OF_ONE, _ARRAY_16, _MAP_16 = b"\xc0", b"\x81", b"\xdc", b"\xde"
 _MAP_VALUES = 8  # Even an empty map takes microseconds to convert to a record.
 _UNCOUNTED_BYTES = VALUES_MAX // _MAP_VALUES
@@ -163,7 +164,8 @@ def _state_parts(payload: bytes) -> Iterator[bytes]:
             raise MsgpackError("push/pull has too many fields")
         for _ in range(fields):
             key = take(1)
-            width = _MEMBER_FIELDS.get(key[1:])
+            name = gomsgpack.unpack(key) if len(key) <= _KEY_BYTES_MAX else None
+            width = _MEMBER_FIELDS.get(name) if isinstance(name, str) else None
             if width is None or payload.startswith(_NIL, 1 + unpacker.tell()):
                 rest.append(key + take(1))
                 continue

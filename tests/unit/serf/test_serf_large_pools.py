@@ -195,7 +195,9 @@ def test_serfs_state_is_decoded_in_parts(count):
 
 def test_a_push_pull_with_17_000_left_members_repairs_an_event(serf):
     merge(serf, serf_codec.encode_push_pull(PushPull(event_ltime=1)))
-    outputs = merge(serf, serf_codec.encode_push_pull(serf_state(17_000)))
+    state = serf_codec.encode_push_pull(serf_state(17_000))
+    # Another encoder can choose a longer header for a field's name.
+    outputs = merge(serf, state.replace(b"\xacStatusLTimes", b"\xda\0\x0cStatusLTimes"))
     assert [one.name for one in outputs if isinstance(one, UserEvent)] == ["missed"]
     assert serf.stats()["event_time"] == "41"
 
