@@ -60,10 +60,11 @@ class LocalDatacenter:
         caller's next attempt sends the lookup.
         """
         await self._learn(within)
-        if self._request in (_Request.DUE, _Request.BLOCKED):
+        request = self._request  # Another lookup can change it during this one.
+        if request in (_Request.DUE, _Request.BLOCKED):
             return await send(True)
         try:
-            response = await send(self._request is _Request.FAILED)
+            response = await send(request is _Request.FAILED)
         except TransportError:
             if self._request is not _Request.BLOCKED:
                 self._request = _Request.DUE
