@@ -46,7 +46,8 @@ SAFE_TO_LOSE = {
         "Reloader Routes RunnerFactory WatchedFiles"
     ),
     "Their state is in data_dir.": (
-        "DefaultTokenFollower Persistence RejoinAge TokenOrigins"
+        "DefaultTokenFollower FullAgent.forbidden_checks Persistence RejoinAge "
+        "TokenOrigins"
     ),
     "The pause waits for their work, or the successor repeats it.": (
         "AdviceTasks AntiEntropy AuditLog FreezeWatch Pools._not_joined ProbeLimiter "
