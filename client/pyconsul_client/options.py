@@ -441,9 +441,12 @@ def _parse_address(options: Options, address: str) -> None:
         port = str(options.implied_port)
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
         raise OptionsError(f'invalid port "{port}" in address "{address}"')
-    # A password would pass for a part of an IPv6 address, and appear in every error.
-    if not address.isprintable() or " " in address or ":" in host.rpartition("@")[0]:
+    if not address.isprintable() or " " in address:
         raise OptionsError(f"invalid address {address!r}")
+    # Credentials pass for a part of an IPv6 address, which every failed request quotes.
+    credentials, _, after = host.rpartition("@")
+    if ":" in credentials:
+        host = f"<hidden>@{after}"
     options.host = host or "127.0.0.1"
     options.port = int(port)
 

@@ -194,11 +194,14 @@ def test_an_invalid_watch_shows_only_what_it_watches(settings):
     assert "plum" not in str(caught.value)
 
 
-@pytest.mark.parametrize("address", ["http://u:plum@host:8500", "u:plum@host"])
-def test_an_invalid_address_hides_its_password(address):
+def test_an_invalid_address_hides_its_password():
     with pytest.raises(OptionsError, match="@host") as caught:
-        resolve({}, address=address)
+        resolve({}, address="u:plum@host")
     assert "plum" not in str(caught.value)
+
+
+def test_a_tool_that_never_uses_its_address_starts_with_a_password_in_it():
+    assert resolve({}, address="http://u:plum@host:8500").host == "<hidden>@host:8500"
 
 
 @pytest.mark.parametrize(
