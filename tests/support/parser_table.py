@@ -567,7 +567,7 @@ def _gossip_parsers() -> dict[str, Parser]:
         return b"\x02\x81\xa6Events" + array_of(b"\x80", count)
 
     def state_with_members() -> bytes:
-        return b"\x02" + pack({"StatusLTimes": {f"n{at}": at for at in range(299_990)}})
+        return b"\x02" + pack({"StatusLTimes": {f"n{at}": at for at in range(169_990)}})
 
     query = serf_messages.Query(
         ltime=1, name="a", filters=[serf_codec.encode_tag_filter("a", "b")]
@@ -623,6 +623,7 @@ def _gossip_parsers() -> dict[str, Parser]:
                 (partial(state_with_events, 6_250), "limit serf_message_values"),
                 (partial(state_with_events, 20_000_000), "limit serf_state_values"),
             ],
+            cpu_s=1.0,
             memory_mib=64,
         ),
         "serf tags": Parser(

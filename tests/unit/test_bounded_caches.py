@@ -88,6 +88,7 @@ pyconsul_support/formats/goregex.py _cache
 endpoints/advice/cluster_names.py _sorted targets
 state/tables/overrides.py _effects _of_any_id _sets
 state/affected_instances.py _names chosen
+state/tables/catalog_scans.py _saved_nodes
 endpoints/central_config.py _resolved
 http/wire/request_parser.py _headers
 mesh/entries.py seen

@@ -44,7 +44,7 @@ least 8; the message is ignored.
 A message is unpacked without interruption, and one byte can decode to an object of 100
 bytes.
 """
-STATE_VALUES_MAX = Limit(600_000, "serf_state_values")
+STATE_VALUES_MAX = Limit(340_000, "serf_state_values")
 """Values in Serf's part of a push/pull; that part is ignored with a warning, so the
 exchange repairs no events, clocks or leaves.
 
@@ -134,11 +134,15 @@ def decode_push_pull(payload: bytes) -> SlicedWork[PushPull]:
     """Decode Serf's state from a push/pull; can raise ``MsgpackError``."""
     if not payload or payload[0] != Kind.PUSH_PULL:
         raise MsgpackError("not a push_pull message")
-    yield from _check_size_in_steps(payload, STATE_VALUES_MAX, "serf_state_values")
+    count = yield from _count_values(payload, STATE_VALUES_MAX)
+    if STATE_VALUES_MAX.is_below(count):
+        raise MsgpackError(
+            f"more than {STATE_VALUES_MAX} values (limit serf_state_values)"
+        )
     status_ltimes, left_members = dict[str, int](), list[str]()
     state = PushPull()
     for part in _state_parts(payload):
-        yield from _check_size_in_steps(part, VALUES_MAX, "serf_message_values")
+        yield from _check_size_in_steps(part)
         state = _decode_state(part)
         status_ltimes |= state.status_ltimes
         left_members += state.left_members
@@ -273,16 +277,20 @@ def unpack_address(ip: bytes, port: int) -> tuple[str, int]:
 def check_size(payload: bytes) -> None:
     """Raise ``MsgpackError`` if too many values follow the type byte of ``payload``."""
     if len(payload) > _UNCOUNTED_BYTES:
-        run_to_end(_check_size_in_steps(payload, VALUES_MAX, "serf_message_values"))
+        run_to_end(_check_size_in_steps(payload))
 
 
-def _check_size_in_steps(payload: bytes, limit: Limit, name: str) -> SlicedWork[None]:
+def _check_size_in_steps(payload: bytes) -> SlicedWork[None]:
+    count = yield from _count_values(payload, VALUES_MAX)
+    if VALUES_MAX.is_below(count):
+        raise MsgpackError(f"more than {VALUES_MAX} values (limit serf_message_values)")
+
+
+def _count_values(payload: bytes, limit: int) -> SlicedWork[int]:
+    """Count the values up to ``limit``; a small payload counts as none."""
     if len(payload) <= _UNCOUNTED_BYTES:
-        return
-    body = memoryview(payload)[1:]
-    count = yield from count_in_steps(body, limit, _MAP_VALUES - 1)
-    if limit.is_below(count):
-        raise MsgpackError(f"more than {limit} values (limit {name})")
+        return 0
+    return (yield from count_in_steps(memoryview(payload)[1:], limit, _MAP_VALUES - 1))
 
 
 def _decode_body(payload: bytes, body: type[T]) -> T:
