@@ -126,7 +126,7 @@ class RotatingFile(FallibleHandler):
     ) -> None:
         super().__init__()
         self._stamped = bool(name) and (path.endswith("/") or os.path.isdir(path))
-        self._path = os.path.join(path, name) if self._stamped else path
+        self._path: str = os.path.join(path, name) if self._stamped else path
         self._directory, last = os.path.split(self._path)
         self._stem, extension = os.path.splitext(last)
         self._extension = extension or naming.extension
