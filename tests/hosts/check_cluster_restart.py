@@ -34,7 +34,7 @@ _CONNECTION = """exec curl -s -m 20 -o /dev/null --rate 5/s \\
 _SECOND_SIDECAR = """service {
   name = "api"
   port = 8081
-  connect { sidecar_service {} }
+  connect { sidecar_service { check { ttl = "1h", status = "passing" } } }
 }"""
 _COMMAND = """[Service]
 ExecStart=
