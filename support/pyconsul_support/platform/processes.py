@@ -269,13 +269,11 @@ def spawn(
     *,
     group: bool,
     exited: Callable[[], None] | None = None,
-    executable: str = "",
 ) -> int:
     """Start a child that inherits the standard streams; return its PID for ``reap``.
 
     Unix reports its exit with SIGCHLD, and Windows by calling ``exited`` in a thread.
-    On Unix, ``executable`` replaces the search for ``argv[0]``. Raises OSError or
-    ValueError.
+    Raises OSError or ValueError.
     """
     if sys.platform == "win32":
         from . import windows_jobs
@@ -285,12 +283,39 @@ def spawn(
             job.notify(exited)
         return job.process.pid
     else:
-        path, reset = executable or argv[0], (signal.SIGPIPE, signal.SIGXFSZ)
+        reset = (signal.SIGPIPE, signal.SIGXFSZ)
         if group:
             return os.posix_spawnp(
-                path, argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
+                argv[0], argv, env, setpgroup=0, setsigmask=(), setsigdef=reset
             )
-        return os.posix_spawnp(path, argv, env, setsigmask=(), setsigdef=reset)
+        return os.posix_spawnp(argv[0], argv, env, setsigmask=(), setsigdef=reset)
+
+
+def spawn_like_shell(
+    path: str, argv: list[str], env: Mapping[bytes, bytes], *, group: bool
+) -> tuple[int, int]:
+    """Start a Unix program as ``sh -c`` would; return its PID and its group's ID.
+
+    The program does not lead its new group, because a leader cannot call ``setsid``.
+    Without ``group``, both IDs are the PID. Raises OSError or ValueError.
+    """
+    if sys.platform == "win32":
+        raise OSError("Windows has no process groups")
+    else:
+        reset = (signal.SIGPIPE, signal.SIGXFSZ)
+        if not group:
+            pid = os.posix_spawn(path, argv, env, setsigmask=(), setsigdef=reset)
+            return pid, pid
+        # A process keeps its group open until it is reaped.
+        leader = spawn(["/bin/sh", "-c", ":"], {}, group=True)
+        try:
+            pid = os.posix_spawn(
+                path, argv, env, setpgroup=leader, setsigmask=(), setsigdef=reset
+            )
+        finally:
+            os.kill(leader, signal.SIGKILL)  # The program could have stopped it.
+            os.waitpid(leader, 0)
+        return pid, leader
 
 
 def reap(pid: int) -> tuple[int, int] | None:

@@ -70,6 +70,12 @@ def test_a_signal_reaches_the_program_behind_a_trap(start, tmp_path, name):
     assert tool.text().split() == ["started", "stopped", "cleanup"]
 
 
+def test_the_program_can_start_a_session(start, tmp_path, name):
+    text = "import os, sys\nos.setsid()\nsys.exit(5)\n"
+    command = script(tmp_path, text, f"#!{sys.executable}\n")
+    assert start("-prefix=app", command).wait() == 5
+
+
 def test_a_forwarded_signal_that_ends_the_program(start, tmp_path, name):
     tool = start("-prefix=app", script(tmp_path, "echo started; exec sleep 60"))
     tool.until("started")

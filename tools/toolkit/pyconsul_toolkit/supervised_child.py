@@ -80,6 +80,7 @@ class ChildProcess:
         self, process: int | processes.Process, program: Program, *, has_group: bool
     ) -> None:
         self.pid = process if isinstance(process, int) else process.pid
+        self._group_id = self.pid
         self._popen = None if isinstance(process, int) else process
         self._has_group, self._started_at = has_group, clock()
         self._program, self._target = program, program.target_for(group=has_group)
@@ -117,9 +118,10 @@ class ChildProcess:
         sys.stdout.flush()
         started_at = clock()
         try:
-            pid = processes.spawn(
-                argv, env, group=group, exited=exited, executable=program.executable
-            )
+            if path := program.executable:
+                pid, group_id = processes.spawn_like_shell(path, argv, env, group=group)
+            else:
+                pid = group_id = processes.spawn(argv, env, group=group, exited=exited)
         except FileNotFoundError as error:
             text = f'exec: "{argv[0]}": executable file not found in $PATH'
             raise ToolError(FAILED, text) from error
@@ -127,14 +129,19 @@ class ChildProcess:
             reason = getattr(error, "strerror", None) or str(error)
             raise ToolError(FAILED, f"exec {argv[0]}: {reason.lower()}") from error
         child = cls(pid, program, has_group=group)
-        child._started_at = started_at
+        child._started_at, child._group_id = started_at, group_id
         return child
 
     @cached_property
     def _group(self) -> ProcessGroup:
         from .signalling.process_group import ProcessGroup
 
-        return ProcessGroup(self.pid, self._started_at, has_group=self._has_group)
+        return ProcessGroup(
+            self.pid,
+            self._started_at,
+            has_group=self._has_group,
+            group_id=self._group_id,
+        )
 
     def poll(self) -> int | None:
         """Return the first process's exit status, which is -N after signal N."""
@@ -229,7 +236,7 @@ class ChildProcess:
 
         That choice takes long enough for a pipe's reader to store truncated input.
         """
-        self._is_suspended = self._has_group and processes.suspend_group(self.pid)
+        self._is_suspended = self._has_group and processes.suspend_group(self._group_id)
 
     def has_leftovers(self) -> bool:
         """Return whether a child that exited by itself has left processes behind."""
@@ -276,6 +283,9 @@ class ChildProcess:
         others = self._group.members() if to_all and not self._has_group else ()
         if self._has_group or self.poll() is None:
             processes.send_signal(self.pid, number, group=to_all and self._has_group)
+        if to_all and self._group_id != self.pid:
+            # The signal above reaches only a program that has started its own group.
+            processes.send_signal(self._group_id, number, group=True)
         for each in others:
             if each.pid != self.pid:
                 each.send(number)

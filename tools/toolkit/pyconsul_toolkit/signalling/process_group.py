@@ -40,9 +40,14 @@ class _Route(NamedTuple):
 class ProcessGroup:
     """A child and its descendants, except daemons that have left its process group."""
 
-    def __init__(self, pid: int, started_at: float, *, has_group: bool) -> None:
-        """Without ``has_group``, the child is in this process's group."""
-        self._pid, self._started_at = pid, started_at
+    def __init__(
+        self, pid: int, started_at: float, *, has_group: bool, group_id: int = 0
+    ) -> None:
+        """Without ``has_group``, the child is in this process's group.
+
+        ``group_id`` is the ID of the child's group, if the child does not lead it.
+        """
+        self._id, self._started_at = group_id or pid, started_at
         self._has_group = has_group
         self._roots = [leader] if (leader := process_tree.find(pid)) else []
         self._known = set(self._roots)
@@ -62,7 +67,7 @@ class ProcessGroup:
 
     def include_descendants(self) -> None:
         """From now on, count the descendants in other process groups as members."""
-        self._groups.add(self._pid)
+        self._groups.add(self._id)
         self.members()
 
     def detached_steps(self, number: int) -> list[Member]:
@@ -83,11 +88,11 @@ class ProcessGroup:
         if self._groups:
             tree = descendants(self._groups)
             self._groups = set(tree.values())
-            outside = (pid for pid, group in tree.items() if group != self._pid)
+            outside = (pid for pid, group in tree.items() if group != self._id)
             self._detached.update(filter(None, map(process_tree.find, outside)))
         detached = [each for each in self._detached if each.is_alive]
         if self._has_group:
-            return process_tree.in_group(self._pid) + detached
+            return process_tree.in_group(self._id) + detached
         parents = {each: each.parent_pid for each in process_tree.in_group()}
         found = [each for each in parents if each in self._known]
         if process_tree.leads_group():
