@@ -65,6 +65,27 @@ def test_without_a_leader_a_restart_is_refused_only_if_it_loses_data(tmp_path):
         print(client.tail(6000))
 
 
+def test_a_restart_finds_rebuilt_servers_through_an_unchanged_retry_join(tmp_path):
+    cluster = Cluster(tmp_path, 1, 1, tcp=True)
+    rebuilt = Cluster(tmp_path, 1, 0, network=cluster.network, tcp=True, first=2)
+    server, client = cluster.nodes
+    client.flags = [f"-retry-join={cluster.network.add(2)[0]}"]
+    try:
+        cluster.start()
+        client.eventually("/v1/catalog/services?cached", bool)
+        server.kill()
+        client.eventually(
+            "/v1/agent/self", lambda own: own["Stats"]["consul"]["known_servers"] == "0"
+        )
+        rebuilt.start()
+        assert restart(client) == ""
+        client.eventually("/v1/status/leader", bool)
+    finally:
+        rebuilt.close()
+        cluster.close()
+        print(client.tail(6000))
+
+
 @pytest.mark.skipif(not is_in_history("0.10"), reason="the Git history lacks 0.10")
 def test_an_upgrade_from_0_10_keeps_the_ports_and_can_be_undone(tmp_path):
     words = ["git", "-C", ROOT, "archive", "--prefix=old/", RELEASES["0.10"], *PACKAGES]

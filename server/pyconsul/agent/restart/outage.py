@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.restart.messages import Offer
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_choice import choose_server
-from pyconsul.types.errors import StartError
+from pyconsul.types.errors import ConsulError, StartError
+from pyconsul_support.formats.host_port import join_host_port, split_host_port
 
 LEADER_WAIT_S = 10.0
 """Seconds for which a restart waits for a leader, so that an election delays it."""
@@ -32,6 +34,8 @@ async def require_cache_sources(
     if not offer.servers:
         if not {*join_addresses(config)} <= {*offer.join_addresses}:
             return  # This restart is how the agent finds its servers.
+        if lost and await _finds_leader(pool, config):
+            return  # The same name or cloud tag now leads to other servers.
     else:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEADER_WAIT_S):
@@ -42,6 +46,18 @@ async def require_cache_sources(
             "the agent reaches no leader, and a restart would lose cached data that "
             f"clients still get ({', '.join(lost)}); try again when there is a leader"
         )
+
+
+async def _finds_leader(pool: CallPool, config: AgentConfig) -> bool:
+    """Return whether a host at a join address is a server that has a leader."""
+    port = config.ports.server
+    with contextlib.suppress(ConsulError, TimeoutError, ValueError):
+        async with asyncio.timeout(LEADER_WAIT_S):
+            found = await discover_addresses(join_addresses(config), "LAN")
+            hosts = (split_host_port(address, port)[0] for address in found)
+            chosen = await choose_server(pool, (join_host_port(h, port) for h in hosts))
+            return chosen is not None and chosen[1].has_leader
+    return False
 
 
 async def _without_source(pool: CallPool, offer: Offer) -> list[str]:
