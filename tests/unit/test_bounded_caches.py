@@ -48,6 +48,7 @@ testing/network.py _open
 agent/cert_expiry.py _read _warned_at
 agent/checks/http_proxy.py _proxy_tls
 agent/cluster/areas.py _logged
+agent/mesh/leaf_certs.py _roots
 agent/metrics/telemetry.py _logged
 mesh/certificates.py _issuer_key
 pyconsul_client/blocking/overflow.py _indexes

@@ -255,7 +255,8 @@ def test_status_of_a_running_one(agent: Any, start: Start, tmp_path: Path) -> No
     put(agent, app__PASSWORD="hunter2", app__A="1")
     config = write(tmp_path, prefix={"path": "app"}, http_addr="unix:s.sock")
     asks = (("-http-addr=unix:s.sock",), (config,))
-    for ask in asks:
+    (tmp_path / "s.hcl").write_text('status_addr = "unix:s.sock"')
+    for ask in (*asks, ("-config=s.hcl",), ("-status-addr=unix:s.sock",)):
         tool = start("status", *ask)
         assert tool.wait() == 14
         assert "unix:s.sock: no such file" in tool.err.read_text()
