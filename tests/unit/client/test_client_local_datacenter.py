@@ -132,3 +132,20 @@ def test_envconsul_gives_an_agent_that_hangs_no_time_for_a_relay(monkeypatch):
                 await asyncio.to_thread(envconsul_reads, proxy, 1)
 
     asyncio.run(main())
+
+
+def test_envconsuls_retry_has_the_whole_timeout_on_a_very_slow_link(monkeypatch):
+    timeouts = []
+
+    def get(_, target, timeout):
+        timeouts.append(timeout)
+        if timeout < 22:
+            raise TransportError("timed out") from TimeoutError()
+        return 200, {}, b"[]"
+
+    monkeypatch.setattr(fetch.Blocking, "_get", get)
+    io = fetch.Blocking(resolve({}))
+    with pytest.raises(TransportError):
+        asyncio.run(io.get(LOOKUP))
+    assert asyncio.run(io.get(LOOKUP))[0] == 200
+    assert timeouts == [10, 20, 30]

@@ -76,9 +76,16 @@ class Blocking:
         self._pool = ConnectionPool()
         self._datacenter: str | None = None
         """The agent's datacenter; it is empty if a proxy blocks the request for it."""
+        self._timed_out_target = ""
+        """A lookup that had less time, because the request for the name timed out."""
 
     async def get(self, target: str) -> Reply:
         """Return the status, headers and body of a read; raises ClientError."""
+        if self._datacenter is None and target == self._timed_out_target:
+            # On a very slow link, the retry needs the whole timeout.
+            self._timed_out_target = ""
+            reply, self._datacenter = self._get(target, TIMEOUT), ""
+            return reply
         if self._datacenter is None and names_datacenter(target):
             try:
                 status, _, body = self._get(DATACENTERS, DATACENTERS_TIMEOUT)
@@ -87,7 +94,9 @@ class Blocking:
                 if isinstance(error.__cause__, TimeoutError):
                     # An agent that hangs must not delay a start from the cache.
                     timeout = extended(TIMEOUT, -DATACENTERS_TIMEOUT)
+                    self._timed_out_target = target
                 reply, self._datacenter = self._get(target, timeout), ""
+                self._timed_out_target = ""
                 return reply
             self._datacenter = own_datacenter(status, body) or None
         return self._get(target, for_target(TIMEOUT, target, self._datacenter or ""))
