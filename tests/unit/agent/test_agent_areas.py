@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -221,6 +222,25 @@ def test_a_restarted_server_finds_the_failed_server_that_replaced_its_peer() -> 
         first.restart()
         new.start()
         create(new, "dc1", tls=False)
+        first.wait_for("/v1/catalog/nodes?dc=dc2")
+
+
+def test_a_new_server_uses_the_addresses_that_its_cluster_has_learned() -> None:
+    with (
+        run_cluster(1, settings=PATIENT) as hub,
+        run_cluster(1, settings={"datacenter": "dc2", **PATIENT}) as branch,
+    ):
+        [first], [peer] = hub.servers, branch.servers
+        create(peer, "dc1", tls=False)
+        assert join(first, create(first, "dc2", tls=False), peer)["Joined"]
+        stores_addresses_of(first, peer)
+        peer.wipe()  # It will not dial the hub.
+        first.kill()
+        [file] = Path(first._spec.data_dir).glob("serf/area-*.snapshot")
+        file.unlink()  # A replacement has the Raft state, but not this file.
+        first.start()
+        peer.start()
+        create(peer, "dc1", tls=False)
         first.wait_for("/v1/catalog/nodes?dc=dc2")
 
 

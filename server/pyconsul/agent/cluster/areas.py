@@ -24,6 +24,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.federation.areas import (
     PREFIX,
     SERVERS_PREFIX,
+    has_learned_servers,
     remembered_servers,
     stored_areas,
 )
@@ -258,6 +259,8 @@ class Areas:
         self._openings.retain(known.__contains__)
         for area_id, opened in self._open.items():
             remembered = remembered_servers(self._state, area_id)
+            if has_learned_servers(self._state, area_id):
+                opened.seen.update(remembered)  # This server can be a replacement.
             opened.use_addresses(wanted[area_id].retry_join, remembered)
         self.updated.set()
         self._is_current = not self._changed.is_set()

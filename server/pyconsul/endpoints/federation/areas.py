@@ -28,7 +28,9 @@ from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.lib.futures import then
 from pyconsul.serf.consul import server_info, wan_name
 from pyconsul.serf.member import Member
+from pyconsul.state import identity
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import SYSTEM_METADATA
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.areas import (
     Area,
@@ -80,6 +82,14 @@ def remembered_servers(state: StateStore, area_id: str) -> list[str]:
     """Return the last known RPC addresses of the servers in an area's peer."""
     row = state.get_key(SERVERS_PREFIX + area_id)
     return row.record.value.decode(errors="replace").split() if row else []
+
+
+def has_learned_servers(state: StateStore, area_id: str) -> bool:
+    """Return whether this cluster wrote those addresses, and did not restore them."""
+    row = state.get_key(SERVERS_PREFIX + area_id)
+    restore = state.table(SYSTEM_METADATA).find(identity.RESTORE_ID)
+    restored_at = restore["ModifyIndex"] if restore else 0
+    return row is not None and row.record.modify_index > restored_at
 
 
 def area_entry(area: Area) -> DirEntry:
