@@ -322,3 +322,19 @@ def test_a_datacenter_whose_area_works_is_not_reported_as_down() -> None:
 
 def statuses(members):
     return [member["Status"] for member in members]
+
+
+@pytest.mark.parametrize("has_retry_join", [True, False])
+def test_only_an_area_with_retry_join_replaces_retry_join_wan(has_retry_join) -> None:
+    settings = {"datacenter": "dc2", "primary_datacenter": "dc1", **declare("dc1")}
+    with run_agent(name="n2", settings=PATIENT | settings) as second:
+        areas = declare("dc2", *[second] * has_retry_join)
+        primary = {"primary_datacenter": "dc1", **PATIENT, **areas}
+        with run_agent(name="n1", settings=primary) as first:
+            [area] = first.wait_for(AREA, bool)
+            second.wait_for(AREA, bool)
+            assert join(first, f"{AREA}/{area['ID']}", second)["Joined"]
+            wan = f"127.0.0.1:{second.ports['serf_wan']}"
+            first.request("PUT", f"/v1/agent/join/{wan}?wan=1")
+            report = first.request("GET", "/v1/operator/diagnostics")["n1"]
+            assert report.get("LacksWANJoin", False) is not has_retry_join

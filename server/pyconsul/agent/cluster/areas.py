@@ -128,6 +128,10 @@ class Areas:
         """The open gossip pools by area ID."""
         return {area_id: opened.pool for area_id, opened in self._open.items()}
 
+    def retrying_pools(self) -> list[GossipPool]:
+        """Return the pools that would find their peer after a restore."""
+        return [opened.pool for opened in self._open.values() if opened.retry_join]
+
     @property
     def connections(self) -> int:
         """The number of outgoing gossip connections to other servers."""
@@ -386,7 +390,7 @@ class _OpenArea:
         self._id = area.id
         self.seen: set[str] = set()
         """The addresses at which this server has had a member of the area."""
-        self._retry_join: Sequence[str] = []
+        self.retry_join: Sequence[str] = []
         self._stored: Sequence[str] = []
         self._departed: set[str] = set()
         """The addresses of the peer's servers that left since one of them joined."""
@@ -410,8 +414,8 @@ class _OpenArea:
 
     def use_addresses(self, retry_join: Sequence[str], stored: Sequence[str]) -> None:
         """Set the addresses to join while no server of the peer is alive."""
-        if (retry_join, stored) != (self._retry_join, self._stored):
-            self._retry_join, self._stored = retry_join, stored
+        if (retry_join, stored) != (self.retry_join, self._stored):
+            self.retry_join, self._stored = retry_join, stored
             self.again.set()
 
     def peer_servers(self, stored: Sequence[str]) -> list[str]:
@@ -525,7 +529,7 @@ class _OpenArea:
             return ""
         reason = NOT_SEEN if self._stored else ""
         learned = filter(self.seen.__contains__, self._stored)
-        for address in dict.fromkeys((*self._retry_join, *learned)):
+        for address in dict.fromkeys((*self.retry_join, *learned)):
             joined = await self.join(address)
             if joined.joined:
                 return ""

@@ -125,6 +125,8 @@ class Pools:
             self._shared.append((self.wan, in_wan))
         self.area_pools: Callable[[], Iterable[GossipPool]] = tuple
         """Returns the pools of the network areas, which the server manages."""
+        self.retrying_area_pools: Callable[[], Iterable[GossipPool]] = tuple
+        """Returns those whose areas have ``RetryJoin`` addresses."""
         self._not_joined: dict[str, Sequence[str]] = {}
         """The ``start_join`` addresses that failed at startup, by pool name."""
         self._is_joined = False
@@ -332,10 +334,10 @@ class Pools:
     def lacks_wan_join(self) -> bool:
         """Return whether this primary server knows a datacenter only from its disk.
 
-        A network area does not count, because snapshots contain its addresses.
+        A datacenter in an area's ``RetryJoin`` is also known from snapshots.
         """
         config = self.next_config
-        in_areas = _live_datacenters(self.area_pools())
+        in_areas = _live_datacenters(self.retrying_area_pools())
         in_wan_pool = _live_datacenters(filter(None, [self.wan]))
         return (
             config.primary_datacenter == config.datacenter

@@ -233,6 +233,7 @@ class ServerDelegate:
             config, self.state, pools.lan.servers, self._on_other_servers, own
         )
         pools.area_pools = self.area_pools
+        pools.retrying_area_pools = self.areas.retrying_pools
         self.server = Server(
             self.driver,
             self.state,
