@@ -471,8 +471,10 @@ def _check_readable(path: str, before: str = "") -> None:
         with open(path, "rb"):
             pass
     except OSError as error:
+        from pyconsul_support.secret_values import quotable_path
+
         reason = (error.strerror or "error").lower()
-        raise OptionsError(f"{before}open {path}: {reason}") from error
+        raise OptionsError(f"{before}open {quotable_path(path)}: {reason}") from error
 
 
 def _read_token(path: str) -> str:
@@ -482,7 +484,9 @@ def _read_token(path: str) -> str:
         with open(path, "rb") as file:
             return decoded(file.read(MAX_TOKEN_FILE)).strip()
     except (OSError, ValueError) as error:
+        from pyconsul_support.secret_values import quotable_path
+
         reason = (getattr(error, "strerror", None) or str(error)).lower()
         raise OptionsError(
-            f"Error loading token file: open {path}: {reason}"
+            f"Error loading token file: open {quotable_path(path)}: {reason}"
         ) from error

@@ -43,3 +43,13 @@ def quotable(text: str, path: Sequence[str] = ()) -> str:
         return HIDDEN
     is_secret = is_secret_setting(path) or re.search(f"{_GENERATED}|{_EMBEDDED}", text)
     return HIDDEN if is_secret else text
+
+
+def quotable_path(path: str) -> str:
+    """Return the path of an unreadable file, unless it can be the secret itself."""
+    # Directories often have generated names. Base64 has slashes too, but no dot.
+    is_text = "\n" in path or "-----BEGIN " in path
+    is_base64 = re.fullmatch(r"[A-Za-z0-9+/]{22,}={1,2}", path)
+    if is_text or is_base64:
+        return HIDDEN
+    return path if re.search(r"[/\\]|\.[a-z]{2,5}$", path) else quotable(path)

@@ -32,6 +32,7 @@ from pyconsul_client.options import read_ca_directory
 from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
+from pyconsul_support.secret_values import quotable_path
 from pyconsul_support.system.memory_certs import load_certificate
 
 TAG_TLS = 3
@@ -247,7 +248,7 @@ class TlsFiles(msgspec.Struct, frozen=True):
                 if hint := _utf16_hint(path):
                     return f"{path}{hint}"
             except OSError as missing:
-                return f"open {path}: {(missing.strerror or '').lower()}"
+                return f"open {quotable_path(path)}: {(missing.strerror or '').lower()}"
         reason = (getattr(error, "reason", "") or str(error)).lower().replace("_", " ")
         return f"{self.cert_file} and {self.key_file}: {reason}"
 

@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from ..errors import SettingsError
 from ..platform.files import memory_file
-from ..secret_values import quotable
+from ..secret_values import quotable, quotable_path
 from .text_file import read_text
 
 SOURCES = ("from_env", "from_file", "from_credential")
@@ -91,11 +91,12 @@ class SecretReader:
 
 def _credential_path(name: str) -> str:
     directory = os.environ.get("CREDENTIALS_DIRECTORY")
+    shown = quotable_path(name)
     if "/" in name:
-        raise ValueError(f"the credential name {name} has a slash; use from_file")
+        raise ValueError(f"the credential name {shown} has a slash; use from_file")
     if not directory:
         raise ValueError(
-            f"the credential {name} is not available, because CREDENTIALS_DIRECTORY "
+            f"the credential {shown} is not available, because CREDENTIALS_DIRECTORY "
             "is not set; add LoadCredential= to the systemd unit"
         )
     return os.path.join(directory, name)

@@ -28,7 +28,10 @@ def read_text(path: str | PathLike[str], most: int = MAX_BYTES) -> str:
         with open(path, "rb") as file:
             data = file.read(most + 1)
     except OSError as error:
-        raise SettingsError(f"{path}: {reason_of(error)}") from error
+        from ..secret_values import quotable_path
+
+        shown = quotable_path(str(path))
+        raise SettingsError(f"{shown}: {reason_of(error)}") from error
     if len(data) > most:
         raise SettingsError(f"{path}: larger than {most} bytes")
     try:

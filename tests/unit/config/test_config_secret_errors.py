@@ -6,6 +6,7 @@ import re
 import pytest
 import yaml
 
+from pyconsul.agent.checks.http_client import request_bytes
 from pyconsul.agent.join_providers import parse_settings
 from pyconsul.agent.secrets import redact_join_entry
 from pyconsul.agent.watches.plans import read_watches
@@ -13,6 +14,7 @@ from pyconsul.backup import config as backup
 from pyconsul.config.key_types import ListOf, MapOf, Obj, Scalar
 from pyconsul.config.schema import SCHEMA
 from pyconsul.config.sources import parse_text
+from pyconsul.net.tls import TlsFiles
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.options import resolve
@@ -20,7 +22,9 @@ from pyconsul_envconsul import config as envconsul
 from pyconsul_replicate import config as replicate
 from pyconsul_support.errors import SettingsError
 from pyconsul_support.settings import schema
+from pyconsul_support.system.secret_sources import SecretReader
 from pyconsul_template.settings import schema as template
+from pyconsul_toolkit.vault.credentials import read_file
 
 SECRETS = (
     "d41c7e52-93ab-4f10-8c55-0a6be2f7c913",
@@ -212,3 +216,44 @@ def test_an_invalid_auto_join_entry_hides_its_credential(setting):
     with pytest.raises(ConsulError, match="key without a value") as caught:
         parse_settings(entry)
     assert "plum" not in f"{caught.value} {redact_join_entry(entry)}"
+
+
+def read_key_file(path):
+    TlsFiles(cert_file=__file__, key_file=path).client_context()
+
+
+PATH_READERS = (
+    read_key_file,
+    lambda path: SecretReader().read({"from_file": path}),
+    lambda path: SecretReader().read({"from_credential": path}),
+    lambda path: resolve({}, token_file=path),
+    lambda path: resolve({}, client_cert=__file__, client_key=path).ssl_context(),
+    lambda path: read_file("vault.approle.secret_id_file", path),
+)
+
+
+@pytest.mark.parametrize("read", PATH_READERS)
+@pytest.mark.parametrize(
+    "secret",
+    [
+        SECRETS[0],
+        "/UqJrVyVRj/jsiYEkMtFQYfWyJIv4s3XkvDwy7Cu5s=",
+        "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEE/ILw\n-----END EC PRIVATE KEY-----",
+    ],
+)
+def test_a_secret_in_place_of_its_path_is_hidden(read, secret):
+    with pytest.raises(Exception, match="<hidden>") as caught:
+        read(secret)
+    assert secret[32:38] not in str(caught.value)
+
+
+@pytest.mark.parametrize("read", PATH_READERS)
+@pytest.mark.parametrize("path", ["agent-key.pem", f"/pods/{SECRETS[0]}/token"])
+def test_the_path_of_a_missing_file_is_shown(read, path):
+    with pytest.raises(Exception, match=path):
+        read(path)
+
+
+def test_a_check_hides_a_header_that_was_written_as_one_line():
+    with pytest.raises(ValueError, match='"Authorization: <hidden>"'):
+        request_bytes("GET", "/", [("Authorization: Bearer plum", "")])

@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import time
 
+import anyio
 import pytest
 from client_stub import StubAgent
 from system_features import is_gone
@@ -22,6 +23,10 @@ from watch_process import (
     put,
     until,
 )
+
+from pyconsul_toolkit.watches.change_filter import Invocation
+from pyconsul_toolkit.watches.http_handler import RequestHandler
+from pyconsul_toolkit.watches.plans import HttpHandler
 
 
 @pytest.mark.parametrize(
@@ -556,3 +561,26 @@ def test_without_an_agent_files_are_not_watched(tmp_path, capsys):
     path.write_text(watch_line("a", "true"))
     assert watch_main([f"-file={path}", "-http-addr=127.0.0.1:1"]) == 1
     assert capsys.readouterr().err.startswith("Error querying Consul agent: ")
+
+
+@pytest.mark.parametrize(
+    ("url", "header"),
+    [
+        ("http://user:s3cret/x@127.0.0.1:1/", "a"),
+        ("http://user:s3cret#x@127.0.0.1:1/", "a"),
+        ("http:/user:s3cret@127.0.0.1:1/", "a"),
+        (None, "Bearer s3cret\n"),
+    ],
+)
+def test_a_mistake_in_a_request_does_not_show_its_secret(url, header):
+    async def call(path):
+        handler = RequestHandler(HttpHandler(path=path, header=(("Key", header),)))
+        try:
+            return await handler.call(Invocation(index=1, text="{}"))
+        finally:
+            await handler.aclose()
+
+    with Sink() as sink:
+        result = anyio.run(call, url or sink.url)
+    assert result.reason
+    assert "s3cret" not in result.reason

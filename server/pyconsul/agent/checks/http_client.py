@@ -6,6 +6,7 @@ import re
 
 from pyconsul_client.errors import TransportError
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
+from pyconsul_support.redaction import HIDDEN
 
 _TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 MAX_HEAD = 256 << 10
@@ -47,7 +48,9 @@ def request_bytes(
     lines = [f"{method} {target} HTTP/1.1"]
     for name, value in headers:
         if not name or any(letter in name for letter in " :\r\n\0"):
-            raise ValueError(f'net/http: invalid header field name "{name}"')
+            # The name can be a whole line, such as "Authorization: Bearer SECRET".
+            shown = re.sub(r"(?s)([ :]+)[^ :].*", rf"\1{HIDDEN}", name, count=1)
+            raise ValueError(f'net/http: invalid header field name "{shown}"')
         if any(letter in value for letter in "\r\n\0"):
             raise ValueError(f'net/http: invalid header field value for "{name}"')
         lines.append(f"{name}: {value}")

@@ -29,7 +29,9 @@ from pyconsul.serf.member import Status
 from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import ConsulError, StartError, format_os_error
+from pyconsul_support.errors import reason_of
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.secret_values import quotable_path
 from pyconsul_support.system.atomic_files import replace_file
 
 if TYPE_CHECKING:
@@ -203,7 +205,9 @@ def _token(config: AgentConfig) -> str:
     try:
         return Path(path).read_text("utf-8").strip()
     except (OSError, ValueError) as error:
-        raise ConsulError(f"auto_config.intro_token_file: {error}") from None
+        why = reason_of(error) if isinstance(error, OSError) else error
+        shown = quotable_path(path)
+        raise ConsulError(f"auto_config.intro_token_file: {shown}: {why}") from None
 
 
 async def _request_settings(config: AgentConfig) -> dict[str, Any] | None:

@@ -12,6 +12,7 @@ import msgspec
 
 from pyconsul_client import process
 from pyconsul_client.errors import ClientError, reason_of
+from pyconsul_support.secret_values import quotable_path
 
 from ..probes import get_url
 from ..supervised_child import Program
@@ -98,7 +99,8 @@ def _bearer(path: str) -> dict[str, str]:
     try:
         token = Path(path).read_text(encoding="utf-8-sig", errors="replace").strip()
     except OSError as error:
-        raise NoResultError(f"cannot read {path}: {reason_of(error)}") from None
+        shown = quotable_path(path)
+        raise NoResultError(f"cannot read {shown}: {reason_of(error)}") from None
     if not (token and token.isascii() and token.isprintable()):
         raise NoResultError(f"{path} must contain one line with a token")
     return {"Authorization": f"Bearer {token}"}

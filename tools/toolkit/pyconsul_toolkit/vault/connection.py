@@ -15,6 +15,7 @@ from pyconsul_client.errors import reason_of
 from pyconsul_client.options import read_nested_cas
 from pyconsul_support.limits import Limit
 from pyconsul_support.outbound import http_client, tls_context
+from pyconsul_support.secret_values import quotable_path
 
 from ..vault_settings import DEFAULT_ADDRESS, VaultSettings, VaultTls
 from .errors import (
@@ -257,7 +258,7 @@ def _tls_context(tls: VaultTls) -> ssl.SSLContext:
         else:
             context = tls_context()
         if tls.cert:
-            files = ", ".join(filter(None, (tls.cert, tls.key)))
+            files = ", ".join(map(quotable_path, filter(None, (tls.cert, tls.key))))
             setting = f"vault.ssl.cert and vault.ssl.key: {files}"
             # Without a password, OpenSSL would prompt for an encrypted key.
             context.load_cert_chain(tls.cert, tls.key or None, password="")

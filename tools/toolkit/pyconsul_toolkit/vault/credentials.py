@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from pyconsul_client.errors import reason_of
 from pyconsul_support.platform.shell import system_argv
+from pyconsul_support.secret_values import quotable_path
 
 from ..vault_settings import VaultSettings
 from .errors import RejectedError, UnavailableError
@@ -200,7 +201,8 @@ def read_file(setting: str, path: str) -> str:
         with open(path, "rb") as file:
             text = file.read(FILE_BYTES_MAX).decode("utf-8", "replace").strip()
     except OSError as error:
-        raise UnavailableError(f"{setting}: {path}: {reason_of(error)}") from None
+        shown = quotable_path(path)
+        raise UnavailableError(f"{setting}: {shown}: {reason_of(error)}") from None
     if not text:
         raise UnavailableError(f"{setting}: {path} is empty")
     return text

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import anyio
 import anyio.to_thread
@@ -17,6 +17,7 @@ import anyio.to_thread
 from pyconsul_client.errors import system_error
 from pyconsul_client.process import OUTPUT_MAX, Tail
 from pyconsul_support.outbound import http_client, tls_context
+from pyconsul_support.redaction import HIDDEN
 
 from .handlers import HandlerResult
 
@@ -28,6 +29,15 @@ if TYPE_CHECKING:
 
 # Users see and filter the name of the logger, so it is not the name of this package.
 _log = logging.getLogger("pyconsul_client")
+
+
+def _has_stray_password(parts: SplitResult) -> bool:
+    """Return whether a mistake in the URL can have put a password outside its place."""
+    if "@" in parts.path:
+        return ":" in parts.netloc or not parts.netloc
+    port = parts.netloc.rpartition("]")[2].partition(":")[2]
+    is_cut = "@" not in parts.netloc and bool(port) and not port.isdigit()
+    return is_cut and "@" in parts.query + parts.fragment
 
 
 class RequestHandler:
@@ -44,6 +54,8 @@ class RequestHandler:
         # Omit the URL's credentials and query string from logs.
         self._host = parts.netloc.rpartition("@")[2]
         self._safe_url = f"{parts.scheme}://{self._host}{parts.path}"
+        if _has_stray_password(parts):
+            self._host = self._safe_url = HIDDEN
         self._client: httpx.AsyncClient | None = None
 
     async def call(self, call: Invocation) -> HandlerResult:
@@ -93,6 +105,13 @@ class RequestHandler:
 
     def _reason(self, error: Exception) -> str:
         """Describe a failed request, using the OS error message if there is one."""
+        import httpx
+
+        # The messages of these errors quote a header or part of a password.
+        if isinstance(error, httpx.LocalProtocolError):
+            return "invalid method or header; remove any line break from it"
+        if isinstance(error, httpx.InvalidURL):
+            return "invalid URL; check its port, and percent-encode its password"
         number = system_error(error)
         if number is None:
             return str(error) or type(error).__name__
