@@ -1,6 +1,7 @@
 """Restarts in place without a leader, and between this release and version 0.10."""
 
 import json
+import socket
 import subprocess
 import time
 
@@ -69,7 +70,9 @@ def test_a_restart_finds_rebuilt_servers_through_an_unchanged_retry_join(tmp_pat
     cluster = Cluster(tmp_path, 1, 1, tcp=True)
     rebuilt = Cluster(tmp_path, 1, 0, network=cluster.network, tcp=True, first=2)
     server, client = cluster.nodes
-    client.flags = [f"-retry-join={cluster.network.add(2)[0]}"]
+    lost, replacement = (cluster.network.add(number)[0] for number in (9, 2))
+    client.flags = [f"-retry-join={lost}", f"-retry-join={replacement}"]
+    silent = socket.create_server((lost, 8300))
     try:
         cluster.start()
         client.eventually("/v1/catalog/services?cached", bool)
@@ -81,6 +84,7 @@ def test_a_restart_finds_rebuilt_servers_through_an_unchanged_retry_join(tmp_pat
         assert restart(client) == ""
         client.eventually("/v1/status/leader", bool)
     finally:
+        silent.close()
         rebuilt.close()
         cluster.close()
         print(client.tail(6000))

@@ -262,7 +262,9 @@ class Pools:
         async def join_lan() -> None:
             if self._is_joined:
                 joined()
-                await asyncio.sleep(REJOIN_S)
+                # Without a server, the waiting requests depend on this join.
+                if any(one.status is Status.ALIVE for one in self.lan.servers()):
+                    await asyncio.sleep(REJOIN_S)
             addresses = (*self.found_servers, *config.retry_join)
             await self._join_addresses(addresses, wan=False)
             self.join_error = ""

@@ -13,6 +13,7 @@ from pyconsul.agent.restart.messages import Offer
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_choice import choose_server
+from pyconsul.net.rpc.streaming.leader_contact import LeaderContact
 from pyconsul.types.errors import ConsulError, StartError
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
 
@@ -51,12 +52,21 @@ async def require_cache_sources(
 async def _finds_leader(pool: CallPool, config: AgentConfig) -> bool:
     """Return whether a host at a join address is a server that has a leader."""
     port = config.ports.server
-    with contextlib.suppress(ConsulError, TimeoutError, ValueError):
+    probes: list[asyncio.Task[tuple[str, LeaderContact] | None]] = []
+    with (
+        contextlib.suppress(ConsulError, TimeoutError, ValueError),
+        contextlib.ExitStack() as closing,
+    ):
         async with asyncio.timeout(LEADER_WAIT_S):
             found = await discover_addresses(join_addresses(config), "LAN")
-            hosts = (split_host_port(address, port)[0] for address in found)
-            chosen = await choose_server(pool, (join_host_port(h, port) for h in hosts))
-            return chosen is not None and chosen[1].has_leader
+            # The probes are concurrent, because a lost host uses the whole timeout.
+            for host in {split_host_port(address, port)[0] for address in found}:
+                probe = choose_server(pool, [join_host_port(host, port)])
+                probes.append(asyncio.create_task(probe))
+                closing.callback(probes[-1].cancel)
+            for result in asyncio.as_completed(probes):
+                if (chosen := await result) and chosen[1].has_leader:
+                    return True
     return False
 
 
