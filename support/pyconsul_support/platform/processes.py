@@ -297,6 +297,7 @@ def spawn_like_shell(
     """Start a Unix program as ``sh -c`` would; return its PID and its group's ID.
 
     The program does not lead its new group, because a leader cannot call ``setsid``.
+    The leader exits immediately, and reserves the group's ID until the caller reaps it.
     Without ``group``, both IDs are the PID. Raises OSError or ValueError.
     """
     if sys.platform == "win32":
@@ -306,16 +307,23 @@ def spawn_like_shell(
         if not group:
             pid = os.posix_spawn(path, argv, env, setsigmask=(), setsigdef=reset)
             return pid, pid
-        # A process keeps its group open until it is reaped.
         leader = spawn(["/bin/sh", "-c", ":"], {}, group=True)
         try:
             pid = os.posix_spawn(
                 path, argv, env, setpgroup=leader, setsigmask=(), setsigdef=reset
             )
-        finally:
+        except BaseException:
+            reap_leader(leader)
+            raise
+        return pid, leader
+
+
+def reap_leader(leader: int) -> None:
+    """Reap the group leader that ``spawn_like_shell`` has started."""
+    if sys.platform != "win32" and not reap(leader):
+        with suppress(OSError):
             os.kill(leader, signal.SIGKILL)  # The program could have stopped it.
             os.waitpid(leader, 0)
-        return pid, leader
 
 
 def reap(pid: int) -> tuple[int, int] | None:

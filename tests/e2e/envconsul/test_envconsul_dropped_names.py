@@ -76,6 +76,12 @@ def test_the_program_can_start_a_session(start, tmp_path, name):
     assert start("-prefix=app", command).wait() == 5
 
 
+def test_the_id_of_the_group_stays_reserved(start, tmp_path, name):
+    text = "import os, time\ngroup = os.getpgrp()\nos.setsid()\ntime.sleep(0.3)\n"
+    command = script(tmp_path, text + "os.kill(group, 0)\n", f"#!{sys.executable}\n")
+    assert start("-prefix=app", command).wait() == 0
+
+
 def test_a_forwarded_signal_that_ends_the_program(start, tmp_path, name):
     tool = start("-prefix=app", script(tmp_path, "echo started; exec sleep 60"))
     tool.until("started")

@@ -149,6 +149,8 @@ class ChildProcess:
             self._status = processes.peek_status(self._popen)
         elif self._status is None and (ended := processes.reap(self.pid)):
             self._status = self._as_from_shell(ended[1])
+            if self._group_id != self.pid:
+                processes.reap_leader(self._group_id)
         return self._status
 
     def _as_from_shell(self, status: int) -> int:
