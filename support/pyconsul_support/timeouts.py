@@ -22,9 +22,6 @@ class IdleTimeout(float):
     __slots__ = ()
 
 
-DATACENTERS_TIMEOUT = IdleTimeout(10.0)
-
-
 def extended(timeout: float, seconds: float) -> float:
     """Add ``seconds`` to a timeout, and keep its type."""
     total = timeout + seconds

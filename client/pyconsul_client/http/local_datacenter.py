@@ -13,15 +13,12 @@ from collections.abc import Awaitable, Callable
 
 import anyio
 
-from pyconsul_support.timeouts import (
-    DATACENTERS,
-    DATACENTERS_TIMEOUT,
-    own_datacenter,
-)
+from pyconsul_support.timeouts import DATACENTERS, IdleTimeout, own_datacenter
 
 from ..errors import TransportError
 from .responses import Response
 
+TIMEOUT_S = IdleTimeout(10.0)
 RETRY_S = 60.0
 """Seconds after an error response during which every datacenter counts as remote."""
 _TIMED_OUT = 0.9
@@ -35,8 +32,14 @@ class _Request(enum.Enum):
     FAILED = enum.auto()
     TIMED_OUT = enum.auto()
     """The agent might hang, so the next lookup has no time for a relay."""
+    DUE_ONCE_MORE = enum.auto()
+    """A lookup has succeeded since it failed, so the agent might have recovered."""
     BLOCKED = enum.auto()
-    """It has failed although lookups succeed, and is not sent again."""
+    """It has failed again although lookups succeed, and is no longer sent."""
+
+
+_SENDABLE = (_Request.DUE, _Request.DUE_ONCE_MORE)
+_UNDECIDED = (_Request.FAILED, _Request.TIMED_OUT)
 
 
 class LocalDatacenter:
@@ -61,19 +64,20 @@ class LocalDatacenter:
         """
         await self._learn(within)
         request = self._request  # Another lookup can change it during this one.
-        if request in (_Request.DUE, _Request.BLOCKED):
+        if request not in _UNDECIDED:
             return await send(True)
         try:
             response = await send(request is _Request.FAILED)
         except TransportError:
-            if self._request is not _Request.BLOCKED:
+            if self._request in _UNDECIDED:
                 self._request = _Request.DUE
             raise
-        self._request = _Request.BLOCKED
+        if self._request is not _Request.BLOCKED:
+            self._request = _Request.DUE_ONCE_MORE
         return response
 
     def _is_due(self) -> bool:
-        is_unknown = not self.name and self._request is _Request.DUE
+        is_unknown = not self.name and self._request in _SENDABLE
         return is_unknown and anyio.current_time() >= self._retry_at
 
     async def _learn(self, within: float) -> None:
@@ -86,10 +90,13 @@ class LocalDatacenter:
                 raise copy.copy(self._timeout_error)
             if not self._is_due():
                 return
-            started_at, timeout = anyio.current_time(), min(within, DATACENTERS_TIMEOUT)
+            started_at, timeout = anyio.current_time(), min(within, TIMEOUT_S)
             try:
                 response = await self._fetch(DATACENTERS, timeout)
             except TransportError as error:
+                if self._request is _Request.DUE_ONCE_MORE:
+                    self._request = _Request.BLOCKED
+                    return
                 if anyio.current_time() - started_at < timeout * _TIMED_OUT:
                     self._request = _Request.FAILED
                     return

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 
 import idle_time
 import pytest
@@ -71,21 +72,39 @@ def test_the_lookup_is_sent_and_has_time_for_a_relay(action):
                 with pytest.raises(TransportError, match=r"no response within 0\.05 s"):
                     await proxy.look_up()
             assert await proxy.look_up() == 200
-            proxy.delay_s = 0.1
             assert await proxy.look_up() == 200
-            assert proxy.seen == ["list", "lookup", "lookup"]
+            proxy.delay_s, proxy.seen = 0.1, []
+            assert await proxy.look_up() == 200
+            assert proxy.seen == ["lookup"]
 
     idle_time.run(main())
 
 
-def test_a_blocked_request_is_never_repeated(monkeypatch):
+def test_a_blocked_request_is_repeated_only_once(monkeypatch):
     monkeypatch.setattr(local_datacenter, "RETRY_S", 0)
 
     async def main():
         async with Proxy("closes") as proxy:
             await asyncio.gather(*(proxy.look_up() for _ in range(4)))
-            await proxy.look_up()
             assert proxy.seen.count("list") == 1
+            await proxy.look_up()
+            proxy.seen.clear()
+            await proxy.look_up()
+            assert proxy.seen == ["lookup"]
+
+    idle_time.run(main())
+
+
+def test_an_agent_that_has_recovered_gets_the_local_timeout():
+    async def main():
+        async with Proxy("drops") as proxy:
+            with pytest.raises(TransportError):
+                await proxy.look_up()
+            proxy.datacenters = "forwards"
+            assert await proxy.look_up() == 200
+            proxy.lookups = "drops"
+            with pytest.raises(TransportError, match=r"within 0\.05 s"):
+                await proxy.look_up()
 
     idle_time.run(main())
 
@@ -106,46 +125,38 @@ def test_each_attempt_fails_in_the_local_timeout_while_the_agent_is_down(action)
     idle_time.run(main())
 
 
-def envconsul_reads(proxy, count):
-    io = fetch.Blocking(proxy.options)
-    return [asyncio.run(io.get(LOOKUP))[0] for _ in range(count)]
-
-
-@pytest.mark.parametrize("action", ["closes", "redirects", "refuses", "drops"])
-def test_envconsul_sends_the_lookup_in_its_first_attempt(action, monkeypatch):
-    monkeypatch.setattr(fetch, "DATACENTERS_TIMEOUT", IdleTimeout(0.2))
+@pytest.mark.parametrize("action", ["closes", "redirects", "refuses"])
+def test_envconsul_sends_the_lookup_in_its_first_attempt(action):
+    def read(io):
+        return [asyncio.run(io.get(LOOKUP))[0] for _ in range(2)]
 
     async def main():
         async with Proxy(action) as proxy:
-            assert await asyncio.to_thread(envconsul_reads, proxy, 2) == [200, 200]
+            statuses = await asyncio.to_thread(read, fetch.Blocking(proxy.options))
+            assert statuses == [200, 200]
 
     asyncio.run(main())
 
 
-def test_envconsul_gives_an_agent_that_hangs_no_time_for_a_relay(monkeypatch):
-    monkeypatch.setattr(fetch, "DATACENTERS_TIMEOUT", IdleTimeout(0.02))
-    monkeypatch.setattr(fetch, "TIMEOUT", IdleTimeout(0.06))
-
-    async def main():
-        async with Proxy("drops", "drops") as proxy, asyncio.timeout(30):
-            with pytest.raises(TransportError, match=r"timed out|timeout"):
-                await asyncio.to_thread(envconsul_reads, proxy, 1)
-
-    asyncio.run(main())
-
-
-def test_envconsuls_retry_has_the_whole_timeout_on_a_very_slow_link(monkeypatch):
-    timeouts = []
-
+@pytest.mark.parametrize(
+    ("list_s", "lookup_s", "attempts"),
+    [
+        (12, 35, [[30, 150]]),  # A very slow link
+        (math.inf, 22, [[30], [30], [150]]),  # A proxy that drops the list
+        (math.inf, math.inf, [[30], [30], [30]]),  # An agent that hangs
+    ],
+)
+def test_envconsuls_timeouts(monkeypatch, list_s, lookup_s, attempts):
     def get(_, target, timeout):
         timeouts.append(timeout)
-        if timeout < 22:
+        if timeout < (lookup_s if target == LOOKUP else list_s):
             raise TransportError("timed out") from TimeoutError()
-        return 200, {}, b"[]"
+        return 200, {}, b'["other"]'
 
     monkeypatch.setattr(fetch.Blocking, "_get", get)
     io = fetch.Blocking(resolve({}))
-    with pytest.raises(TransportError):
-        asyncio.run(io.get(LOOKUP))
-    assert asyncio.run(io.get(LOOKUP))[0] == 200
-    assert timeouts == [10, 20, 30]
+    for expected in attempts:
+        timeouts = []
+        with contextlib.suppress(TransportError):
+            asyncio.run(io.get(LOOKUP))
+        assert timeouts == expected

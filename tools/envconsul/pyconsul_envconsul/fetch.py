@@ -37,9 +37,7 @@ from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
 from pyconsul_support.timeouts import (
     DATACENTERS,
-    DATACENTERS_TIMEOUT,
     IdleTimeout,
-    extended,
     for_target,
     names_datacenter,
     own_datacenter,
@@ -76,27 +74,24 @@ class Blocking:
         self._pool = ConnectionPool()
         self._datacenter: str | None = None
         """The agent's datacenter; it is empty if a proxy blocks the request for it."""
-        self._timed_out_target = ""
-        """A lookup that had less time, because the request for the name timed out."""
+        self._has_timed_out = False
+        """Whether the latest request was for the name, and has timed out."""
 
     async def get(self, target: str) -> Reply:
         """Return the status, headers and body of a read; raises ClientError."""
-        if self._datacenter is None and target == self._timed_out_target:
-            # On a very slow link, the retry needs the whole timeout.
-            self._timed_out_target = ""
-            reply, self._datacenter = self._get(target, TIMEOUT), ""
-            return reply
         if self._datacenter is None and names_datacenter(target):
+            if self._has_timed_out:
+                # The agent might hang, so this lookup has no time for a relay.
+                self._has_timed_out = False
+                reply, self._datacenter = self._get(target, TIMEOUT), ""
+                return reply
             try:
-                status, _, body = self._get(DATACENTERS, DATACENTERS_TIMEOUT)
+                status, _, body = self._get(DATACENTERS, TIMEOUT)
             except TransportError as error:
-                timeout = relayed(TIMEOUT)
                 if isinstance(error.__cause__, TimeoutError):
-                    # An agent that hangs must not delay a start from the cache.
-                    timeout = extended(TIMEOUT, -DATACENTERS_TIMEOUT)
-                    self._timed_out_target = target
-                reply, self._datacenter = self._get(target, timeout), ""
-                self._timed_out_target = ""
+                    self._has_timed_out = True
+                    raise
+                reply, self._datacenter = self._get(target, relayed(TIMEOUT)), ""
                 return reply
             self._datacenter = own_datacenter(status, body) or None
         return self._get(target, for_target(TIMEOUT, target, self._datacenter or ""))
