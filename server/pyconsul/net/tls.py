@@ -235,7 +235,9 @@ class TlsFiles(msgspec.Struct, frozen=True):
                 hint = _utf16_hint(path) if path == self.ca_file else ""
                 raise OSError(f"failed to parse PEM {path}{hint}") from None
             except OSError as error:
-                raise OSError(f"Error loading from {path}: {error}") from None
+                if (shown := quotable_path(path)) != path:
+                    error.filename = shown
+                raise OSError(f"Error loading from {shown}: {error}") from None
         return context
 
     def _reason(self, error: OSError) -> str:

@@ -224,6 +224,7 @@ def read_key_file(path):
 
 PATH_READERS = (
     read_key_file,
+    lambda path: TlsFiles(ca_file=path).client_context(),
     lambda path: SecretReader().read({"from_file": path}),
     lambda path: SecretReader().read({"from_credential": path}),
     lambda path: resolve({}, token_file=path),

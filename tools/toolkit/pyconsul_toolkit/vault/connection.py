@@ -243,7 +243,7 @@ def _tls_context(tls: VaultTls) -> ssl.SSLContext:
         if not tls.verify:
             context = tls_context(verify=False)
         elif tls.ca_cert:
-            setting = f"vault.ssl.ca_cert or VAULT_CACERT: {tls.ca_cert}"
+            setting = f"vault.ssl.ca_cert or VAULT_CACERT: {quotable_path(tls.ca_cert)}"
             context = tls_context(ca_file=tls.ca_cert)
         elif tls.ca_cert_bytes:
             setting = "vault.ssl.ca_cert_bytes or VAULT_CACERT_BYTES"

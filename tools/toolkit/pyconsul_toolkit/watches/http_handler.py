@@ -109,7 +109,7 @@ class RequestHandler:
 
         # The messages of these errors quote a header or part of a password.
         if isinstance(error, httpx.LocalProtocolError):
-            return "invalid method or header; remove any line break from it"
+            return "invalid method or header; remove line breaks and outer spaces"
         if isinstance(error, httpx.InvalidURL):
             return "invalid URL; check its port, and percent-encode its password"
         number = system_error(error)
