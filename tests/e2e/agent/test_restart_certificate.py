@@ -60,3 +60,39 @@ def test_a_restart_fails_if_the_files_cannot_get_a_certificate(tmp_path):
         assert "could not verify" not in client.output()
     finally:
         cluster.close()
+
+
+def test_a_restart_finds_rebuilt_servers_that_have_another_ca(tmp_path):
+    [files] = server_files(tmp_path, "dc1")
+    shared = {"ca_file": files.ca_file, "verify_server_hostname": True}
+    cluster = Cluster(tmp_path, 1, 1, settings=shared, tcp=True)
+    rebuilt = Cluster(
+        tmp_path, 1, 0, settings=shared, network=cluster.network, tcp=True, first=2
+    )
+    server, client = cluster.nodes
+    issuing = {
+        "cert_file": files.cert_file,
+        "key_file": files.key_file,
+        "verify_incoming": True,
+        "auto_encrypt": {"allow_tls": True},
+    }
+    for node in (server, *rebuilt.nodes):
+        node.flags = [*node.flags, f"-hcl={json.dumps(issuing)}"]
+    client.flags = [
+        f"-retry-join={cluster.network.add(2)[0]}",
+        "-hcl=auto_encrypt { tls = true }",
+    ]
+    try:
+        cluster.start()
+        client.eventually("/v1/catalog/services?cached", bool)
+        server.kill()
+        client.eventually(
+            "/v1/agent/self", lambda own: own["Stats"]["consul"]["known_servers"] == "0"
+        )
+        rebuilt.start()
+        status, body, _ = client.request("PUT", "/v1/agent/restart", timeout=60)
+        assert status == 200, body
+        client.eventually("/v1/status/leader", bool)
+    finally:
+        rebuilt.close()
+        cluster.close()

@@ -235,6 +235,10 @@ class AutoEncryptClient:
         await FirstCertificate(steps, most_s, self._random).fetch()
         log.info("automatically upgraded to TLS")
 
+    async def is_rejected_by(self, address: str) -> bool:
+        """Return whether the server at ``address`` rejects the certificate."""
+        return bool(await _tls_alert(address, self._tls.outgoing()))
+
     def check_rejection(self, address: str) -> None:
         """Find out soon whether the server at ``address`` rejects the certificate."""
         self._dropped_by = address

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from typing import TYPE_CHECKING
 
 from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.restart.messages import Offer
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_choice import choose_server
-from pyconsul.net.rpc.streaming.leader_contact import LeaderContact
 from pyconsul.types.errors import ConsulError, StartError
 from pyconsul_support.formats.host_port import join_host_port, split_host_port
+
+if TYPE_CHECKING:
+    from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
 
 LEADER_WAIT_S = 10.0
 """Seconds for which a restart waits for a leader, so that an election delays it."""
@@ -28,14 +31,17 @@ def join_addresses(config: AgentConfig) -> list[str]:
 
 
 async def require_cache_sources(
-    pool: CallPool, offer: Offer, config: AgentConfig
+    pool: CallPool,
+    offer: Offer,
+    config: AgentConfig,
+    certificate: AutoEncryptClient | None,
 ) -> None:
     """Raise ``StartError`` if clients would lose data that the running agent caches."""
     lost = [*offer.leader_caches, *offer.stale_caches]
     if not offer.servers:
         if not {*join_addresses(config)} <= {*offer.join_addresses}:
             return  # This restart is how the agent finds its servers.
-        if lost and await _finds_leader(pool, config):
+        if lost and await _finds_servers(pool, config, certificate):
             return  # The same name or cloud tag now leads to other servers.
     else:
         with contextlib.suppress(TimeoutError):
@@ -49,23 +55,28 @@ async def require_cache_sources(
         )
 
 
-async def _finds_leader(pool: CallPool, config: AgentConfig) -> bool:
-    """Return whether a host at a join address is a server that has a leader."""
+async def _finds_servers(
+    pool: CallPool, config: AgentConfig, certificate: AutoEncryptClient | None
+) -> bool:
+    """Return whether a host at a join address is a server that could fill a cache."""
+
+    async def probe(address: str) -> bool:
+        if chosen := await choose_server(pool, [address]):
+            return chosen[1].has_leader
+        # Servers with a new CA issue another certificate after the join.
+        return certificate is not None and await certificate.is_rejected_by(address)
+
     port = config.ports.server
-    probes: list[asyncio.Task[tuple[str, LeaderContact] | None]] = []
-    with (
-        contextlib.suppress(ConsulError, TimeoutError, ValueError),
-        contextlib.ExitStack() as closing,
-    ):
-        async with asyncio.timeout(LEADER_WAIT_S):
+    probes: list[asyncio.Task[bool]] = []
+    with contextlib.suppress(ConsulError, TimeoutError, ValueError):
+        async with asyncio.timeout(LEADER_WAIT_S), contextlib.AsyncExitStack() as stack:
             found = await discover_addresses(join_addresses(config), "LAN")
             # The probes are concurrent, because a lost host uses the whole timeout.
             for host in {split_host_port(address, port)[0] for address in found}:
-                probe = choose_server(pool, [join_host_port(host, port)])
-                probes.append(asyncio.create_task(probe))
-                closing.callback(probes[-1].cancel)
+                probes.append(asyncio.create_task(probe(join_host_port(host, port))))
+                stack.callback(probes[-1].cancel)
             for result in asyncio.as_completed(probes):
-                if (chosen := await result) and chosen[1].has_leader:
+                if await result:
                     return True
     return False
 

@@ -129,7 +129,7 @@ class Parts(msgspec.Struct, kw_only=True):
             await self._reach_server(offer.servers)
         pool, config = self.client.rpc_pool, self.agent.config
         if is_bridge:
-            await require_cache_sources(pool, offer, config)
+            await require_cache_sources(pool, offer, config, self.certificate)
         if offer.servers and not offer.sends_ports:
             self.catalog_ports = await earlier_ports.read_from_catalog(
                 pool, offer.servers[0], config, self.agent.tokens
