@@ -2,11 +2,13 @@
 
 import json
 
+import pytest
 from certificates import server_files
 from cluster import Cluster
 from restart_site import TOKEN
 from site_certificates import SiteCa
 
+CACHED = "/v1/catalog/services?cached"
 UNKNOWN = "0b1c2d3e-4f50-4a6b-8c7d-9e0f1a2b3c4d"
 
 
@@ -62,12 +64,17 @@ def test_a_restart_fails_if_the_files_cannot_get_a_certificate(tmp_path):
         cluster.close()
 
 
-def test_a_restart_finds_rebuilt_servers_that_have_another_ca(tmp_path):
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_a_restart_needs_a_leader_among_servers_with_another_ca(tmp_path, has_leader):
     [files] = server_files(tmp_path, "dc1")
     shared = {"ca_file": files.ca_file, "verify_server_hostname": True}
     cluster = Cluster(tmp_path, 1, 1, settings=shared, tcp=True)
     rebuilt = Cluster(
-        tmp_path, 1, 0, settings=shared, network=cluster.network, tcp=True, first=2
+        tmp_path,
+        1 if has_leader else 2,
+        settings=shared,
+        network=cluster.network,
+        first=2,
     )
     server, client = cluster.nodes
     issuing = {
@@ -84,15 +91,20 @@ def test_a_restart_finds_rebuilt_servers_that_have_another_ca(tmp_path):
     ]
     try:
         cluster.start()
-        client.eventually("/v1/catalog/services?cached", bool)
+        client.eventually(CACHED, bool)
         server.kill()
         client.eventually(
             "/v1/agent/self", lambda own: own["Stats"]["consul"]["known_servers"] == "0"
         )
-        rebuilt.start()
+        rebuilt.nodes[0].start()
+        rebuilt.nodes[0].eventually(
+            "/v1/status/leader", lambda it: bool(it) == has_leader
+        )
+        if has_leader:
+            rebuilt.nodes[0].eventually("/v1/connect/ca/roots", lambda it: it["Roots"])
         status, body, _ = client.request("PUT", "/v1/agent/restart", timeout=60)
-        assert status == 200, body
-        client.eventually("/v1/status/leader", bool)
+        assert status == (200 if has_leader else 500), body
+        client.eventually("/v1/status/leader" if has_leader else CACHED, bool)
     finally:
         rebuilt.close()
         cluster.close()

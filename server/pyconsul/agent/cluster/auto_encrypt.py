@@ -235,9 +235,13 @@ class AutoEncryptClient:
         await FirstCertificate(steps, most_s, self._random).fetch()
         log.info("automatically upgraded to TLS")
 
-    async def is_rejected_by(self, address: str) -> bool:
-        """Return whether the server at ``address`` rejects the certificate."""
-        return bool(await _tls_alert(address, self._tls.outgoing()))
+    async def renew_from(self, address: str) -> bool:
+        """Request a certificate from one server; return whether it has issued one."""
+        try:
+            await self._request(address)
+        except ConsulError:
+            return False
+        return True
 
     def check_rejection(self, address: str) -> None:
         """Find out soon whether the server at ``address`` rejects the certificate."""

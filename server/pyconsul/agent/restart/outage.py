@@ -58,13 +58,13 @@ async def require_cache_sources(
 async def _finds_servers(
     pool: CallPool, config: AgentConfig, certificate: AutoEncryptClient | None
 ) -> bool:
-    """Return whether a host at a join address is a server that could fill a cache."""
+    """Return whether a host at a join address is a server that has a leader."""
 
     async def probe(address: str) -> bool:
         if chosen := await choose_server(pool, [address]):
             return chosen[1].has_leader
-        # Servers with a new CA issue another certificate after the join.
-        return certificate is not None and await certificate.is_rejected_by(address)
+        # Servers with a new CA reject the probe. They sign only if they have a leader.
+        return certificate is not None and await certificate.renew_from(address)
 
     port = config.ports.server
     probes: list[asyncio.Task[bool]] = []
