@@ -88,10 +88,12 @@ def maintenance(day, name):
 @action
 def patch(day, name):
     """Drain a host as the guides' loops do, which must spare the last serving one."""
-    is_last = day.serving == [day.hosts[name]]
-    line = f"pyconsul wait -node={name} -drainable -timeout={3 if is_last else 30}s"
+    host, serving = day.hosts[name], day.serving
+    # The wait also fails for a host that a bad release has left drained.
+    can_fail = serving == [host] or (host in day.clients and host not in serving)
+    line = f"pyconsul wait -node={name} -drainable -timeout={3 if can_fail else 30}s"
     status, output = day.attempt(line)
-    if status and not is_last:
+    if status and not can_fail:
         day.report("command", f"`{line}` exited with {status}: {output}")
     with contextlib.nullcontext() if status else maintenance(day, name):
         day.sleep(1)
