@@ -104,14 +104,17 @@ def find_executable(word: str, env: Mapping[bytes, bytes]) -> str:
 
 
 def _output(command: str, env: Mapping[bytes, bytes], *arguments: str) -> bytes:
-    from subprocess import DEVNULL, run
-
-    argv = [*system_argv(command), *arguments]
-    try:
-        done = run(argv, env=env, stdin=DEVNULL, capture_output=True, check=False)
-    except (OSError, ValueError):
+    if sys.platform == "win32":
         return b""
-    return done.stdout
+    else:
+        from subprocess import DEVNULL, run
+
+        argv = [*system_argv(command), *arguments]
+        try:
+            done = run(argv, env=env, stdin=DEVNULL, capture_output=True, check=False)
+        except (OSError, ValueError):
+            return b""
+        return done.stdout
 
 
 def split(command: str) -> list[str]:
