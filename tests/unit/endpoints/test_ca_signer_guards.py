@@ -11,6 +11,7 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.mesh.certificates import make_request, read_request
 from pyconsul.mesh.leaf_identity import requested_identity
 from pyconsul.mesh.server_names import ServerIdentity
+from pyconsul.net.rpc.insecure_client import TIMEOUT_S
 from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
@@ -58,6 +59,16 @@ def test_512_requests_wait_for_the_rate_limit_and_a_rejected_one_delays_no_other
             await asyncio.sleep(10)
 
     run(main)
+
+
+def test_an_agent_is_rejected_instead_of_waiting_until_its_timeout():
+    async def scenario(cluster):
+        signer = cluster.server.leaf_signer
+        signer._next_at = cluster.server.now() + TIMEOUT_S - 1
+        with pytest.raises(TooManyRequestsError):
+            await signer.sign(make_request(KEY, AGENT), ALLOW_ALL, agents_only=True)
+
+    with_ca(scenario)
 
 
 def test_a_result_and_a_denial_name_only_the_requested_identity():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from asyncio import Future
 from typing import TYPE_CHECKING
 
@@ -41,6 +42,10 @@ _LEAF_COMMAND = 21
 WAITING_MAX = Limit(512, "certificates_waiting")
 """Certificate requests queued by the `CSRMaxPerSecond` rate limit; additional requests
 get status 429.
+"""
+AGENT_WAIT_MAX_S = 7.0
+"""Seconds for which an agent's request is queued. The agent gives up after ten, so a
+longer queue would spend the whole rate on certificates that nobody receives.
 """
 CSR_BYTES_MAX = Limit(64 << 10, "csr_bytes")
 """Size of a certificate signing request; larger ones get status 413."""
@@ -82,7 +87,8 @@ class LeafSigner:
         if not _is_authorized(authz, name):
             service = name.service if isinstance(name, ServiceName) else ""
             raise PermissionDeniedError(denial_text(authz, (service,)))
-        await self._throttle(signer.settings.csr_per_second)
+        wait_max_s = AGENT_WAIT_MAX_S if agents_only else math.inf
+        await self._throttle(signer.settings.csr_per_second, wait_max_s)
         serial = await self._ca.next_serial()
         leaf = await asyncio.to_thread(
             _sign, signer, request, name, serial, self._server.clock.now_ns()
@@ -141,7 +147,7 @@ class LeafSigner:
         done = self._server.log.propose(commands.encode_plain(_LEAF_COMMAND, body))
         return then(done, lambda index: int(str(index)))
 
-    async def _throttle(self, per_second: float) -> None:
+    async def _throttle(self, per_second: float, wait_max_s: float = math.inf) -> None:
         """Wait until the rate limit allows the next certificate to be signed."""
         if not per_second:
             return
@@ -149,7 +155,7 @@ class LeafSigner:
         at = self._next_at = max(self._next_at + 1 / per_second, now)
         if at <= now:
             return
-        if WAITING_MAX.is_full(self._waiting):
+        if WAITING_MAX.is_full(self._waiting) or at - now > wait_max_s:
             self._next_at -= 1 / per_second
             raise TooManyRequestsError("CSR rate limit exceeded, try again later")
         self._waiting += 1
