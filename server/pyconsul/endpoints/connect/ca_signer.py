@@ -148,7 +148,7 @@ class LeafSigner:
         return then(done, lambda index: int(str(index)))
 
     async def _throttle(self, per_second: float, wait_max_s: float = math.inf) -> None:
-        """Wait until the rate limit allows the next certificate to be signed."""
+        """Wait for the rate limit, unless that would take over ``wait_max_s``."""
         if not per_second:
             return
         now = self._server.now()
