@@ -64,8 +64,9 @@ def test_a_restart_fails_if_the_files_cannot_get_a_certificate(tmp_path):
         cluster.close()
 
 
-@pytest.mark.parametrize("has_leader", [True, False])
-def test_a_restart_needs_a_leader_among_servers_with_another_ca(tmp_path, has_leader):
+@pytest.mark.parametrize("state", ["signing", "rate-limited", "leaderless"])
+def test_a_restart_needs_a_leader_among_servers_with_another_ca(tmp_path, state):
+    has_leader = state != "leaderless"
     [files] = server_files(tmp_path, "dc1")
     shared = {"ca_file": files.ca_file, "verify_server_hostname": True}
     cluster = Cluster(tmp_path, 1, 1, settings=shared, tcp=True)
@@ -102,9 +103,14 @@ def test_a_restart_needs_a_leader_among_servers_with_another_ca(tmp_path, has_le
         )
         if has_leader:
             rebuilt.nodes[0].eventually("/v1/connect/ca/roots", lambda it: it["Roots"])
+        if state == "rate-limited":  # The next certificate is due in 1,000 seconds.
+            slow = {"Provider": "consul", "Config": {"CSRMaxPerSecond": 0.001}}
+            rebuilt.nodes[0].put("/v1/connect/ca/configuration", slow)
+            rebuilt.nodes[0].eventually("/v1/agent/connect/ca/leaf/web", bool)
         status, body, _ = client.request("PUT", "/v1/agent/restart", timeout=60)
         assert status == (200 if has_leader else 500), body
-        client.eventually("/v1/status/leader" if has_leader else CACHED, bool)
+        if state != "rate-limited":
+            client.eventually("/v1/status/leader" if has_leader else CACHED, bool)
     finally:
         rebuilt.close()
         cluster.close()

@@ -32,6 +32,7 @@ from pyconsul.agent.cluster.join_addresses import discover_addresses
 from pyconsul.agent.cluster.pools import retry_delay_s
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.tls_files import AgentTls, CertificateState, ReceivedTls
+from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.calls.watch import RETRY_S
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
@@ -235,12 +236,20 @@ class AutoEncryptClient:
         await FirstCertificate(steps, most_s, self._random).fetch()
         log.info("automatically upgraded to TLS")
 
-    async def renew_from(self, address: str) -> bool:
-        """Request a certificate from one server; return whether it has issued one."""
-        try:
-            await self._request(address)
-        except ConsulError:
+    async def is_rejected_with_leader(self, address: str) -> bool:
+        """Return whether a server rejects the certificate although it has a leader.
+
+        Only a leader reads a signing request. This one is empty, so that the answer
+        depends neither on the token nor on the CA's queue.
+        """
+        tls = self._tls.outgoing()
+        if not await _tls_alert(address, tls):
             return False
+        args = CASignRequest(datacenter=self._config.datacenter, token=self._token())
+        try:
+            await call_without_certificate(address, tls, "AutoEncrypt.Sign", args)
+        except ConsulError as error:
+            return not is_unreachable(error)
         return True
 
     def check_rejection(self, address: str) -> None:

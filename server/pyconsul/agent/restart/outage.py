@@ -63,8 +63,10 @@ async def _finds_servers(
     async def probe(address: str) -> bool:
         if chosen := await choose_server(pool, [address]):
             return chosen[1].has_leader
-        # Servers with a new CA reject the probe. They sign only if they have a leader.
-        return certificate is not None and await certificate.renew_from(address)
+        if certificate is None:
+            return False
+        # Servers with a new CA issue another certificate after the join.
+        return await certificate.is_rejected_with_leader(address)
 
     port = config.ports.server
     probes: list[asyncio.Task[bool]] = []
