@@ -11,7 +11,7 @@ from endpoints_fakes import run
 from pyconsul.agent.cluster.first_certificate import FirstCertificate, Steps
 from pyconsul.endpoints.connect.ca_signer import WAITING_MAX
 from pyconsul.net.rpc.errors import error_from_text
-from pyconsul.net.rpc.insecure_client import TIMEOUT_S
+from pyconsul.net.rpc.insecure_client import REPLY_TIMEOUT_S, TIMEOUT_S
 from pyconsul.types.errors import ConsulError
 
 HOLD_S, SIGNED_PER_S = 7.0, 50
@@ -57,7 +57,9 @@ class Site:
         if wait_s * SIGNED_PER_S >= WAITING_MAX:
             raise refusal("CSR rate limit exceeded, try again later")
         self._free_at = now() + wait_s + 1 / SIGNED_PER_S
-        await asyncio.sleep(wait_s)
+        await asyncio.sleep(min(wait_s, REPLY_TIMEOUT_S))
+        if wait_s > REPLY_TIMEOUT_S:  # The CA has still used the request's turn.
+            raise ConsulError("rpcinsecure error making call: i/o timeout")
         self.counts["issued"] += 1
 
     async def reload_token(self):

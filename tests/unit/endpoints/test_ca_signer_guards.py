@@ -11,7 +11,6 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.mesh.certificates import make_request, read_request
 from pyconsul.mesh.leaf_identity import requested_identity
 from pyconsul.mesh.server_names import ServerIdentity
-from pyconsul.net.rpc.insecure_client import TIMEOUT_S
 from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
@@ -57,31 +56,6 @@ def test_512_requests_wait_for_the_rate_limit_and_a_rejected_one_delays_no_other
             assert await asyncio.gather(*requests) == [n / 4 for n in range(513)]
             assert await admitted_after() == 513 / 4
             await asyncio.sleep(10)
-
-    run(main)
-
-
-def test_an_agent_is_rejected_instead_of_waiting_until_its_timeout():
-    async def scenario(cluster):
-        signer = cluster.server.leaf_signer
-        signer._next_at = cluster.server.now() + TIMEOUT_S - 1
-        signer._agents_waiting = 450
-        with pytest.raises(TooManyRequestsError):
-            await signer.sign(make_request(KEY, AGENT), ALLOW_ALL, agents_only=True)
-
-    with_ca(scenario)
-
-
-@pytest.mark.parametrize(("leaves", "served"), [(0, 29), (12, 17), (34, 4)])
-def test_agents_fill_seven_seconds_of_the_queue_or_one_behind_leaves(leaves, served):
-    async def main():
-        throttle = Cluster().server.leaf_signer._throttle
-        for _ in range(2):
-            kinds = [False] * leaves + [True] * 40
-            requests = [asyncio.create_task(throttle(4, is_agent=it)) for it in kinds]
-            results = await asyncio.gather(*requests, return_exceptions=True)
-            assert results.count(None) == leaves + served
-            await asyncio.sleep(1)
 
     run(main)
 

@@ -42,14 +42,6 @@ WAITING_MAX = Limit(512, "certificates_waiting")
 """Certificate requests queued by the `CSRMaxPerSecond` rate limit; additional requests
 get status 429.
 """
-AGENT_WAIT_MAX_S = 7.0
-"""Seconds for which the requests of many agents are queued. An agent gives up after
-ten, so a longer queue would spend the whole rate on certificates that nobody receives.
-"""
-AGENT_SHARE_S = 1.0
-"""Seconds of the queue that agents may fill however long it is, so that a backlog of
-leaf certificates does not exclude them.
-"""
 CSR_BYTES_MAX = Limit(64 << 10, "csr_bytes")
 """Size of a certificate signing request; larger ones get status 413."""
 CSR_NAMES_MAX = Limit(1000, "csr_names")
@@ -65,7 +57,6 @@ class LeafSigner:
         self._server = server
         self._ca = authority
         self._waiting = 0
-        self._agents_waiting = 0
         self._next_at = 0.0
 
     async def sign(
@@ -91,7 +82,7 @@ class LeafSigner:
         if not _is_authorized(authz, name):
             service = name.service if isinstance(name, ServiceName) else ""
             raise PermissionDeniedError(denial_text(authz, (service,)))
-        await self._throttle(signer.settings.csr_per_second, is_agent=agents_only)
+        await self._throttle(signer.settings.csr_per_second)
         serial = await self._ca.next_serial()
         leaf = await asyncio.to_thread(
             _sign, signer, request, name, serial, self._server.clock.now_ns()
@@ -150,26 +141,22 @@ class LeafSigner:
         done = self._server.log.propose(commands.encode_plain(_LEAF_COMMAND, body))
         return then(done, lambda index: int(str(index)))
 
-    async def _throttle(self, per_second: float, *, is_agent: bool = False) -> None:
-        """Wait for the rate limit; raises ``TooManyRequestsError``."""
+    async def _throttle(self, per_second: float) -> None:
+        """Wait until the rate limit allows the next certificate to be signed."""
         if not per_second:
             return
         now = self._server.now()
         at = self._next_at = max(self._next_at + 1 / per_second, now)
         if at <= now:
             return
-        is_bounded = is_agent and self._agents_waiting >= AGENT_SHARE_S * per_second
-        is_late = is_bounded and at - now > AGENT_WAIT_MAX_S
-        if is_late or WAITING_MAX.is_full(self._waiting):
+        if WAITING_MAX.is_full(self._waiting):
             self._next_at -= 1 / per_second
             raise TooManyRequestsError("CSR rate limit exceeded, try again later")
         self._waiting += 1
-        self._agents_waiting += is_agent
         try:
             await asyncio.sleep(at - now)
         finally:
             self._waiting -= 1
-            self._agents_waiting -= is_agent
 
 
 def _check_size(csr: str) -> None:

@@ -19,6 +19,11 @@ from pyconsul.types.messages import Reply
 from pyconsul_support.formats.host_port import split_host_port
 
 TIMEOUT_S = 10.0
+REPLY_TIMEOUT_S = 20.0
+"""It outlasts an election's hold timeout and the CA's full queue at the default rate.
+
+Otherwise, the CA would spend its whole rate on agents that have given up.
+"""
 _MAX_REPLY = 4 * MIB
 _READ = 1 << 16
 _NOT_LISTENING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError)
@@ -42,7 +47,7 @@ async def call_without_certificate(
     reader, writer = await _connect(address, tls)
     replies = PairReader(_MAX_REPLY)
     try:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             writer.write(request)
             pair = None
             while pair is None:
