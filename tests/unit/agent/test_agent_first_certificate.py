@@ -11,7 +11,7 @@ from endpoints_fakes import run
 from pyconsul.agent.cluster.first_certificate import FirstCertificate, Steps
 from pyconsul.endpoints.connect.ca_signer import WAITING_MAX
 from pyconsul.net.rpc.errors import error_from_text
-from pyconsul.net.rpc.insecure_client import REPLY_TIMEOUT_S, TIMEOUT_S
+from pyconsul.net.rpc.insecure_client import TIMEOUT_S
 from pyconsul.types.errors import ConsulError
 
 HOLD_S, SIGNED_PER_S = 7.0, 50
@@ -34,6 +34,7 @@ class Site:
         self.addresses = ["off", "a", "b"]
         self.counts = Counter()
         self.error = ""
+        self.frozen_until = 0.0
         self._free_at = 0.0
 
     async def discover(self):
@@ -46,8 +47,11 @@ class Site:
         if address not in ("a", "b") or now() < self.boots_at:
             raise ConsulError("cannot connect")
 
-    async def request(self, address):
+    async def request(self, address, timeout_s):
         self.counts["request"] += 1
+        if now() < self.frozen_until:
+            await asyncio.sleep(timeout_s)
+            raise ConsulError("rpcinsecure error making call: i/o timeout")
         await asyncio.sleep(min(HOLD_S, max(self.elects_at - now(), 0.001)))
         if now() < self.elects_at:
             raise refusal("No cluster leader")
@@ -57,8 +61,8 @@ class Site:
         if wait_s * SIGNED_PER_S >= WAITING_MAX:
             raise refusal("CSR rate limit exceeded, try again later")
         self._free_at = now() + wait_s + 1 / SIGNED_PER_S
-        await asyncio.sleep(min(wait_s, REPLY_TIMEOUT_S))
-        if wait_s > REPLY_TIMEOUT_S:  # The CA has still used the request's turn.
+        await asyncio.sleep(min(wait_s, timeout_s))
+        if wait_s > timeout_s:  # The CA has still used the request's turn.
             raise ConsulError("rpcinsecure error making call: i/o timeout")
         self.counts["issued"] += 1
 
@@ -106,6 +110,15 @@ def test_other_failures_keep_the_backoff(error, reloads):
 def test_a_connection_can_take_longer_than_the_retry_interval():
     async def scene():
         assert await Site(dial_s=5).start_agent(backoff_max_s=1) < 5.1
+
+    run(scene)
+
+
+def test_a_request_that_was_forwarded_to_a_frozen_leader_costs_ten_seconds():
+    async def scene():
+        site = Site()
+        site.frozen_until = now() + 3
+        assert await site.start_agent() < 10.1
 
     run(scene)
 

@@ -38,7 +38,11 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.lib.tasks import wait_for_event
-from pyconsul.net.rpc.insecure_client import call_without_certificate, probe_port
+from pyconsul.net.rpc.insecure_client import (
+    TIMEOUT_S,
+    call_without_certificate,
+    probe_port,
+)
 from pyconsul.net.tls import IssuedCertificate, OutgoingTls, connect_streams, tls_error
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import ConsulError, PermissionDeniedError, StartError
@@ -365,14 +369,14 @@ class AutoEncryptClient:
                 log_failure(address, error)
         raise ConsulError(NO_SERVER)
 
-    async def _request(self, address: str) -> None:
+    async def _request(self, address: str, timeout_s: float = TIMEOUT_S) -> None:
         """Install a new certificate from one server; raises ``ConsulError``."""
         request = await make_request(self._config)
         args = CASignRequest(
             csr=request.csr, datacenter=self._config.datacenter, token=self._token()
         )
         reply = await call_without_certificate(
-            address, self._tls.outgoing(), "AutoEncrypt.Sign", args
+            address, self._tls.outgoing(), "AutoEncrypt.Sign", args, timeout_s
         )
         response: SignedResponse = reply.value
         self._tls.apply_received(tls_from_response(response, request.private_key))

@@ -18,6 +18,7 @@ import msgspec
 from pyconsul.agent.cluster.pools import FIRST_RETRY_S, retry_delay_s
 from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.lib.operations import RETRYABLE, Operation
+from pyconsul.net.rpc.insecure_client import TIMEOUT_S
 from pyconsul.types.errors import PermissionDeniedError, TooManyRequestsError
 from pyconsul_client.backoff import Backoff
 
@@ -26,6 +27,12 @@ PROBE_S = 2.0
 """The maximum seconds between two probes of an address; the minimum is half of it."""
 _PROBES_MAX = 8
 """The concurrent probes. With more addresses, each one is also probed less often."""
+RETRY_TIMEOUT_S = 20.0
+"""Seconds for the reply to a repeated request, which outlasts the CA's full queue.
+
+Otherwise, the CA would spend its whole rate on agents that have given up. The first
+request has the usual timeout, because a follower can forward it to a frozen leader.
+"""
 NO_SERVER = "No servers successfully responded to the auto-encrypt request"
 
 
@@ -35,8 +42,8 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
     discover: Callable[[], Awaitable[Sequence[str]]]
     """Returns the servers' RPC addresses, which might need a cloud provider's API."""
     probe: Callable[[str], Awaitable[None]]
-    request: Callable[[str], Awaitable[None]]
-    """Requests a certificate from an address, and installs it."""
+    request: Callable[[str, float], Awaitable[None]]
+    """Requests a certificate from an address, with a timeout, and installs it."""
     reload_token: Callable[[], Awaitable[None]] | None = None
 
 
@@ -63,6 +70,7 @@ class FirstCertificate:
         self._trying: dict[str, asyncio.Task[None]] = {}
         self._probing = asyncio.Semaphore(_PROBES_MAX)
         self._requesting = asyncio.Lock()
+        self._timeout_s = TIMEOUT_S
         self._busy = Backoff(FIRST_RETRY_S, backoff_max_s / 2, random.random)
         """The backoff of the CA's rate limit. It allows one request to any address,
         instead of one to each, so a lower maximum adds no load.
@@ -140,8 +148,9 @@ class FirstCertificate:
         async with self._requesting:
             if self._issued.is_set():
                 return None
+            timeout_s, self._timeout_s = self._timeout_s, RETRY_TIMEOUT_S
             try:
-                await self._steps.request(address)
+                await self._steps.request(address, timeout_s)
             except TooManyRequestsError as error:
                 log_failure(address, error)
                 self._failed.set()

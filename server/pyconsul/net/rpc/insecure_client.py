@@ -19,23 +19,18 @@ from pyconsul.types.messages import Reply
 from pyconsul_support.formats.host_port import split_host_port
 
 TIMEOUT_S = 10.0
-REPLY_TIMEOUT_S = 20.0
-"""It outlasts an election's hold timeout and the CA's full queue at the default rate.
-
-Otherwise, the CA would spend its whole rate on agents that have given up.
-"""
 _MAX_REPLY = 4 * MIB
 _READ = 1 << 16
 _NOT_LISTENING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError)
 
 
 async def call_without_certificate(
-    address: str, tls: OutgoingTls, method: str, args: Any
+    address: str, tls: OutgoingTls, method: str, args: Any, timeout_s: float = TIMEOUT_S
 ) -> Reply:
     """Call an RPC method over TLS without presenting a client certificate.
 
-    Servers accept only the methods in ``INSECURE_METHODS`` this way. Raises
-    ``ConsulError``.
+    Servers accept only the methods in ``INSECURE_METHODS`` this way. ``timeout_s``
+    limits the wait for the reply. Raises ``ConsulError``.
     """
     # Imported here because the table is large and most agents never need this call.
     from pyconsul.net.rpc.codec.methods import METHODS
@@ -47,7 +42,7 @@ async def call_without_certificate(
     reader, writer = await _connect(address, tls)
     replies = PairReader(_MAX_REPLY)
     try:
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             writer.write(request)
             pair = None
             while pair is None:
