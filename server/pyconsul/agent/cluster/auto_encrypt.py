@@ -243,7 +243,7 @@ class AutoEncryptClient:
     async def is_rejected_with_leader(self, address: str) -> bool:
         """Return whether a server rejects the certificate although it has a leader.
 
-        Only a leader reads a signing request. This one is empty, so that the answer
+        Only a leader reads a signing request. The CSR is empty, so that the response
         depends neither on the token nor on the CA's queue.
         """
         tls = self._tls.outgoing()
