@@ -17,6 +17,7 @@ RELEASES = {
     "0.8": "f30d29cf",
     "0.9": "da07a6f6",
     "0.10": "90861731",
+    "0.11": "f6e2e2aa",
 }
 """The commit of each release, oldest first."""
 PREVIOUS = list(RELEASES)[-1]
