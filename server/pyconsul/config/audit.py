@@ -10,13 +10,13 @@ from fnmatch import fnmatchcase
 from typing import Any, cast
 
 from pyconsul.config.key_types import (
+    BOOL,
     BYTES,
     DURATION,
-    LS,
-    B,
-    I,
+    INT,
+    STRING,
+    STRING_LIST,
     MapOf,
-    S,
     no_effect,
     obj,
 )
@@ -27,26 +27,33 @@ START = "OperationStart"
 COMPLETE = "OperationComplete"
 
 AUDIT = obj(
-    enabled=B(
+    enabled=BOOL(
         "Writes an [audit log](../how-to/secure/audit-log.md) of HTTP requests.",
         default="false",
     ),
-    filter=MapOf(obj(type=S, endpoints=LS, stages=LS, operations=LS))(
+    filter=MapOf(
+        obj(
+            type=STRING,
+            endpoints=STRING_LIST,
+            stages=STRING_LIST,
+            operations=STRING_LIST,
+        )
+    )(
         "Named [filters](../how-to/secure/audit-log.md#filters) that "
         "exclude events from the audit log."
     ),
-    rpc_enabled=B("", no_effect("only HTTP requests are audited")),
+    rpc_enabled=BOOL("", no_effect("only HTTP requests are audited")),
     sink=MapOf(
         obj(
-            name=S,
-            type=S,
-            format=S,
-            path=S,
-            delivery_guarantee=S,
-            mode=S,
+            name=STRING,
+            type=STRING,
+            format=STRING,
+            path=STRING,
+            delivery_guarantee=STRING,
+            mode=STRING,
             rotate_bytes=BYTES,
             rotate_duration=DURATION,
-            rotate_max_files=I,
+            rotate_max_files=INT,
         )
     )("Named [destinations](../how-to/secure/audit-log.md#sinks) of the audit log."),
 )

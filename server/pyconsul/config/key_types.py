@@ -1,7 +1,7 @@
 """The types from which the configuration schema is built.
 
-Calling a type with a description creates a schema entry. For example, ``port=I("Port to
-listen on.")`` declares an integer key. A second argument, such as ``MESH`` or
+Calling a type with a description creates a schema entry. For example, ``size=INT("Queue
+length.")`` declares an integer key. A second argument, such as ``MESH`` or
 ``no_effect("reason")``, marks a key that has no effect.
 """
 
@@ -111,18 +111,18 @@ class Opaque(_Row, frozen=True):
 
 Spec = Scalar | ListOf | MapOf | Obj | Opaque
 
-S = Scalar("string")
+STRING = Scalar("string")
 DURATION = Scalar("string", "duration")
-I = Scalar("int")  # noqa: E741 - one letter a type keeps the tables readable
+INT = Scalar("int")
 BYTES = Scalar("int", "bytes")
 SECONDS = Scalar("int", "seconds")
 PORT = Scalar("int", "port")
-B = Scalar("bool")
+BOOL = Scalar("bool")
 RATE = Scalar("float64", "number per second")
 ANY = Opaque()
 ANY_WITH_SECRETS = Opaque(has_secrets=True)
-LS = ListOf(S)
-MS = MapOf(S)
+STRING_LIST = ListOf(STRING)
+STRING_MAP = MapOf(STRING)
 
 
 def obj(

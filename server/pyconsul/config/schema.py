@@ -12,26 +12,26 @@ from pyconsul.config.audit import AUDIT
 from pyconsul.config.key_types import (
     ANY,
     ANY_WITH_SECRETS,
+    BOOL,
     BYTES,
     DURATION,
     ENTERPRISE,
     ENTERPRISE_DEFAULT_ONLY,
     GRPC,
-    LS,
+    INT,
     MESH,
-    MS,
     NOT_IMPLEMENTED,
     PORT,
     RATE,
     SECONDS,
+    STRING,
+    STRING_LIST,
+    STRING_MAP,
     UI,
-    B,
-    I,
     KeySupport,
     ListOf,
     MapOf,
     Obj,
-    S,
     Spec,
     no_effect,
     obj,
@@ -42,7 +42,7 @@ _NOT_SENT = no_effect("metrics are not sent to Circonus")
 _TELEMETRY = Obj(
     {
         **{
-            f"circonus_{name}": S("", _NOT_SENT)
+            f"circonus_{name}": STRING("", _NOT_SENT)
             for name in (
                 *("api_app", "api_token", "api_url", "broker_id", "broker_select_tag"),
                 *("check_display_name", "check_force_metric_activation", "check_id"),
@@ -52,53 +52,53 @@ _TELEMETRY = Obj(
         },
         "certificate": obj(
             cache_duration=DURATION("", no_effect("expiry times are always current")),
-            critical_threshold_days=I(
+            critical_threshold_days=INT(
                 "Days before a certificate's expiry from which an error is logged.",
                 default="7",
             ),
-            enabled=B(
+            enabled=BOOL(
                 "Reports the expiry of certificates in metrics and in the log.",
                 default="true",
             ),
-            exclude_auto_renewable=B(
+            exclude_auto_renewable=BOOL(
                 "Omits the certificates that are renewed automatically from "
                 "`/v1/agent/metrics/certificates`.",
                 default="false",
             ),
-            info_threshold_days=I(
+            info_threshold_days=INT(
                 "Days before the expiry from which it is logged.", default="90"
             ),
-            warning_threshold_days=I(
+            warning_threshold_days=INT(
                 "Days before the expiry from which a warning is logged.", default="30"
             ),
         ),
-        "disable_compat_1.9": B(
+        "disable_compat_1.9": BOOL(
             "", no_effect("metric names deprecated in Consul 1.9 are never emitted")
         ),
-        "disable_hostname": B(
+        "disable_hostname": BOOL(
             "Omits the host name from the names of gauge metrics.", default="false"
         ),
-        "disable_per_tenancy_usage_metrics": B(
+        "disable_per_tenancy_usage_metrics": BOOL(
             "", no_effect("there are no namespaces or partitions to report on")
         ),
-        "dogstatsd_addr": S(
+        "dogstatsd_addr": STRING(
             "Address (`host:port`) of a DogStatsD server that receives tagged "
             "metrics over UDP."
         ),
-        "dogstatsd_tags": LS(
+        "dogstatsd_tags": STRING_LIST(
             "Tags (`name:value`) added to all metrics sent to `dogstatsd_addr`."
         ),
-        "enable_host_metrics": B(
+        "enable_host_metrics": BOOL(
             "Collects metrics about the host's CPU, memory and disk in addition to the "
             "agent's own metrics.",
             default="false",
         ),
-        "filter_default": B(
+        "filter_default": BOOL(
             "Whether to keep metrics that match no `prefix_filter` entry.",
             default="true",
         ),
-        "metrics_prefix": S("Prefix of all metric names.", default="consul"),
-        "prefix_filter": LS(
+        "metrics_prefix": STRING("Prefix of all metric names.", default="consul"),
+        "prefix_filter": STRING_LIST(
             "Metric name prefixes to allow (`+consul.raft`) or block (`-consul.http`)."
         ),
         "prometheus_retention_time": DURATION(
@@ -106,70 +106,72 @@ _TELEMETRY = Obj(
             "disables Prometheus metrics.",
             default="0s",
         ),
-        "retry_failed_connection": B(
+        "retry_failed_connection": BOOL(
             "", no_effect("connections to metric sinks are always retried")
         ),
-        "statsd_address": S(
+        "statsd_address": STRING(
             "Address (`host:port`) of a StatsD server that receives metrics over UDP."
         ),
-        "statsite_address": S(
+        "statsite_address": STRING(
             "Address (`host:port`) of a Statsite server that receives metrics over TCP."
         ),
     },
     {},
 )
-_CA_FILE = S(
+_CA_FILE = STRING(
     "PEM file with the CA certificates used to verify servers and clients. HTTPS "
     "checks also use it if `enable_agent_tls_for_checks` is set."
 )
-_CA_PATH = S("Directory of CA certificates, used in the same way as `ca_file`.")
-_CERT_FILE = S(
+_CA_PATH = STRING("Directory of CA certificates, used in the same way as `ca_file`.")
+_CERT_FILE = STRING(
     "PEM file with the certificate that the agent presents for HTTPS and RPC. HTTPS "
     "checks also present it if `enable_agent_tls_for_checks` is set."
 )
-_KEY_FILE = S("PEM file with the private key for `cert_file`.")
-_MIN_VERSION = S(
+_KEY_FILE = STRING("PEM file with the private key for `cert_file`.")
+_MIN_VERSION = STRING(
     "Minimum TLS version: `tls12` (`TLSv1_2`) or `tls13` (`TLSv1_3`). Older versions "
     "and `TLS_AUTO` are treated as `tls12`.",
     default="tls12",
 )
-_CIPHERS = S(
+_CIPHERS = STRING(
     "Comma-separated TLS 1.2 cipher suites, named as in Consul. Suites without "
     "forward secrecy are rejected."
 )
-_VERIFY_HTTPS = B(
+_VERIFY_HTTPS = BOOL(
     "Requires HTTPS clients to present a certificate signed by a CA in `ca_file` "
     "(mTLS).",
     default="false",
 )
-_VERIFY_RPC = B(
+_VERIFY_RPC = BOOL(
     "Requires RPC connections to use TLS and present a certificate signed by a CA in "
     "`ca_file` (mTLS). Set `verify_outgoing` on every agent first.",
     default="false",
 )
-_VERIFY_INCOMING = B(
+_VERIFY_INCOMING = BOOL(
     "Enables both `verify_incoming_https` and `verify_incoming_rpc`. When set in the "
     "`tls.defaults` block, it also requires client certificates on the gRPC TLS port "
     "(`ports.grpc_tls`).",
     default="false",
 )
-_VERIFY_OUTGOING = B(
+_VERIFY_OUTGOING = BOOL(
     "Requires TLS for connections to servers, and verifies their certificates "
     "against `ca_file`.",
     default="false",
 )
-_VERIFY_NAMES = B(
+_VERIFY_NAMES = BOOL(
     "Requires server certificates to be valid for `server.DATACENTER.DOMAIN`. Implies "
     "`verify_outgoing`. With `verify_incoming_rpc`, incoming Raft connections must "
     "also present a certificate that is valid for `server.DATACENTER.DOMAIN`.",
     default="false",
 )
-_CURVES = S("", KeySupport(NOT_IMPLEMENTED, "a choice of curves for its own ports"))
+_CURVES = STRING(
+    "", KeySupport(NOT_IMPLEMENTED, "a choice of curves for its own ports")
+)
 
 
 def _listener_overrides(listener: str) -> dict[str, Spec]:
     overrides: dict[str, Spec] = {
-        name: S(f"Overrides `{name}` for {listener}.")
+        name: STRING(f"Overrides `{name}` for {listener}.")
         for name in (
             *("ca_file", "ca_path", "cert_file", "key_file"),
             *("tls_min_version", "tls_cipher_suites"),
@@ -205,10 +207,10 @@ _TLS = obj(
         {
             **_listener_overrides("HTTPS"),
             "verify_incoming": _VERIFY_HTTPS,
-            "verify_outgoing": B(
+            "verify_outgoing": BOOL(
                 "", no_effect("the HTTPS listener makes no outgoing connections")
             ),
-            "verify_server_hostname": B(
+            "verify_server_hostname": BOOL(
                 "", no_effect("the HTTPS listener makes no outgoing connections")
             ),
         },
@@ -217,18 +219,18 @@ _TLS = obj(
     grpc=Obj(
         {
             **_listener_overrides("the gRPC ports"),
-            "verify_incoming": B(
+            "verify_incoming": BOOL(
                 "Requires Envoy proxies to present a certificate signed by a CA in "
                 "`ca_file`.",
                 default="false",
             ),
-            "verify_outgoing": B(
+            "verify_outgoing": BOOL(
                 "", no_effect("the gRPC listeners make no outgoing connections")
             ),
-            "verify_server_hostname": B(
+            "verify_server_hostname": BOOL(
                 "", no_effect("the gRPC listeners make no outgoing connections")
             ),
-            "use_auto_cert": B(
+            "use_auto_cert": BOOL(
                 "Makes `ports.grpc` require TLS with the agent's auto-encrypt or "
                 "auto-config certificate. The key applies only if HTTPS is enabled "
                 "and `ports.grpc_tls` is not set. If `cert_file` is not set, the "
@@ -241,76 +243,78 @@ _TLS = obj(
     ),
 )
 _UI = obj(
-    enabled=B("Serves the built-in web UI.", default="false; true with `-dev`"),
-    dir=S("Directory of static files to serve instead of the built-in web UI."),
-    content_path=S("URL path at which the web UI is served.", default="/ui/"),
-    metrics_provider=S("", UI),
-    metrics_provider_files=LS("", UI),
-    metrics_provider_options_json=S("", UI),
+    enabled=BOOL("Serves the built-in web UI.", default="false; true with `-dev`"),
+    dir=STRING("Directory of static files to serve instead of the built-in web UI."),
+    content_path=STRING("URL path at which the web UI is served.", default="/ui/"),
+    metrics_provider=STRING("", UI),
+    metrics_provider_files=STRING_LIST("", UI),
+    metrics_provider_options_json=STRING("", UI),
     metrics_proxy=obj(
         support=UI,
-        base_url=S,
-        add_headers=ListOf(obj(name=S, value=S)),
-        path_allowlist=LS,
+        base_url=STRING,
+        add_headers=ListOf(obj(name=STRING, value=STRING)),
+        path_allowlist=STRING_LIST,
     ),
-    dashboard_url_templates=MS("", UI),
+    dashboard_url_templates=STRING_MAP("", UI),
 )
 _AUTO_CONFIG = obj(
-    enabled=B(
+    enabled=BOOL(
         "Makes this client agent request its initial configuration from the servers."
     ),
-    intro_token=S(
+    intro_token=STRING(
         "JWT that authorizes the auto-config request. It can also be set in "
         "`CONSUL_INTRO_TOKEN`."
     ),
-    intro_token_file=S("File that contains the JWT for the auto-config request."),
-    server_addresses=LS(
+    intro_token_file=STRING("File that contains the JWT for the auto-config request."),
+    server_addresses=STRING_LIST(
         "RPC addresses of the servers to request the configuration from."
     ),
-    dns_sans=LS("Additional DNS names (SANs) for the agent's certificate."),
-    ip_sans=LS("Additional IP addresses (SANs) for the agent's certificate."),
+    dns_sans=STRING_LIST("Additional DNS names (SANs) for the agent's certificate."),
+    ip_sans=STRING_LIST("Additional IP addresses (SANs) for the agent's certificate."),
     authorization=obj(
-        enabled=B("Makes this server accept auto-config requests from client agents."),
+        enabled=BOOL(
+            "Makes this server accept auto-config requests from client agents."
+        ),
         static=obj(
-            allow_reuse=B("", no_effect("an intro token can always be reused")),
-            claim_mappings=MS(
+            allow_reuse=BOOL("", no_effect("an intro token can always be reused")),
+            claim_mappings=STRING_MAP(
                 "Maps JWT claims to the names used in `claim_assertions`."
             ),
-            list_claim_mappings=MS(
+            list_claim_mappings=STRING_MAP(
                 "Maps list-valued JWT claims to the names used in `claim_assertions`."
             ),
-            claim_assertions=LS(
+            claim_assertions=STRING_LIST(
                 "Filter expressions that the claims must match, such as `value.node "
                 '== "${node}"`.'
             ),
-            jwt_supported_algs=LS("Signing algorithms accepted for the JWT."),
-            bound_audiences=LS(
+            jwt_supported_algs=STRING_LIST("Signing algorithms accepted for the JWT."),
+            bound_audiences=STRING_LIST(
                 "Accepted audiences. The JWT's `aud` claim must match one of them."
             ),
-            bound_issuer=S("Required value of the JWT's `iss` claim."),
-            jwks_url=S(
+            bound_issuer=STRING("Required value of the JWT's `iss` claim."),
+            jwks_url=STRING(
                 "URL of the JSON Web Key Set (JWKS) used to verify JWT signatures."
             ),
-            jwks_ca_cert=S(
+            jwks_ca_cert=STRING(
                 "PEM-encoded CA certificate used to verify the server at `jwks_url`."
             ),
-            jwt_validation_pub_keys=LS(
+            jwt_validation_pub_keys=STRING_LIST(
                 "PEM-encoded public keys used to verify JWT signatures."
             ),
-            oidc_discovery_url=S(
+            oidc_discovery_url=STRING(
                 "Issuer URL from which the signing keys are found by OIDC discovery."
             ),
-            oidc_discovery_ca_cert=S(
+            oidc_discovery_ca_cert=STRING(
                 "PEM-encoded CA certificate used to verify the server at "
                 "`oidc_discovery_url`."
             ),
-            expiration_leeway=S(
+            expiration_leeway=STRING(
                 "How long a JWT is still accepted after it expires, as a duration."
             ),
-            not_before_leeway=S(
+            not_before_leeway=STRING(
                 "How long before its `nbf` time a JWT is accepted, as a duration."
             ),
-            clock_skew_leeway=S(
+            clock_skew_leeway=STRING(
                 "Clock skew tolerated when validating a JWT's time claims, as a "
                 "duration."
             ),
@@ -319,11 +323,11 @@ _AUTO_CONFIG = obj(
 )
 _LOG_STORE = obj(
     support=no_effect("the Raft log uses pyconsul's own storage format"),
-    backend=S,
-    disable_log_cache=B,
-    boltdb=obj(no_freelist_sync=B),
-    wal=obj(segment_size_mb=I),
-    verification=obj(enabled=B, interval=S),
+    backend=STRING,
+    disable_log_cache=BOOL,
+    boltdb=obj(no_freelist_sync=BOOL),
+    wal=obj(segment_size_mb=INT),
+    verification=obj(enabled=BOOL, interval=STRING),
 )
 _INTERNAL = no_effect("Consul uses this key only for its own builds and tests")
 _HTTP_TIMEOUT = DURATION(
@@ -334,7 +338,7 @@ _HTTP_TIMEOUT = DURATION(
 def _gossip(*defaults: str) -> Obj:
     nodes, interval, probe, timeout, suspicion, retransmit = defaults
     return obj(
-        gossip_nodes=I(
+        gossip_nodes=INT(
             "Number of members that receive gossip messages in each round.",
             default=nodes,
         ),
@@ -351,12 +355,12 @@ def _gossip(*defaults: str) -> Obj:
             "indirectly through other members.",
             default=timeout,
         ),
-        suspicion_mult=I(
+        suspicion_mult=INT(
             "Multiplier for how long an unresponsive member stays suspect before it "
             "is declared failed.",
             default=suspicion,
         ),
-        retransmit_mult=I(
+        retransmit_mult=INT(
             "Multiplier for the number of times that a gossip message is "
             "retransmitted.",
             default=retransmit,
@@ -367,142 +371,146 @@ def _gossip(*defaults: str) -> Obj:
 SCHEMA = obj(
     {"non_voting_server": "read_replica"},
     acl=obj(
-        enabled=B("Enables ACLs, so that each request is authorized by its token."),
-        default_policy=S(
+        enabled=BOOL("Enables ACLs, so that each request is authorized by its token."),
+        default_policy=STRING(
             "Whether to `allow` or `deny` a request that matches no ACL rule.",
             default="`allow`",
         ),
-        down_policy=S(
+        down_policy=STRING(
             "What to do when no server is available to resolve a token: `allow` or "
             "`deny` the request, or use the cached permissions (`extend-cache`, "
             "`async-cache`).",
             default="`extend-cache`",
         ),
-        token_ttl=S(
+        token_ttl=STRING(
             "How long client agents cache a token's permissions, as a duration.",
             default="30s",
         ),
-        policy_ttl=S(
+        policy_ttl=STRING(
             "An additional limit on how long client agents cache a token's "
             "permissions. It has an effect only if it is shorter than `token_ttl`.",
             default="`token_ttl`",
         ),
-        role_ttl=S(
+        role_ttl=STRING(
             "An additional limit on how long client agents cache a token's "
             "permissions. It has an effect only if it is shorter than `token_ttl`.",
             default="`token_ttl`",
         ),
-        disabled_ttl=S("", no_effect("Consul no longer uses it")),
-        msp_disable_bootstrap=B("", ENTERPRISE_DEFAULT_ONLY),
+        disabled_ttl=STRING("", no_effect("Consul no longer uses it")),
+        msp_disable_bootstrap=BOOL("", ENTERPRISE_DEFAULT_ONLY),
         advice=obj(
-            enabled=B(
+            enabled=BOOL(
                 "Records the permissions that tokens use, for least-privilege advice. "
                 "Set it on every agent."
             ),
-            max_names=I(
+            max_names=INT(
                 "Maximum number of resource names, such as KV keys, that the agent "
                 "records for least-privilege advice. At the limit, the agent merges "
                 "names into prefixes or discards new names. 100,000 names take up to "
                 "25 MiB.",
                 default="100000",
             ),
-            shadow=S(
+            shadow=STRING(
                 "Name of a policy to try out without enforcing it. Servers test each "
                 "newly recorded permission of a token against the policy, and log "
                 "the requests that it would deny. In the name, `${accessor}` stands "
                 "for the token's accessor ID."
             ),
         ),
-        enable_key_list_policy=B("Requires `list` permission to list KV keys."),
-        enable_token_replication=B(
+        enable_key_list_policy=BOOL("Requires `list` permission to list KV keys."),
+        enable_token_replication=BOOL(
             "In a secondary datacenter, replicates global tokens from "
             "`primary_datacenter` and enables local tokens and auth methods."
         ),
-        enable_token_persistence=B(
+        enable_token_persistence=BOOL(
             "Stores agent tokens set through the API so that they survive a restart."
         ),
-        first_tokens=ListOf(obj(name=S, secret=S, rules=S))(
+        first_tokens=ListOf(obj(name=STRING, secret=STRING, rules=STRING))(
             "ACL tokens that the first leader of a new cluster creates. Each entry has "
             "the fields `name`, `secret` and `rules`. Each token gets a policy with "
             "the same name."
         ),
         tokens=obj(
-            master=S("Legacy name of `initial_management`."),
-            initial_management=S(
+            master=STRING("Legacy name of `initial_management`."),
+            initial_management=STRING(
                 "Secret of the bootstrap token: a management token that the first "
                 "leader creates. If the token has been deleted, a later leader creates "
                 "it again, unless `acl.first_tokens` is set."
             ),
-            replication=S("Token used to replicate data from `primary_datacenter`."),
-            agent_master=S("Legacy name of `agent_recovery`."),
-            agent_recovery=S(
+            replication=STRING(
+                "Token used to replicate data from `primary_datacenter`."
+            ),
+            agent_master=STRING("Legacy name of `agent_recovery`."),
+            agent_recovery=STRING(
                 "Token that can manage this agent even when no server is available."
             ),
-            default=S("Token used for requests that do not provide one."),
-            agent=S("Token used for the agent's own requests to the servers."),
-            config_file_service_registration=S(
+            default=STRING("Token used for requests that do not provide one."),
+            agent=STRING("Token used for the agent's own requests to the servers."),
+            config_file_service_registration=STRING(
                 "Token used to register the services and checks in configuration "
                 "files, unless their definition sets its own token. Falls back to "
                 "the `default` token."
             ),
-            dns=S("Token used for DNS queries. Falls back to the `default` token."),
-            managed_service_provider=ListOf(obj(accessor_id=S, secret_id=S))(
+            dns=STRING(
+                "Token used for DNS queries. Falls back to the `default` token."
+            ),
+            managed_service_provider=ListOf(obj(accessor_id=STRING, secret_id=STRING))(
                 "", ENTERPRISE
             ),
         ),
     ),
-    acl_datacenter=S(
+    acl_datacenter=STRING(
         "Legacy name of `primary_datacenter`. Setting it also enables ACLs."
     ),
-    acl_default_policy=S("Legacy name of `acl.default_policy`."),
-    acl_down_policy=S("Legacy name of `acl.down_policy`."),
-    acl_ttl=S("Legacy name of `acl.token_ttl`."),
-    acl_token=S("Legacy name of `acl.tokens.default`."),
-    acl_agent_token=S("Legacy name of `acl.tokens.agent`."),
-    acl_agent_master_token=S("Legacy name of `acl.tokens.agent_recovery`."),
-    acl_master_token=S("Legacy name of `acl.tokens.initial_management`."),
-    acl_replication_token=S("Legacy name of `acl.tokens.replication`."),
-    acl_enable_key_list_policy=B("Legacy name of `acl.enable_key_list_policy`."),
-    acl_enforce_version_8=B("", no_effect("deprecated; the agent logs a warning")),
-    enable_acl_replication=B("Legacy name of `acl.enable_token_replication`."),
+    acl_default_policy=STRING("Legacy name of `acl.default_policy`."),
+    acl_down_policy=STRING("Legacy name of `acl.down_policy`."),
+    acl_ttl=STRING("Legacy name of `acl.token_ttl`."),
+    acl_token=STRING("Legacy name of `acl.tokens.default`."),
+    acl_agent_token=STRING("Legacy name of `acl.tokens.agent`."),
+    acl_agent_master_token=STRING("Legacy name of `acl.tokens.agent_recovery`."),
+    acl_master_token=STRING("Legacy name of `acl.tokens.initial_management`."),
+    acl_replication_token=STRING("Legacy name of `acl.tokens.replication`."),
+    acl_enable_key_list_policy=BOOL("Legacy name of `acl.enable_key_list_policy`."),
+    acl_enforce_version_8=BOOL("", no_effect("deprecated; the agent logs a warning")),
+    enable_acl_replication=BOOL("Legacy name of `acl.enable_token_replication`."),
     addresses=obj(
-        dns=S(
+        dns=STRING(
             "Bind addresses of the DNS server, separated by spaces.",
             default="`client_addr`",
         ),
-        http=S(
+        http=STRING(
             "Bind addresses of the HTTP API. Use `unix:///path` for a Unix socket.",
             default="`client_addr`",
         ),
-        https=S("Bind addresses of the HTTPS API.", default="`client_addr`"),
-        grpc=S(
+        https=STRING("Bind addresses of the HTTPS API.", default="`client_addr`"),
+        grpc=STRING(
             "Bind addresses of the gRPC server that configures Envoy proxies (xDS).",
             default="`client_addr`",
         ),
-        grpc_tls=S(
+        grpc_tls=STRING(
             "Bind addresses of the gRPC server on `ports.grpc_tls`.",
             default="`client_addr`",
         ),
     ),
-    advertise_addr=S(
+    advertise_addr=STRING(
         "Address that other agents use to reach this agent.",
         default="`bind_addr`, or auto-detected",
     ),
-    advertise_addr_wan=S(
+    advertise_addr_wan=STRING(
         "Address that agents in other datacenters use to reach this agent.",
         default="`advertise_addr`",
     ),
-    advertise_addr_ipv4=S("IPv4 address to advertise on a dual-stack host."),
-    advertise_addr_ipv6=S("IPv6 address to advertise on a dual-stack host."),
-    advertise_addr_wan_ipv4=S("IPv4 address to advertise to other datacenters."),
-    advertise_addr_wan_ipv6=S("IPv6 address to advertise to other datacenters."),
+    advertise_addr_ipv4=STRING("IPv4 address to advertise on a dual-stack host."),
+    advertise_addr_ipv6=STRING("IPv6 address to advertise on a dual-stack host."),
+    advertise_addr_wan_ipv4=STRING("IPv4 address to advertise to other datacenters."),
+    advertise_addr_wan_ipv6=STRING("IPv6 address to advertise to other datacenters."),
     advertise_reconnect_timeout=DURATION(
         "How long other agents keep this client agent in their member lists after it "
         "fails. With 0, they use their own `reconnect_timeout`."
     ),
     ae_interval=DURATION("", _INTERNAL),
-    alt_domain=S("Additional domain that the DNS interface serves."),
-    areas=ListOf(obj(peer_datacenter=S, retry_join=LS, use_tls=B))(
+    alt_domain=STRING("Additional domain that the DNS interface serves."),
+    areas=ListOf(obj(peer_datacenter=STRING, retry_join=STRING_LIST, use_tls=BOOL))(
         "[Network areas](../how-to/operate/network-areas.md), which must be the same "
         "on all servers. Each has a `peer_datacenter`, and optionally `retry_join` "
         "(its servers) and `use_tls` (default: `verify_incoming`)."
@@ -510,26 +518,30 @@ SCHEMA = obj(
     audit=AUDIT,
     auto_config=_AUTO_CONFIG,
     auto_encrypt=obj(
-        allow_tls=B(
+        allow_tls=BOOL(
             "Makes this server sign certificates for client agents and accept "
             "connections that present them."
         ),
-        tls=B(
+        tls=BOOL(
             "Makes this client agent request its TLS certificate from the "
             "servers in `retry_join`."
         ),
-        dns_san=LS("Additional DNS names (SANs) for the auto-encrypt certificate."),
-        ip_san=LS("Additional IP addresses (SANs) for the auto-encrypt certificate."),
+        dns_san=STRING_LIST(
+            "Additional DNS names (SANs) for the auto-encrypt certificate."
+        ),
+        ip_san=STRING_LIST(
+            "Additional IP addresses (SANs) for the auto-encrypt certificate."
+        ),
     ),
-    auto_reload_config=B(
+    auto_reload_config=BOOL(
         "Reloads the configuration when a configuration file changes."
     ),
     autopilot=obj(
-        cleanup_dead_servers=B(
+        cleanup_dead_servers=BOOL(
             "Removes failed servers from the Raft configuration once they have been "
             "replaced."
         ),
-        disable_upgrade_migration=B(
+        disable_upgrade_migration=BOOL(
             "Turns off upgrade migration. Autopilot then promotes new servers to "
             "voters regardless of their version, and never demotes older servers."
         ),
@@ -537,42 +549,42 @@ SCHEMA = obj(
             "Maximum time without contact with the leader before a server is "
             "considered unhealthy."
         ),
-        max_trailing_logs=I(
+        max_trailing_logs=INT(
             "Maximum number of log entries that a server can trail the leader by "
             "before it is considered unhealthy."
         ),
-        min_quorum=I(
+        min_quorum=INT(
             "Minimum number of servers to keep in the Raft configuration when "
             "removing failed servers."
         ),
-        redundancy_zone_tag=S(
+        redundancy_zone_tag=STRING(
             "The `node_meta` key that holds a server's redundancy zone. Each zone has "
             "one voter."
         ),
         server_stabilization_time=DURATION(
             "How long a new server must be healthy before it becomes a voter."
         ),
-        upgrade_version_tag=S(
+        upgrade_version_tag=STRING(
             "The `node_meta` key that holds a server's version for upgrade "
             "migration. Autopilot uses that version instead of pyconsul's version."
         ),
     ),
-    bind_addr=S("IP address that gossip and server RPC bind to."),
-    bootstrap=B(
+    bind_addr=STRING("IP address that gossip and server RPC bind to."),
+    bootstrap=BOOL(
         "Lets this server elect itself leader. Use it on only one server of a "
         "new cluster."
     ),
-    bootstrap_expect=I(
+    bootstrap_expect=INT(
         "Number of servers to wait for before bootstrapping the cluster."
     ),
-    build_date=S("", _INTERNAL),
+    build_date=STRING("", _INTERNAL),
     ca_file=_CA_FILE,
     ca_path=_CA_PATH,
     cache=obj(
         entry_fetch_rate=RATE(
             "Rate limit for refreshing one agent cache entry from the servers."
         ),
-        entry_fetch_max_burst=I(
+        entry_fetch_max_burst=INT(
             "Burst size, in requests, for `cache.entry_fetch_rate`."
         ),
     ),
@@ -594,7 +606,7 @@ SCHEMA = obj(
         "How long to delay syncing a check's new output when its status is "
         "unchanged. A longer interval causes fewer writes; 0 syncs immediately."
     ),
-    client_addr=S(
+    client_addr=STRING(
         "Bind addresses of the client interfaces (HTTP, HTTPS, DNS and gRPC), "
         "separated by spaces.",
         default="127.0.0.1",
@@ -606,13 +618,13 @@ SCHEMA = obj(
         )
     ),
     connect=obj(
-        enabled=B(
+        enabled=BOOL(
             "Enables the service mesh CA, which issues certificates for services and "
             "agents. If you do not set the key, no CA is created while any server in "
             "the datacenter runs Consul 1.10 or earlier.",
             default="true",
         ),
-        ca_provider=S(
+        ca_provider=STRING(
             'CA provider that holds the root key: "consul" (built-in) or "vault".',
             default='"consul"',
         ),
@@ -620,26 +632,26 @@ SCHEMA = obj(
             "Initial CA configuration of a new cluster. To change it afterwards, use "
             "`PUT /v1/connect/ca/configuration`."
         ),
-        enable_mesh_gateway_wan_federation=B(
+        enable_mesh_gateway_wan_federation=BOOL(
             "Makes a server reach other datacenters only "
             "[through mesh gateways](../how-to/operate/wan-gateways.md)."
         ),
-        enable_serverless_plugin=B("", no_effect("Consul no longer uses it")),
-        test_ca_leaf_root_change_spread=S("", MESH),
-        virtual_ip_cidr_v4=S(
+        enable_serverless_plugin=BOOL("", no_effect("Consul no longer uses it")),
+        test_ca_leaf_root_change_spread=STRING("", MESH),
+        virtual_ip_cidr_v4=STRING(
             "Range of virtual IPs. Use the same value on all servers.",
             default='"240.0.0.0/4"',
         ),
-        virtual_ip_cidr_v6=S(
+        virtual_ip_cidr_v6=STRING(
             "Replaces that range if `bind_addr` is an IPv6 address. Consul's default "
             "is `2000::/3`."
         ),
     ),
-    data_dir=S(
+    data_dir=STRING(
         "Directory in which the agent stores its state. Required except with `-dev`."
     ),
-    datacenter=S("Name of the agent's datacenter."),
-    default_intention_policy=S(
+    datacenter=STRING("Name of the agent's datacenter."),
+    default_intention_policy=STRING(
         "Whether to `allow` or `deny` service mesh connections that match no "
         "intention. Use the same value on all agents.",
         default="`acl.default_policy`; `allow` without ACLs",
@@ -647,27 +659,27 @@ SCHEMA = obj(
     default_query_time=DURATION(
         "How long a blocking query waits if it has no `wait` parameter."
     ),
-    disable_anonymous_signature=B("", no_effect("pyconsul sends no usage data")),
-    disable_coordinates=B(
+    disable_anonymous_signature=BOOL("", no_effect("pyconsul sends no usage data")),
+    disable_coordinates=BOOL(
         "Disables network coordinates, which `rtt` and `?near` depend on."
     ),
-    disable_host_node_id=B(
+    disable_host_node_id=BOOL(
         "Generates a random node ID instead of deriving it from the host."
     ),
-    disable_http_unprintable_char_filter=B(
+    disable_http_unprintable_char_filter=BOOL(
         "Accepts URL paths with control characters, so that KV keys that contain "
         "them can be accessed.",
         default="false",
     ),
-    disable_keyring_file=B(
+    disable_keyring_file=BOOL(
         "Keeps gossip encryption keys only in memory, without writing a keyring file."
     ),
-    disable_kv_key_validation=B(
+    disable_kv_key_validation=BOOL(
         "", no_effect("KV keys can always start or end with a space")
     ),
-    disable_remote_exec=B("Ignores remote execution requests from `pyconsul exec`."),
-    disable_update_check=B("", no_effect("pyconsul never checks for updates")),
-    discard_check_output=B(
+    disable_remote_exec=BOOL("Ignores remote execution requests from `pyconsul exec`."),
+    disable_update_check=BOOL("", no_effect("pyconsul never checks for updates")),
+    discard_check_output=BOOL(
         "Discards the output of health checks, to avoid writes when it changes often."
     ),
     discovery_max_stale=DURATION(
@@ -675,30 +687,30 @@ SCHEMA = obj(
         "leader by at most this duration. With 0, only the leader serves those reads."
     ),
     dns_config=obj(
-        allow_stale=B(
+        allow_stale=BOOL(
             "Lets any server serve DNS queries. If false, only the leader does."
         ),
-        a_record_limit=I(
+        a_record_limit=INT(
             "Maximum number of addresses in a DNS response. 0 means no limit."
         ),
         cache_max_age=DURATION(
             "Maximum age of a cached result with `use_cache`. 0 means no limit."
         ),
-        disable_compression=B("Disables name compression in DNS responses."),
-        enable_additional_node_meta_txt=B(
+        disable_compression=BOOL("Disables name compression in DNS responses."),
+        enable_additional_node_meta_txt=BOOL(
             "Adds node metadata to DNS responses as TXT records."
         ),
-        enable_qname_minimisation=B(
+        enable_qname_minimisation=BOOL(
             "Returns NODATA instead of NXDOMAIN for partial names such as "
             "`service.consul`, as "
             "[QNAME minimisation](../how-to/use/dns.md#qname-minimisation) "
             "requires."
         ),
-        enable_truncate=B(
+        enable_truncate=BOOL(
             "Sets the truncated (TC) flag on incomplete UDP responses, so that "
             "clients retry over TCP."
         ),
-        enable_weights=B(
+        enable_weights=BOOL(
             "Orders the A, AAAA and SRV records of a service or prepared query by the "
             "[weights](../how-to/use/dns.md#weighted-dns) of its instances."
         ),
@@ -708,16 +720,16 @@ SCHEMA = obj(
             "the query on the leader."
         ),
         node_ttl=DURATION("TTL of the records for node lookups."),
-        only_passing=B(
+        only_passing=BOOL(
             "Excludes instances with warning checks as well as those with "
             "critical checks."
         ),
-        prefer_namespace=B("", ENTERPRISE),
-        recursor_strategy=S(
+        prefer_namespace=BOOL("", ENTERPRISE),
+        recursor_strategy=STRING(
             "Order in which `recursors` are tried: `sequential` or `random`."
         ),
         recursor_timeout=DURATION("Timeout for a query to one of the `recursors`."),
-        service_ttl=MS(
+        service_ttl=STRING_MAP(
             "TTL of the records for service lookups. Maps a service name, "
             "`prefix*` or `*` to a duration."
         ),
@@ -730,42 +742,44 @@ SCHEMA = obj(
                 default="0",
             ),
         ),
-        udp_answer_limit=I(
+        udp_answer_limit=INT(
             "Maximum number of records in a UDP response to a client without EDNS."
         ),
-        use_cache=B(
+        use_cache=BOOL(
             "Makes a client agent serve DNS queries from its cache, which it "
             "updates in the background."
         ),
     ),
-    domain=S("Domain that the DNS interface serves."),
-    enable_agent_tls_for_checks=B(
+    domain=STRING("Domain that the DNS interface serves."),
+    enable_agent_tls_for_checks=BOOL(
         "Makes HTTPS checks use the agent's TLS certificate and CA.", default="false"
     ),
-    enable_central_service_config=B(
+    enable_central_service_config=BOOL(
         "Merges the defaults from config entries into proxy registrations. Values in "
         "the registration take precedence.",
         default="true",
     ),
-    enable_debug=B("Serves profiling endpoints under `/debug/pprof`."),
-    enable_local_script_checks=B(
+    enable_debug=BOOL("Serves profiling endpoints under `/debug/pprof`."),
+    enable_local_script_checks=BOOL(
         "Enables script checks that are defined in configuration files."
     ),
-    enable_script_checks=B(
+    enable_script_checks=BOOL(
         "Enables script checks from configuration files and from the HTTP API. Any "
         "caller that can register a check can then run programs on the host."
     ),
-    enable_syslog=B("Sends logs to syslog in addition to the console."),
-    enable_xds_load_balancing=B("", GRPC),
-    encrypt=S("Gossip encryption key, in base64. Generate one with `pyconsul keygen`."),
-    encrypt_verify_incoming=B("Drops unencrypted incoming gossip."),
-    encrypt_verify_outgoing=B(
+    enable_syslog=BOOL("Sends logs to syslog in addition to the console."),
+    enable_xds_load_balancing=BOOL("", GRPC),
+    encrypt=STRING(
+        "Gossip encryption key, in base64. Generate one with `pyconsul keygen`."
+    ),
+    encrypt_verify_incoming=BOOL("Drops unencrypted incoming gossip."),
+    encrypt_verify_outgoing=BOOL(
         "Encrypts outgoing gossip. Set it to false while enabling encryption on "
         "a running cluster."
     ),
-    experiments=LS("", no_effect("pyconsul has no experimental features")),
+    experiments=STRING_LIST("", no_effect("pyconsul has no experimental features")),
     feature_gates=obj(
-        bootstrap=MapOf(B)("", KeySupport(NOT_IMPLEMENTED, "feature gates"))
+        bootstrap=MapOf(BOOL)("", KeySupport(NOT_IMPLEMENTED, "feature gates"))
     ),
     federation_state_anti_entropy_sync_interval=DURATION(
         "Minimum time between two updates of this datacenter's mesh gateways in the "
@@ -774,16 +788,16 @@ SCHEMA = obj(
     gossip_lan=_gossip("3", "200ms", "1s", "500ms", "4", "4"),
     gossip_wan=_gossip("4", "500ms", "5s", "3s", "6", "4"),
     http_config=obj(
-        block_endpoints=LS(
+        block_endpoints=STRING_LIST(
             "URL path prefixes to block with HTTP 403. The web UI also denies the "
             "pages and forms that need these endpoints."
         ),
-        allow_write_http_from=LS(
+        allow_write_http_from=STRING_LIST(
             "Networks (CIDR) from which write requests are allowed. Writes from "
             "other addresses get HTTP 403."
         ),
-        response_headers=MS("Headers added to every HTTP response."),
-        use_cache=B("Serves requests with `?cached` from the agent cache."),
+        response_headers=STRING_MAP("Headers added to every HTTP response."),
+        use_cache=BOOL("Serves requests with `?cached` from the agent cache."),
         max_header_bytes=BYTES(
             "Maximum size of a request line and its headers. 0 means 1 MiB."
         ),
@@ -792,23 +806,23 @@ SCHEMA = obj(
         read_timeout=_HTTP_TIMEOUT,
         write_timeout=_HTTP_TIMEOUT,
     ),
-    keep_leases=B(
+    keep_leases=BOOL(
         "Lets a session with a TTL and no checks run until it expires, even if its "
         "agent leaves or autopilot removes its server. Set it on all servers."
     ),
     key_file=_KEY_FILE,
-    leave_on_terminate=B(
+    leave_on_terminate=BOOL(
         "Leaves the cluster gracefully on SIGTERM.",
         default="true on clients, false on servers",
     ),
-    license_path=S("", ENTERPRISE),
+    license_path=STRING("", ENTERPRISE),
     limits=obj(
-        grpc_max_conns_per_client=I(
+        grpc_max_conns_per_client=INT(
             "Maximum number of gRPC connections from one IP address that have had no "
             "authorized stream. With 0, it is 1024."
         ),
-        http_max_request_body_size=I("", ENTERPRISE),
-        http_max_conns_per_client=I(
+        http_max_request_body_size=INT("", ENTERPRISE),
+        http_max_conns_per_client=INT(
             "Maximum number of concurrent HTTP connections from one IP address. "
             "Additional connections get HTTP 429."
         ),
@@ -823,11 +837,11 @@ SCHEMA = obj(
             "How long to wait for a server's response to an RPC. The default restarts "
             "while a response is arriving, and a configured value is a total."
         ),
-        rpc_max_burst=I("Burst size, in requests, for `rpc_rate`."),
-        rpc_max_conns_per_client=I(
+        rpc_max_burst=INT("Burst size, in requests, for `rpc_rate`."),
+        rpc_max_conns_per_client=INT(
             "Maximum number of concurrent RPC connections from one IP address."
         ),
-        rpc_max_header_bytes=I(
+        rpc_max_header_bytes=INT(
             "", KeySupport(NOT_IMPLEMENTED, "a separate limit for RPC headers")
         ),
         rpc_rate=RATE(
@@ -845,7 +859,7 @@ SCHEMA = obj(
             "peer, about 3 KiB for a small instance. Set it on every server."
         ),
         request_limits=obj(
-            mode=S(
+            mode=STRING(
                 "Server rate limiting mode: `enforcing` rejects requests over the "
                 "limits, `permissive` only logs them, and `disabled` turns the "
                 "limits off.",
@@ -862,60 +876,64 @@ SCHEMA = obj(
         ),
     ),
     locality=obj(
-        region=S("The node's region, which the catalog reports as its `Locality`."),
-        zone=S("The node's zone, which the catalog reports as its `Locality`."),
+        region=STRING(
+            "The node's region, which the catalog reports as its `Locality`."
+        ),
+        zone=STRING("The node's zone, which the catalog reports as its `Locality`."),
     ),
-    log_file=S(
+    log_file=STRING(
         "File to which the agent writes logs in addition to the console. If the path "
         "is a directory, log files with timestamped names are created in it."
     ),
-    log_json=B("Writes logs in JSON format."),
-    log_level=S("Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
+    log_json=BOOL("Writes logs in JSON format."),
+    log_level=STRING("Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
     log_rotate_bytes=BYTES("Size at which the log file is rotated. 0 means no limit."),
     log_rotate_duration=DURATION(
         "Age at which the log file is rotated.", default="24h0m0s"
     ),
-    log_rotate_max_files=I(
+    log_rotate_max_files=INT(
         "Number of rotated log files to keep. 0 keeps all, and -1 keeps none."
     ),
     max_query_time=DURATION("Maximum `wait` time of a blocking query."),
-    node_id=S("Unique ID of the node, as a UUID.", default="generated at first start"),
-    node_meta=MS("Node metadata, up to 64 key/value pairs."),
-    node_name=S(
+    node_id=STRING(
+        "Unique ID of the node, as a UUID.", default="generated at first start"
+    ),
+    node_meta=STRING_MAP("Node metadata, up to 64 key/value pairs."),
+    node_name=STRING(
         "Name of the node. It must be unique in the cluster.", default="the host name"
     ),
-    partition=S("", ENTERPRISE_DEFAULT_ONLY),
+    partition=STRING("", ENTERPRISE_DEFAULT_ONLY),
     peering=obj(
-        enabled=B(
+        enabled=BOOL(
             "Whether a server takes part in "
             "[cluster peering](../how-to/operate/peering.md), which also needs "
             "`ports.grpc_tls`."
         ),
-        test_allow_peer_registrations=B("", _INTERNAL),
+        test_allow_peer_registrations=BOOL("", _INTERNAL),
     ),
     performance=obj(
         leave_drain_time=DURATION(
             "How long a server keeps running after it leaves the cluster, so that "
             "agents can move to other servers."
         ),
-        raft_multiplier=I(
+        raft_multiplier=INT(
             "Multiplier from 1 to 10 for the Raft election timers. A larger value "
             "keeps leadership stable on slow machines but delays the replacement of "
             "a failed leader."
         ),
-        raft_realtime_priority=B(
+        raft_realtime_priority=BOOL(
             "Runs the thread that writes the Raft log with real-time priority, if the "
             "system permits it. Consul does not have this key."
         ),
         rpc_hold_timeout=DURATION("How long an RPC waits for a leader to be elected."),
-        enable_xds_load_balancing=B(
+        enable_xds_load_balancing=BOOL(
             "Spreads [agentless proxies](../how-to/mesh/agentless.md) among the "
             "servers. Disable it if a load balancer does that."
         ),
-        grpc_keepalive_interval=S("", GRPC),
-        grpc_keepalive_timeout=S("", GRPC),
+        grpc_keepalive_interval=STRING("", GRPC),
+        grpc_keepalive_timeout=STRING("", GRPC),
     ),
-    pid_file=S("File in which the agent stores its PID while it runs."),
+    pid_file=STRING("File in which the agent stores its PID while it runs."),
     ports=obj(
         dns=PORT("Port of the DNS server (UDP and TCP). -1 disables it."),
         expose_max_port=PORT(
@@ -936,8 +954,8 @@ SCHEMA = obj(
         ),
         http=PORT("Port of the HTTP API. -1 disables it."),
         https=PORT("Port of the HTTPS API. -1 disables it."),
-        proxy_max_port=I("", no_effect("Consul does not use it either")),
-        proxy_min_port=I("", no_effect("Consul does not use it either")),
+        proxy_max_port=INT("", no_effect("Consul does not use it either")),
+        proxy_min_port=INT("", no_effect("Consul does not use it either")),
         serf_lan=PORT("Port for LAN gossip (UDP and TCP)."),
         serf_wan=PORT(
             "Port for WAN gossip between the servers of different datacenters. "
@@ -951,36 +969,36 @@ SCHEMA = obj(
             "First port of the range assigned to sidecar proxies that set no port."
         ),
     ),
-    primary_datacenter=S(
+    primary_datacenter=STRING(
         "Datacenter that is authoritative for config entries, ACLs and the root CA."
     ),
-    primary_gateways=LS(
+    primary_gateways=STRING_LIST(
         "Addresses of the primary datacenter's mesh gateways, for the servers of a "
         "secondary. The syntax is that of `retry_join`, and the default port is 8443."
     ),
     primary_gateways_interval=DURATION(
         "Time between lookups of the cloud auto-join entries in `primary_gateways`."
     ),
-    protocol=I("", no_effect("gossip always supports protocol versions 2 and 3")),
+    protocol=INT("", no_effect("gossip always supports protocol versions 2 and 3")),
     raft_boltdb=obj(
-        {"nofreelistsync": "NoFreelistSync"}, _LOG_STORE.support, NoFreelistSync=B
+        {"nofreelistsync": "NoFreelistSync"}, _LOG_STORE.support, NoFreelistSync=BOOL
     ),
     raft_logstore=_LOG_STORE,
-    raft_prevote_disabled=B(
+    raft_prevote_disabled=BOOL(
         "", no_effect("pre-vote is always used with servers that support it")
     ),
-    raft_protocol=I("Raft protocol version. Only 3 is supported.", default="3"),
+    raft_protocol=INT("Raft protocol version. Only 3 is supported.", default="3"),
     raft_snapshot_interval=DURATION(
         "How often a server checks whether to take a Raft snapshot."
     ),
-    raft_snapshot_threshold=I(
+    raft_snapshot_threshold=INT(
         "Number of new log entries after which a server takes a snapshot."
     ),
-    raft_trailing_logs=I(
+    raft_trailing_logs=INT(
         "Number of log entries kept after a snapshot so that slow followers can "
         "catch up."
     ),
-    read_replica=B(
+    read_replica=BOOL(
         "Makes this server a read replica, which serves reads and never votes."
     ),
     reconnect_timeout=DURATION(
@@ -991,53 +1009,59 @@ SCHEMA = obj(
         "How long a failed member stays in the WAN pool before it is removed. The "
         "agent warns about less than 8h."
     ),
-    recursors=LS("Upstream DNS servers that resolve names outside the Consul domain."),
-    rejoin_after_leave=B("Rejoins the cluster at startup even after a graceful leave."),
+    recursors=STRING_LIST(
+        "Upstream DNS servers that resolve names outside the Consul domain."
+    ),
+    rejoin_after_leave=BOOL(
+        "Rejoins the cluster at startup even after a graceful leave."
+    ),
     reporting=ANY("", ENTERPRISE),
-    remote_exec_commands=ListOf(LS)(
+    remote_exec_commands=ListOf(STRING_LIST)(
         'The only commands that `pyconsul exec` can run, such as `[["uname", "-r"]]`. '
         "They run without a shell. If the key is unset, any command is allowed."
     ),
     retry_interval=DURATION("Time between `retry_join` attempts."),
     retry_interval_wan=DURATION("Time between `retry_join_wan` attempts."),
-    retry_join=LS(
+    retry_join=STRING_LIST(
         "Addresses of agents to join, retried until one succeeds. Use "
         "`provider=...` for cloud auto-join."
     ),
-    retry_join_wan=LS(
+    retry_join_wan=STRING_LIST(
         "Addresses of servers in other datacenters to join, retried until one succeeds."
     ),
-    retry_max=I(
+    retry_max=INT(
         "Maximum number of `retry_interval` periods in which the agent tries "
         "`retry_join` before it exits. 0 retries indefinitely."
     ),
-    retry_max_wan=I(
+    retry_max_wan=INT(
         "Maximum number of `retry_interval_wan` periods in which the agent tries "
         "`retry_join_wan` before it exits. 0 retries indefinitely."
     ),
-    revision=S("", _INTERNAL),
+    revision=STRING("", _INTERNAL),
     rpc=obj(
         support=no_effect("servers always accept subscriptions"),
-        enable_streaming=B,
+        enable_streaming=BOOL,
     ),
-    segment=S("Network segment that this client agent joins."),
-    segment_limit=I("", _INTERNAL),
-    segment_name_limit=I("", _INTERNAL),
-    segments=ListOf(obj(advertise=S, bind=S, name=S, port=I, rpc_listener=B))(
+    segment=STRING("Network segment that this client agent joins."),
+    segment_limit=INT("", _INTERNAL),
+    segment_name_limit=INT("", _INTERNAL),
+    segments=ListOf(
+        obj(advertise=STRING, bind=STRING, name=STRING, port=INT, rpc_listener=BOOL)
+    )(
         "Network segments, which must be the same on all servers. Each has a `name` "
         "and a `port`, and optionally `bind`, `advertise` and `rpc_listener` (also "
         "serve RPC on `bind`)."
     ),
-    serf_lan=S("Bind address for LAN gossip.", default="`bind_addr`"),
-    serf_lan_allowed_cidrs=LS(
+    serf_lan=STRING("Bind address for LAN gossip.", default="`bind_addr`"),
+    serf_lan_allowed_cidrs=STRING_LIST(
         "Networks (CIDR) from which LAN gossip is accepted. An empty list allows all."
     ),
-    serf_wan=S("Bind address for WAN gossip.", default="`bind_addr`"),
-    serf_wan_allowed_cidrs=LS(
+    serf_wan=STRING("Bind address for WAN gossip.", default="`bind_addr`"),
+    serf_wan_allowed_cidrs=STRING_LIST(
         "Networks (CIDR) from which WAN gossip is accepted. An empty list allows all."
     ),
-    server=B("Runs the agent as a server instead of a client."),
-    server_name=S(
+    server=BOOL("Runs the agent as a server instead of a client."),
+    server_name=STRING(
         "Host name that a health check expects in the TLS certificate of its target, "
         "if the check does not set `tls_server_name`. Applies with "
         "`enable_agent_tls_for_checks`."
@@ -1053,7 +1077,7 @@ SCHEMA = obj(
         "Definitions of the services to register with this agent."
     ),
     session_ttl_min=DURATION("Minimum TTL of a session."),
-    skip_leave_on_interrupt=B(
+    skip_leave_on_interrupt=BOOL(
         "Stops on SIGINT without leaving the cluster.",
         default="false on clients, true on servers",
     ),
@@ -1064,40 +1088,42 @@ SCHEMA = obj(
             "snapshot agent"
         ),
     ),
-    start_join=LS(
+    start_join=STRING_LIST(
         "Deprecated form of `retry_join`. The agent makes the first attempt before it "
         "serves requests."
     ),
-    start_join_wan=LS(
+    start_join_wan=STRING_LIST(
         "Deprecated form of `retry_join_wan`. The agent makes the first attempt before "
         "it serves requests."
     ),
     sync_coordinate_interval_min=DURATION("", _INTERNAL),
     sync_coordinate_rate_target=RATE("", _INTERNAL),
-    syslog_facility=S("Syslog facility used with `enable_syslog`."),
-    tagged_addresses=MS("Additional addresses of the node, keyed by tag."),
+    syslog_facility=STRING("Syslog facility used with `enable_syslog`."),
+    tagged_addresses=STRING_MAP("Additional addresses of the node, keyed by tag."),
     telemetry=_TELEMETRY,
     tls=_TLS,
     tls_cipher_suites=_CIPHERS,
     tls_min_version=_MIN_VERSION,
-    tls_prefer_server_cipher_suites=B(
+    tls_prefer_server_cipher_suites=BOOL(
         "", no_effect("deprecated; the TLS library chooses the order")
     ),
-    token_dirs=S("", KeySupport(NOT_IMPLEMENTED, "logins of the Vault CA provider")),
-    translate_wan_addrs=B(
+    token_dirs=STRING(
+        "", KeySupport(NOT_IMPLEMENTED, "logins of the Vault CA provider")
+    ),
+    translate_wan_addrs=BOOL(
         "In queries for another datacenter, returns the `wan` tagged address of each "
         "node or service instead of its local address."
     ),
-    ui=B("Legacy name of `ui_config.enabled`."),
+    ui=BOOL("Legacy name of `ui_config.enabled`."),
     ui_config=_UI,
-    ui_content_path=S("Legacy name of `ui_config.content_path`."),
-    ui_dir=S("Legacy name of `ui_config.dir`."),
+    ui_content_path=STRING("Legacy name of `ui_config.content_path`."),
+    ui_dir=STRING("Legacy name of `ui_config.dir`."),
     unix_sockets=obj(
-        group=S("Group that owns the HTTP Unix sockets, as a name or GID."),
-        mode=S('File mode of the HTTP Unix sockets, such as `"0770"`.'),
-        user=S("User that owns the HTTP Unix sockets, as a name or UID."),
+        group=STRING("Group that owns the HTTP Unix sockets, as a name or GID."),
+        mode=STRING('File mode of the HTTP Unix sockets, such as `"0770"`.'),
+        user=STRING("User that owns the HTTP Unix sockets, as a name or UID."),
     ),
-    use_streaming_backend=B(
+    use_streaming_backend=BOOL(
         "Lets a client agent keep a local copy of a service's instances, which the "
         "servers update by streaming. The agent uses the copy for DNS queries and "
         "for blocking, cached and stale health queries."
@@ -1107,12 +1133,12 @@ SCHEMA = obj(
     verify_incoming_rpc=_VERIFY_RPC,
     verify_outgoing=_VERIFY_OUTGOING,
     verify_server_hostname=_VERIFY_NAMES,
-    version=S(
+    version=STRING(
         "Consul version that the agent reports in the HTTP API, gossip tags and node "
         "metadata. It does not change which features are available."
     ),
-    version_metadata=S("", _INTERNAL),
-    version_prerelease=S("", _INTERNAL),
+    version_metadata=STRING("", _INTERNAL),
+    version_prerelease=STRING("", _INTERNAL),
     watches=ListOf(ANY_WITH_SECRETS)(
         "Watches, which run a program or call a URL when data changes."
     ),

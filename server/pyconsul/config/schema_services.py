@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from pyconsul.config.definitions import SCOPE_KEYS, CheckDefinition, ServiceDefinition
-from pyconsul.config.key_types import ANY, B, I, ListOf, MapOf, Obj, S, Spec
+from pyconsul.config.key_types import ANY, BOOL, INT, STRING, ListOf, MapOf, Obj, Spec
 from pyconsul.types.field_table import Trait, ValueType, fields_of
 
-_SCALARS = {"str": S, "int": I, "bool": B}
+_SCALARS = {"str": STRING, "int": INT, "bool": BOOL}
 
 
 def _object(struct: type[msgspec.Struct], *, in_sidecar: bool = False) -> Obj:
@@ -19,13 +19,13 @@ def _object(struct: type[msgspec.Struct], *, in_sidecar: bool = False) -> Obj:
         if is_sidecar and in_sidecar:
             continue  # A sidecar cannot have a sidecar.
         keys[field.attribute] = (
-            S
+            STRING
             if Trait.DURATION in field.traits
             else _spec(field.type, in_sidecar or is_sidecar)
         )
         aliases |= dict.fromkeys(field.details.config_aliases, field.attribute)
     if struct in (ServiceDefinition, CheckDefinition):
-        keys |= dict.fromkeys(SCOPE_KEYS, S)
+        keys |= dict.fromkeys(SCOPE_KEYS, STRING)
     return Obj(keys, aliases)
 
 

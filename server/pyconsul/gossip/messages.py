@@ -107,12 +107,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     In pools of more than 32 nodes, the interval grows with the logarithm of the size.
     """
     probe_interval: float = 1.0
+    """Seconds between probes. A longer time detects a failed node later."""
     probe_timeout: float = 0.5
     """How long to wait for a direct ack before probing indirectly."""
     awareness_max_multiplier: int = 8
     """The largest factor by which poor local health lengthens the probe interval."""
     gossip_nodes: int = 3
+    """Recipients of each gossip round. More spread broadcasts in fewer rounds."""
     gossip_interval: float = 0.2
+    """Seconds between gossip rounds. A longer time spreads broadcasts more slowly."""
     gossip_to_the_dead_time: float = 30.0
     """How long dead nodes still receive gossip, so that they can refute their death."""
     dead_node_reclaim_time: float = 0.0

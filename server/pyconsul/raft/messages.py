@@ -254,6 +254,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     normal election timeout.
     """
     heartbeat_interval: float = 0.75
+    """Seconds between heartbeats. A longer time tolerates fewer lost heartbeats."""
     lease_timeout: float = 2.5
     """A leader steps down after this long without responses from a quorum."""
     snapshot_retry: float = 60.0
@@ -266,12 +267,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     first_entries: tuple[int, ...] = (NOOP,)
     """The types of the entries that a new leader appends at the start of its term."""
     max_append_entries: int = 1024
+    """Entries in one append. More let a follower catch up in fewer round trips."""
     max_append_bytes: int = 1 << 20
+    """Bytes of entries in one append. More make each append take longer to send."""
     max_inflight: int = 128
     """Maximum number of unacknowledged appends per peer (hashicorp/raft: 128)."""
     max_apply_entries: int = 1024
+    """Committed entries in one ``Ready``. More make each batch take longer."""
     max_apply_bytes: int = 4 << 20
+    """Bytes of committed entries in one ``Ready``. More make each batch take longer."""
     cache_entries: int = 1024
+    """Applied entries kept in memory. More save disk reads for a lagging follower."""
     cache_bytes: int = 4 << 20
     """The maximum bytes of applied entries kept in memory for replication to followers.
 

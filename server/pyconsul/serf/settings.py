@@ -20,7 +20,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     reap_interval_s: float = 15.0
+    """Time between removals of expired members. A longer time lists them longer."""
     reconnect_interval_s: float = 30.0
+    """Time between attempts to reach a failed member. A longer time delays a rejoin."""
     server_reconnect_interval_s: float = 0.0
     """How often a client agent tries a failed server while no server is alive."""
     reconnect_timeout_s: float = 24 * HOUR_S
@@ -28,22 +30,30 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tombstone_timeout_s: float = 24 * HOUR_S
     """How long a member that left is kept."""
     leave_propagate_delay_s: float = 1.0
+    """How long a leaving node keeps gossiping. A longer time delays its exit."""
     broadcast_timeout_s: float = 5.0
     """The timeout for broadcasting an intent or this node's leave message."""
     recent_intent_timeout_s: float = 300.0
     """How long an intent about an unknown member is kept."""
     event_buffer_slots: int = 512
+    """Lamport times whose events are remembered. More accept older events."""
     query_buffer_slots: int = 512
+    """Lamport times whose queries are remembered. More accept older queries."""
     user_event_bytes_max: int = 512
     """The maximum size of a user event in bytes; it can be set to at most 9216.
 
     The limit applies both to the name plus payload and to the encoded message.
     """
     query_bytes_max: int = 1024
+    """The maximum size of an encoded query. A larger one might not fit in a packet."""
     query_response_bytes_max: int = 1024
+    """The maximum size of a query response. A larger one might be fragmented."""
     query_timeout_mult: int = 16
+    """Scales a query's default timeout. A larger value waits longer for responses."""
     queue_check_interval_s: float = 30.0
+    """Time between trims of the broadcast queues. A longer time lets them grow more."""
     queue_depth_max: int = 4096
+    """Messages that a broadcast queue keeps. More use memory, but fewer are dropped."""
     queue_depth_min: int = 0
     """The lower bound of a broadcast queue limit that scales with the pool size.
 
@@ -57,6 +67,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     rejoin_after_leave: bool = False
     """Whether to rejoin the Serf snapshot's members even after a graceful leave."""
     coordinates: bool = True
+    """Whether acks carry network coordinates, from which members estimate RTTs."""
     round_trips: bool = False
     """Whether to record the recent RTTs to each member."""
 
