@@ -85,6 +85,7 @@ from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
 from pyconsul.net.rpc.streaming import agent_calls, subscribe
 from pyconsul.net.rpc.wan_caller import GATEWAY_LIMITS, WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
+from pyconsul.net.tls import OutgoingTls
 from pyconsul.raft.messages import Settings
 from pyconsul.serf.consul import server_info
 from pyconsul.serf.member import Member, MemberEvent, Status
@@ -190,6 +191,24 @@ class ServerDelegate:
         hold_s = config.performance.rpc_hold_timeout / SECOND
         address = join_host_port(config.advertise_addr, config.ports.server)
         tls = own.outgoing()
+        acl = self._create_raft(address, scale, tls)
+        self._create_endpoints(acl, scale, hold_s, tls, clock)
+        everywhere = self._create_wan_caller()
+        self._subscribe_to_raft()
+        folder = self._create_snapshots(tls, everywhere, hold_s)
+        self._create_rpc_server(folder)
+        self._bootstrap = Bootstrap(
+            self.driver,
+            pools.lan,
+            self.rpc_pool,
+            datacenter=config.datacenter,
+            node_id=config.node_id,
+            expect=config.bootstrap_expect,
+        )
+
+    def _create_raft(self, address: str, scale: float, tls: OutgoingTls) -> AclOptions:
+        """Create the state store and Raft, and return the ACL options."""
+        config = self._config
         self.transport = RaftTransport(
             config.node_id, address, timeout_s=max(1.0 * scale, 1.0), tls=tls
         )
@@ -225,6 +244,18 @@ class ServerDelegate:
             ),
             snapshot_limits=snapshot_limits(config),
         )
+        return acl
+
+    def _create_endpoints(
+        self,
+        acl: AclOptions,
+        scale: float,
+        hold_s: float,
+        tls: OutgoingTls,
+        clock: SystemClock | None,
+    ) -> None:
+        """Create the RPC methods, their connection pool and the leader's routines."""
+        config, pools, own = self._config, self._pools, self._tls
         times = self._times = rpc_timeouts(config)
         self.rpc_pool = RpcPool(
             RpcPoolLimits(idle_streams=64), datacenter=config.datacenter, tls=tls
@@ -281,7 +312,11 @@ class ServerDelegate:
         )
         self.server.leader_routines.append(self._log_rules)
         self.server.leader_routines.append(AreaRecords(self.server, self.areas))
-        gateways = pools.gateways
+
+    def _create_wan_caller(self) -> OutgoingTls:
+        """Create the caller for other datacenters, and return its TLS settings."""
+        own, times = self._tls, self._times
+        gateways = self._pools.gateways
         everywhere = msgspec.structs.replace(
             own.outgoing(self._names_at), gateways=gateways and gateways.dialer
         )
@@ -291,6 +326,9 @@ class ServerDelegate:
         self.wan = self.server.wan = WanCaller(self._wan_pool, Random(), times)
         self.server.cluster.wan_remote = self._wan_pool
         self._wan_pool.on_silent = self.wan.suspect
+        return everywhere
+
+    def _subscribe_to_raft(self) -> None:
         self.driver.on_restored.extend((self.server.on_restored, _freeze))
         self.driver.on_leader_change.append(_freeze)
         # The check must precede the calls to a new leader, which can be slow at first.
@@ -299,6 +337,12 @@ class ServerDelegate:
         self.on_leader_change = self.driver.on_leader_change
         self.on_failure = self.driver.on_failure
         self.on_server: list[Callable[[], None]] = []
+
+    def _create_snapshots(
+        self, tls: OutgoingTls, everywhere: OutgoingTls, hold_s: float
+    ) -> Path | None:
+        """Create the routing of snapshots, and return the directory for their files."""
+        config, pools = self._config, self._pools
         folder = Path(config.data_dir) if config.data_dir else None
         self.snapshots = ServerSnapshots(
             self.server,
@@ -313,6 +357,10 @@ class ServerDelegate:
         self.snapshots.remote_client = SnapshotClient(
             tls=everywhere, is_consul=pools.is_remote_consul_server
         )
+        return folder
+
+    def _create_rpc_server(self, folder: Path | None) -> None:
+        config, own, gateways = self._config, self._tls, self._pools.gateways
         self.rpc_server = RpcServer(
             self.server,
             raft=self.transport,
@@ -347,14 +395,6 @@ class ServerDelegate:
         self.rpc_server.service.cache.has_lease = self.can_serve_cached
         self.rpc_server.service.cache.contact_ms = self.cached_contact_ms
         own.on_change.append(self._renew_tls)
-        self._bootstrap = Bootstrap(
-            self.driver,
-            pools.lan,
-            self.rpc_pool,
-            datacenter=config.datacenter,
-            node_id=config.node_id,
-            expect=config.bootstrap_expect,
-        )
 
     def _is_server(self, ip: str) -> bool:
         """Return whether a server of any datacenter has the IP address ``ip``."""
