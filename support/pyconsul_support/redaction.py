@@ -2,7 +2,7 @@
 
 ``SecretStr`` is ``str`` at run time. A subclass would need a msgspec hook and a copy in
 every request, and would change what the public APIs return. The record hides the value
-instead, and ``tests/unit/test_secret_fields.py`` finds the records that do not.
+instead, and ``test_secret_fields.py`` finds the records that do not.
 """
 
 from __future__ import annotations

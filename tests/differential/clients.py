@@ -25,8 +25,8 @@ from urllib.parse import quote
 
 import polling
 import programs
-from foreign import eventually
 from mesh_proxies.recorded_xds import differences
+from polling import eventually
 from real_consul import NewConsul
 from running_agent import RunningAgent
 

@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from foreign import eventually
+from polling import eventually
 from real_consul import NewConsul
 from running_agent import free_port
 

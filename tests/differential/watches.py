@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from uuid import UUID
 
-from foreign import eventually
+from polling import eventually
 from real_consul import NewConsul
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "watches"

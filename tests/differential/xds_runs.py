@@ -9,8 +9,8 @@ import signal
 import time
 from urllib.parse import quote
 
-from foreign import eventually
 from mesh_proxies.light_envoy import LightEnvoy, plain
+from polling import eventually
 from running_agent import RunningAgent
 
 from differential.xds_setups import LOCAL, REMOTE, UPSTREAMS

@@ -17,7 +17,8 @@ from cryptography.hazmat.primitives.serialization import (
     NoEncryption,
     PrivateFormat,
 )
-from foreign import eventually, running
+from foreign import running
+from polling import eventually
 from running_agent import free_port
 
 ADMIN = "admin-of-a-test"

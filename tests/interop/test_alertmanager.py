@@ -10,7 +10,8 @@ from urllib.request import urlopen
 
 import pytest
 from acl_agent import AclAgent
-from foreign import eventually, needs, running
+from foreign import needs, running
+from polling import eventually
 from running_agent import RunningAgent, free_port
 from typed_docs import ROOT
 

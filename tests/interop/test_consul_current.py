@@ -9,8 +9,8 @@ import pytest
 from captured_consul import SNAPSHOT
 from certificates import server_files
 from differential.servers import is_consul_1_22
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, Application, envoys, fetch, wait_for_response
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul, save_and_restore
 from running_agent import RunningAgent, free_port
 

@@ -5,9 +5,9 @@ from contextlib import ExitStack, closing
 import dnslib
 import pytest
 from agentless_cluster import GRPC_PORT, agentless_cluster
-from foreign import eventually
 from mesh_proxies.real_dataplane import DATAPLANE, MISSING, dataplane, traffic
 from mesh_proxies.real_envoy import Application, wait_for_response
+from polling import eventually
 from public_grpc import bearer, pod, with_status
 from running_agent import free_port
 

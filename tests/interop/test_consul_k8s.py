@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 from chart_pods import NETWORK, PATH
-from foreign import eventually, needs, running
+from foreign import needs, running
 from mesh_proxies.real_dataplane import DATAPLANE, dataplane
+from polling import eventually
 from real_kubernetes import api_server
 from running_agent import free_port
 from typed_docs import blocks

@@ -1,7 +1,6 @@
 """Cluster peering with Consul 1.20 or later, in both roles."""
 
 import pytest
-from foreign import eventually
 from peered_agents import (
     establish,
     export,
@@ -11,6 +10,7 @@ from peered_agents import (
     wait_for_import,
     wait_for_state,
 )
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 from running_agent import RunningAgent, free_port
 

@@ -7,7 +7,7 @@ import anyio
 import polling
 import pytest
 from certificates import server_files
-from foreign import eventually
+from polling import eventually
 from real_consul import RealConsul, needs_consul
 from running_agent import RunningAgent, free_port
 

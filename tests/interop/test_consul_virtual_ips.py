@@ -7,7 +7,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 from running_agent import RunningAgent
 

@@ -12,7 +12,8 @@ from contextlib import ExitStack
 
 import pytest
 from chart_pods import NETWORK, PATH, SERVERS, SERVICE, Pod
-from foreign import eventually, needs
+from foreign import needs
+from polling import eventually
 from scale import soak_only
 from typed_docs import ROOT, blocks, script
 

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foreign import eventually, needs
+from foreign import needs
+from polling import eventually
 from real_kubernetes import RIGHTS, Kubernetes
 from running_agent import RunningAgent
 

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foreign import Site, eventually, needs, running
+from foreign import Site, needs, running
+from polling import eventually
 from running_agent import free_port
 
 pytestmark = [pytest.mark.interop, needs("prometheus")]

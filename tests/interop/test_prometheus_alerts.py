@@ -13,8 +13,9 @@ import urllib.request
 import pytest
 from certificates import server_files
 from cluster import Cluster
-from foreign import eventually, needs, running
+from foreign import needs, running
 from full_disk import TinyDisk, TinyDisks
+from polling import eventually
 from running_agent import free_port
 from typed_docs import ROOT, blocks
 

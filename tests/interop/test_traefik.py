@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foreign import Site, eventually, needs, running
+from foreign import Site, needs, running
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 pytestmark = [pytest.mark.interop, needs("traefik")]

@@ -7,7 +7,8 @@ import uuid
 from contextlib import contextmanager
 
 import pytest
-from foreign import eventually, running
+from foreign import running
+from polling import eventually
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from running_agent import RunningAgent
 

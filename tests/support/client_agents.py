@@ -9,7 +9,7 @@ import polling
 import pytest
 from certificates import server_files
 from differential.servers import is_consul_1_22
-from foreign import eventually
+from polling import eventually
 from real_consul import NewConsul, RealConsul, needs_consul, needs_new_consul
 from running_agent import RunningAgent
 

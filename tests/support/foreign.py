@@ -5,17 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
-from typing import TypeVar
 
 import pytest
-from polling import attempts
-
-T = TypeVar("T")
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:
@@ -46,18 +42,6 @@ def running(log: Path, *words: str, cwd: str = "", **environ: str):
     finally:
         process.kill()
         process.wait()
-
-
-def eventually(ask: Callable[[], T], right: Callable[[T], object] = bool) -> T:
-    """Ask until the answer is right; one that cannot be had yet is not."""
-    for _ in attempts(60, 0.05):
-        try:
-            answer = ask()
-            if right(answer):
-                return answer
-        except OSError as error:
-            answer = error
-    raise AssertionError(answer)
 
 
 class Site(ThreadingHTTPServer):

@@ -113,7 +113,7 @@ class FakeCaller:
         )
 
 
-def make_face(caller: FakeCaller | None = None, **options: Any) -> HttpApp:
+def make_http_app(caller: FakeCaller | None = None, **options: Any) -> HttpApp:
     settings = HttpOptions(node_name="node1", datacenter="dc1", **options)
     return HttpApp(
         caller or FakeCaller(), build_routes(settings, ui_path="/ui/"), settings

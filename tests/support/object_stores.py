@@ -16,7 +16,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from foreign import eventually, running
+from foreign import running
+from polling import eventually
 from running_agent import free_port
 
 AZURE_ACCOUNT = "backups"

@@ -1,6 +1,6 @@
 """Every parser that this project wrote, with its errors and its most expensive inputs.
 
-Three programs walk the table: ``tests/unit/test_parser_table.py`` mutates the samples
+Three programs walk the table: ``test_parser_table.py`` mutates the samples
 with fixed seeds, ``parser_costs.py`` measures the expensive inputs, and
 ``tests/simulation/fuzz_parsers.py`` fuzzes with coverage guidance. ``Parser.listener``
 and ``Parser.frame`` say how to send an input to a running agent.

@@ -1,6 +1,6 @@
 """Helpers that peer ``RunningAgent`` processes."""
 
-from foreign import eventually
+from polling import eventually
 from running_agent import free_port
 
 

@@ -48,6 +48,18 @@ def until(
     raise AssertionError(f"gave up: {what() if callable(what) else what}: {last!r}")
 
 
+def eventually(ask, right=bool):
+    """Return the first result of ``ask`` that ``right`` accepts. It retries OSError."""
+    for _ in attempts(60, 0.05):
+        try:
+            answer = ask()
+            if right(answer):
+                return answer
+        except OSError as error:
+            answer = error
+    raise AssertionError(answer)
+
+
 async def until_async(condition, seconds=None, pause=0.001):
     """Return the first true result, or raise TimeoutError, under asyncio or trio.
 

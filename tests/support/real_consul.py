@@ -9,7 +9,7 @@ import os
 import shutil
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent
 
 # It would ask HashiCorp for newer versions.

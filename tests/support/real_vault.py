@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from foreign import eventually, showing
+from foreign import showing
+from polling import eventually
 from running_agent import free_port
 
 needs_vault = pytest.mark.skipif(

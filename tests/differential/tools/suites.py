@@ -10,7 +10,7 @@ import subprocess
 import threading
 
 from deployment import releases
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent
 from secured_agent import ACL, MANAGEMENT
 

@@ -3,7 +3,7 @@
 import json
 import signal
 
-from foreign import eventually
+from polling import eventually
 from running_agent import free_port
 
 from pyconsul import __version__

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from scale import scaled
 from site_certificates import SiteCa
 

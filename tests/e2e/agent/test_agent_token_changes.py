@@ -4,7 +4,7 @@ import hashlib
 import json
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent
 
 ROOT = "11111111-2222-3333-4444-555555555555"

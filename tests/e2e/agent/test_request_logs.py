@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 from dnslib import DNSRecord
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.testing import run_agent
 from pyconsul_client.errors import ApiError

@@ -6,7 +6,7 @@ from datetime import datetime
 import pytest
 import running_agent
 from cluster import Loopback, Namespaces, running
-from foreign import eventually
+from polling import eventually
 
 
 def test_an_agent_that_times_out_at_its_start_is_killed(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from pathlib import Path
 import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from foreign import eventually
+from polling import eventually
 from running_agent import free_port
 
 from pyconsul.testing import run_agent, run_cluster

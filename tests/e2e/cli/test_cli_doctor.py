@@ -11,7 +11,8 @@ import time
 import manual_policies
 import pytest
 from cluster import Cluster, Namespaces
-from foreign import eventually, needs, running
+from foreign import needs, running
+from polling import eventually
 
 from pyconsul.agent.self_test import MAX_AGE_S
 from pyconsul.doctor.checks import CHECKS

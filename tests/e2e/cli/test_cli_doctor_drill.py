@@ -22,8 +22,9 @@ from certificates import server_files
 from cluster import Cluster, Namespaces, Node
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from foreign import eventually, needs, running
+from foreign import needs, running
 from full_disk import TinyDisk
+from polling import eventually
 from scale import scaled
 
 pytestmark = [

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from cluster import running
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.dns.exchange import exchange
 from pyconsul.doctor import operations

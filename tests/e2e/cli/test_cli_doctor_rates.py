@@ -4,7 +4,7 @@ import random
 import time
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent, free_port
 from scale import scaled
 

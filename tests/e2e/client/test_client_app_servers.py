@@ -14,7 +14,7 @@ from urllib.request import ProxyHandler, build_opener
 import psutil
 import pytest
 from client_agents import KINDS, ROOT_TOKEN, default_deny, mutual_tls
-from foreign import eventually
+from polling import eventually
 from running_agent import free_port
 from scale import scaled, soak_only
 from system_features import needs_proc

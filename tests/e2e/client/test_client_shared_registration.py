@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from client_agents import ROOT_TOKEN
-from foreign import eventually
+from polling import eventually
 from scale import scaled
 
 WORKER = """

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client_agents import ROOT_TOKEN, new_token, wait_until_usable
-from foreign import eventually
+from polling import eventually
 
 from pyconsul_client import (
     ApiError,

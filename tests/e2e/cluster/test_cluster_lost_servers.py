@@ -8,7 +8,7 @@ import urllib.request
 
 import pytest
 from cluster import running
-from foreign import eventually
+from polling import eventually
 from real_consul import RealConsul, needs_consul
 from running_agent import RunningAgent
 

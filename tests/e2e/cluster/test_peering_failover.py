@@ -2,7 +2,6 @@
 
 import signal
 
-from foreign import eventually
 from peered_agents import (
     establish,
     export,
@@ -11,6 +10,7 @@ from peered_agents import (
     wait_for_import,
     wait_for_state,
 )
+from polling import eventually
 
 from pyconsul.mesh.certificates import make_key
 from pyconsul.mesh.settings import Settings

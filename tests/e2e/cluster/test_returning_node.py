@@ -4,7 +4,7 @@ import socket
 import time
 
 import pytest
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.agent.checks.freezes import FROZEN_S, TICK_S
 from pyconsul.gossip.codec import encode_alive

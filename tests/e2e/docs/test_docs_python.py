@@ -22,8 +22,8 @@ from client_agents import (
     new_token,
     wait_until_usable,
 )
-from foreign import eventually
 from manual_policies import policy
+from polling import eventually
 from running_agent import free_port
 from scale import sampled, soak_only
 from template_process import PROGRAM, Process

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from agent_stub import Stub, certificates, serving
 from envconsul_process import Start, put, shown, write
-from foreign import eventually
+from polling import eventually
 
 LOOP = (
     "trap 'echo INT; exit 3' INT; trap 'echo HUP' HUP; "

@@ -3,7 +3,7 @@
 import contextlib
 import json
 
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent
 
 FAST = '-hcl=performance { leave_drain_time = "10ms" }'

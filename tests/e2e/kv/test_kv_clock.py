@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.testing import run_agent, run_cluster
 

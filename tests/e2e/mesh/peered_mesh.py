@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from functools import partial
 
-from foreign import eventually
 from mesh_proxies.real_envoy import PASSING, Application, envoys
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 ROOT = "11111111-2222-4333-8444-555555555555"

@@ -20,8 +20,8 @@ from types import SimpleNamespace
 import jwt
 import pytest
 from certificates import server_files
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
+from polling import eventually
 from running_agent import RunningAgent, free_port
 from scale import scaled
 from sds_server import sds_server

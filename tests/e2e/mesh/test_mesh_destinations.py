@@ -6,8 +6,8 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, envoys, fetch, wait_for_response
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 from running_agent import free_port
 

@@ -16,8 +16,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from certificates import server_files
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
+from polling import eventually
 from running_agent import RunningAgent, free_port
 from sds_server import sds_server
 

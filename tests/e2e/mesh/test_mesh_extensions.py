@@ -19,8 +19,8 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

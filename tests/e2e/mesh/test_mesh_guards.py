@@ -13,7 +13,6 @@ from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
-from foreign import eventually
 from mesh_proxies.real_envoy import (
     ENVOY,
     PASSING,
@@ -23,6 +22,7 @@ from mesh_proxies.real_envoy import (
 )
 from newer_snapshots import archive_of, entry
 from peered_agents import establish, export, peering_port
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 from running_agent import RunningAgent, free_port
 

@@ -18,8 +18,8 @@ import jwt
 import pytest
 from certificates import server_files
 from cryptography.hazmat.primitives.asymmetric import ec
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, PASSING, envoys
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 pytestmark = pytest.mark.skipif(not ENVOY.exists(), reason="Envoy is not installed")

@@ -17,8 +17,8 @@ from types import SimpleNamespace
 import pytest
 from dnslib import QTYPE, RR, A
 from dnslib.server import BaseResolver, DNSLogger, DNSServer
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, PASSING, envoys, fetch, wait_for_response
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 pytestmark = [

@@ -14,10 +14,10 @@ import time
 
 import polling
 import pytest
-from foreign import eventually
 from mesh_proxies.real_envoy import ENVOY, fetch, wait_for_response
 from peered_agents import establish, export
 from peered_mesh import Cluster
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 from running_agent import RunningAgent
 from scale import soak_only

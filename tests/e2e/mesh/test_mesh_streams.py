@@ -13,7 +13,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from differential.entries import key_pair
-from foreign import eventually
 from mesh_proxies.real_envoy import (
     ENVOY,
     PASSING,
@@ -22,6 +21,7 @@ from mesh_proxies.real_envoy import (
     fetch,
     wait_for_response,
 )
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 grpc = pytest.importorskip("grpc")

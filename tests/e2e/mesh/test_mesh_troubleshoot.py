@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
-from foreign import eventually
 from mesh_proxies.real_envoy import (
     ENVOY,
     PASSING,
@@ -18,6 +17,7 @@ from mesh_proxies.real_envoy import (
     fetch,
     wait_for_response,
 )
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 from pyconsul.cli.commands.troubleshoot import diagnosis, sources

@@ -5,9 +5,10 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
-from foreign import eventually, needs
+from foreign import needs
 from mesh_proxies.real_envoy import ENVOY, envoys, fetch
 from newer_snapshots import UNUSED, archive_of, record, virtual_ip
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 pytestmark = needs("dig")

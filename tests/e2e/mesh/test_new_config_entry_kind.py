@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent
 
 import pyconsul

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from dnslib import RCODE, DNSRecord
-from foreign import eventually
 from peered_agents import establish, peering_port, post, register, wait_for_import
+from polling import eventually
 from real_consul import NewConsul, needs_new_consul
 
 WEB = "/v1/health/service/web?sameness-group=shop"

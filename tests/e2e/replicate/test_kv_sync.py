@@ -12,8 +12,9 @@ import sys
 
 import pytest
 from acl_agent import KINDS, AclAgent, example
-from foreign import eventually, needs
+from foreign import needs
 from git_repositories import commit, git, git_home, write  # noqa: F401
+from polling import eventually
 from running_agent import RunningAgent
 from typed_docs import ROOT, blocks, script
 

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.testing import run_agent

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from cluster import Cluster
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.testing import run_cluster
 from pyconsul_client import ApiError, Client

@@ -11,7 +11,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from envconsul_process import shown, starter
-from foreign import eventually
+from polling import eventually
 from real_vault import needs_vault
 from running_agent import free_port
 

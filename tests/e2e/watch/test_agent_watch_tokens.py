@@ -4,7 +4,7 @@ import json
 import signal
 
 import pytest
-from foreign import eventually
+from polling import eventually
 from secured_agent import MANAGEMENT
 
 NODE = 'node "client" { policy = "write" }\n'

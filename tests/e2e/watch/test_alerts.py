@@ -9,7 +9,8 @@ from urllib.request import urlopen
 
 import pytest
 from acl_agent import KINDS, AclAgent, example
-from foreign import Site, eventually
+from foreign import Site
+from polling import eventually
 from running_agent import free_port
 from typed_docs import ROOT
 

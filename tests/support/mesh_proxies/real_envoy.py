@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from foreign import eventually
+from polling import eventually
 from running_agent import RunningAgent, free_port
 
 ENVOY = Path(sys.executable).with_name("envoy")

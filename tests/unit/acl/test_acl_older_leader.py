@@ -2,7 +2,7 @@
 
 import json
 
-from http_fakes import FakeCaller, ask, make_face
+from http_fakes import FakeCaller, ask, make_http_app
 
 from pyconsul.acl.templates import templated_policy
 from pyconsul.types.acl import ACLToken, ACLTokenListStub, TokenResponse
@@ -12,7 +12,7 @@ from pyconsul.types.messages import Reply
 def respond(line, body, method, value):
     caller = FakeCaller()
     caller.answers[method] = Reply(value, 1)
-    app = make_face(caller, acl_enabled=True)
+    app = make_http_app(caller, acl_enabled=True)
     return ask(app, line, body)
 
 

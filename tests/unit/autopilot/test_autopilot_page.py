@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import polling
 import pytest
-from http_fakes import FakeCaller, make_face, opened
+from http_fakes import FakeCaller, make_http_app, opened
 
 from pyconsul.http.routing import Response
 from pyconsul.types.errors import PermissionDeniedError
@@ -41,7 +41,7 @@ async def test_the_cluster_page_follows_an_upgrade(monkeypatch) -> None:
         "KVS.Get": Reply(None, 7, (caller.cell,)),
         "ConnectCA.Roots": PermissionDeniedError(),
     }
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
     page = await cluster_page(app)
     assert b"Upgrade to 2.0" in page

@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face
+from http_fakes import FakeCaller, ask, make_http_app
 
 from pyconsul.entry_kinds.registry import KINDS
 from pyconsul.http.bodies.decoding import DecodeError
@@ -152,12 +152,12 @@ def test_writing_passes_operation_and_expected_index():
     caller = FakeCaller()
     caller.answers = {"ConfigEntry.Apply": False}
     entry = body(Kind="service-defaults", Name="web")
-    answer = ask(make_face(caller), "PUT /v1/config?cas=7", entry)
+    answer = ask(make_http_app(caller), "PUT /v1/config?cas=7", entry)
     assert (answer.status, answer.body) == (200, b"false")
     method, args = caller.calls[-1]
     assert (method, args.op) == ("ConfigEntry.Apply", "upsert-cas")
     assert args.entry.modify_index == 7
-    refused = ask(make_face(caller), "PUT /v1/config?cas=x", entry)
+    refused = ask(make_http_app(caller), "PUT /v1/config?cas=x", entry)
     assert refused.status == 500
     assert refused.body == b'strconv.ParseUint: parsing "x": invalid syntax'
 
@@ -170,7 +170,7 @@ def test_reading_answers_lists_entries_and_404_with_the_index():
         "ConfigEntry.List": Reply([row], 9),
         "ConfigEntry.Get": Reply(None, 9),
     }
-    app = make_face(caller)
+    app = make_http_app(caller)
     listed = ask(app, "GET /v1/config/terminating-gateway")
     assert json.loads(listed.body)[0]["Name"] == "t"
     missing = ask(app, "GET /v1/config/terminating-gateway/x")
@@ -182,7 +182,7 @@ def test_reading_answers_lists_entries_and_404_with_the_index():
 def test_deleting_wants_a_known_kind_and_a_name():
     caller = FakeCaller()
     caller.answers = {"ConfigEntry.Delete": True}
-    app = make_face(caller)
+    app = make_http_app(caller)
     assert ask(app, "DELETE /v1/config/mesh").status == 404
     assert ask(app, "DELETE /v1/config/zz/x").status == 400
     assert caller.calls == []
@@ -193,7 +193,7 @@ def test_gateway_services_are_a_list():
     caller = FakeCaller()
     service = GatewayService(gateway="g", service="a", gateway_kind="k", port=3)
     caller.answers = {"Catalog.GatewayServices": Reply([service], 4)}
-    app = make_face(caller)
+    app = make_http_app(caller)
     assert json.loads(ask(app, "GET /v1/catalog/gateway-services/g").body) == [
         {
             "Gateway": {"Name": "g"},
@@ -214,7 +214,7 @@ def test_a_slash_after_the_kind_begins_an_empty_name():
     caller = FakeCaller()
     caller.answers["ConfigEntry.Get"] = Reply(None, 7)
     caller.answers["ConfigEntry.Delete"] = True
-    app = make_face(caller)
+    app = make_http_app(caller)
     missing = ask(app, "GET /v1/config/service-defaults/")
     assert missing.status == 404
     assert missing.body == b'Config entry not found for "service-defaults" / ""'

@@ -6,7 +6,7 @@ import asyncio
 import json
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face, opened
+from http_fakes import FakeCaller, ask, make_http_app, opened
 
 from pyconsul.http.bodies.encoding import stored_service_dict
 from pyconsul.http.routes.ui.data import summaries
@@ -43,7 +43,7 @@ def test_coordinates() -> None:
         [DatacenterMap(datacenter="dc1", coordinates=found[:1])]
     )
     caller.answers["Coordinate.Update"] = Reply(True)
-    app = make_face(caller)
+    app = make_http_app(caller)
     answer = ask(app, "GET /v1/coordinate/nodes?segment=")
     assert [one["Segment"] for one in json.loads(answer.body)] == [""]
     assert b"X-Consul-Index: 7\r\n" in answer.headers
@@ -69,7 +69,7 @@ def test_the_round_trip_of_two_servers_is_that_of_whoever_measured_it() -> None:
     caller.answers["Coordinate.ListDatacenters"] = Reply(servers)
     trips = RttStats(samples=100, median=0.02, p99=0.05)
     caller.answers["Coordinate.RoundTrips"] = Reply(trips)
-    app = make_face(caller)
+    app = make_http_app(caller)
 
     async def asked(query: str) -> Response:
         path = f"GET /v1/coordinate/round-trip?{query}"
@@ -98,7 +98,7 @@ def test_the_round_trip_of_two_servers_is_that_of_whoever_measured_it() -> None:
 
 
 def test_coordinates_that_are_disabled() -> None:
-    refused = ask(make_face(disable_coordinates=True), "GET /v1/coordinate/nodes")
+    refused = ask(make_http_app(disable_coordinates=True), "GET /v1/coordinate/nodes")
     assert (refused.status, refused.body) == (401, b"Coordinate support disabled")
 
 
@@ -115,7 +115,7 @@ def test_raft_configuration() -> None:
     caller.answers["Operator.RaftGetConfiguration"] = Reply(
         RaftConfiguration(servers=[server], index=4), 1
     )
-    answer = ask(make_face(caller), "GET /v1/operator/raft/configuration")
+    answer = ask(make_http_app(caller), "GET /v1/operator/raft/configuration")
     assert json.loads(answer.body) == {
         "Servers": [
             {
@@ -157,7 +157,7 @@ def test_tags_that_were_not_given_are_null_in_queries_and_the_ui() -> None:
     info = NodeInfo(node="n1", services=[service], checks=[check])
     caller.answers["Internal.NodeDump"] = Reply([info], 1)
     caller.answers["Health.ServiceNodes"] = Reply([Row(found)], 1)
-    app = make_face(caller)
+    app = make_http_app(caller)
     (row,) = json.loads(ask(app, "GET /v1/query/web/execute").body)["Nodes"]
     assert (row["Service"]["Tags"], row["Checks"][0]["ServiceTags"]) == (None, None)
     (node,) = json.loads(ask(app, "GET /v1/internal/ui/nodes").body)
@@ -172,7 +172,7 @@ def test_ui_nodes() -> None:
     info = NodeInfo(node="n1", services=[NodeService(id="w", service="web")])
     caller.answers["Internal.NodeDump"] = Reply([info], 3)
     caller.answers["Internal.NodeInfo"] = Reply([], 3)
-    app = make_face(caller)
+    app = make_http_app(caller)
     (view,) = json.loads(ask(app, "GET /v1/internal/ui/nodes").body)
     assert (view["Node"], view["Services"][0]["ID"]) == ("n1", "w")
     assert ask(app, "GET /v1/internal/ui/node/n2").status == 404
@@ -185,7 +185,7 @@ def test_queries() -> None:
     caller.answers["PreparedQuery.Apply"] = Reply("q")
     caller.answers["PreparedQuery.Get"] = Reply([], 4)
     caller.answers["PreparedQuery.List"] = Reply([query], 4)
-    app = make_face(caller)
+    app = make_http_app(caller)
     body = b'{"Name": "web", "Service": {"Service": "web", "Tags": ["!a"]}}'
     assert json.loads(ask(app, "POST /v1/query", body).body) == {"ID": "q"}
     assert caller.calls[-1][1].query.service.tags == ["!a"]
@@ -230,7 +230,7 @@ def test_queries() -> None:
 def test_near_travels_in_the_request(path: str, method: str) -> None:
     caller = FakeCaller()
     caller.answers[method] = Reply([], 4)
-    app = make_face(caller, segment="alpha")
+    app = make_http_app(caller, segment="alpha")
     for near, node in (("?near=n9", "n9"), ("?near=_agent", "node1"), ("", "")):
         assert ask(app, f"GET /v1/{path}{near}").status == 200
         source = caller.calls[-1][1].source
@@ -243,7 +243,7 @@ def test_near_travels_in_the_request(path: str, method: str) -> None:
 def test_where_an_executed_query_comes_from() -> None:
     caller = FakeCaller()
     caller.answers["PreparedQuery.Execute"] = Reply(None, 1)
-    app = make_face(caller, segment="alpha")
+    app = make_http_app(caller, segment="alpha")
     for forwarded, remote, ip in (
         (b"", "10.0.0.9", "10.0.0.9"),
         (b"", "fe80::1%eth0", "fe80::1"),
@@ -265,7 +265,7 @@ def test_where_an_executed_query_comes_from() -> None:
 @pytest.mark.parametrize("pretty", ["", "?pretty"])
 def test_nodes_of_the_ui_are_whole_however_many_services_they_have(pretty: str) -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     many = [NodeService(id=f"s{number}", service="web") for number in range(40)]
     infos = [
         NodeInfo(node="empty"),

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face
+from http_fakes import FakeCaller, ask, make_http_app
 
 from pyconsul.http import reads
 from pyconsul.http.app import HttpApp
@@ -41,7 +41,7 @@ def caller() -> FakeCaller:
 
 
 def test_kv_read_write_delete(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     missing = ask(app, "GET /v1/kv/a")
     assert (missing.status, missing.body, missing.content_type) == (404, b"", b"")
     assert b"X-Consul-Index: 1\r\n" in missing.headers
@@ -63,7 +63,7 @@ def test_kv_read_write_delete(caller: FakeCaller) -> None:
 
 
 def test_kv_lists(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     assert ask(app, "GET /v1/kv/d/?recurse").status == 404
     assert ask(app, "GET /v1/kv/d/?keys").status == 404
     assert ask(app, "GET /v1/kv/?keys").body == b"[]"
@@ -92,7 +92,7 @@ def test_kv_operations(
     caller: FakeCaller, line: str, operation: str, session: str, index: int
 ) -> None:
     caller.answers["KVS.Apply"] = True
-    assert ask(make_face(caller), line, b"v").body == b"true"
+    assert ask(make_http_app(caller), line, b"v").body == b"true"
     request = caller.calls[-1][1]
     assert request.op == operation
     assert request.dir_ent.session == session
@@ -148,13 +148,13 @@ def test_kv_operations(
     ],
 )
 def test_refusals(caller: FakeCaller, line: str, status: int, text: str) -> None:
-    response = ask(make_face(caller), line)
+    response = ask(make_http_app(caller), line)
     assert (response.status, response.body.decode()) == (status, text)
     assert response.content_type == TEXT
 
 
 def test_too_large_a_value(caller: FakeCaller) -> None:
-    response = ask(make_face(caller), "PUT /v1/kv/a", b"x" * 524289)
+    response = ask(make_http_app(caller), "PUT /v1/kv/a", b"x" * 524289)
     assert response.status == 413
     assert response.body == (
         b"Request body(524289 bytes) too large, max size: 524288 bytes. See "
@@ -175,17 +175,17 @@ def test_too_large_a_value(caller: FakeCaller) -> None:
 )
 def test_statuses(caller: FakeCaller, error: Exception, status: int) -> None:
     caller.answers["KVS.Get"] = error
-    response = ask(make_face(caller), "GET /v1/kv/a")
+    response = ask(make_http_app(caller), "GET /v1/kv/a")
     assert (response.status, response.body.decode()) == (status, str(error))
 
 
 def test_errors_of_the_catalog_have_index_headers(caller: FakeCaller) -> None:
-    response = ask(make_face(caller), "GET /v1/catalog/nodes?dc=nowhere")
+    response = ask(make_http_app(caller), "GET /v1/catalog/nodes?dc=nowhere")
     assert response.status == 500
     assert response.headers.startswith(
         b"X-Consul-Index: 1\r\nX-Consul-Knownleader: false\r\n"
     )
-    assert ask(make_face(caller), "GET /v1/kv/a?dc=nowhere").headers == b""
+    assert ask(make_http_app(caller), "GET /v1/kv/a?dc=nowhere").headers == b""
 
 
 @pytest.mark.parametrize(
@@ -201,14 +201,14 @@ def test_errors_of_the_catalog_have_index_headers(caller: FakeCaller) -> None:
 def test_token_precedence(
     caller: FakeCaller, target: str, headers: dict[bytes, bytes], token: str
 ) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     app.default_token = "agent"
     ask(app, "GET /v1/kv/" + target, headers=headers)
     assert caller.calls[-1][1].token == token
 
 
 def test_read_options(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     caller.answers["Catalog.ListNodes"] = []
     ask(app, "GET /v1/catalog/nodes?max_stale=10s&wait=1m&node-meta=a:b:c&node-meta=d")
     args = caller.calls[-1][1]
@@ -219,7 +219,7 @@ def test_read_options(caller: FakeCaller) -> None:
 
 
 def test_discovery_max_stale_is_the_default_mode(caller: FakeCaller) -> None:
-    app = make_face(caller, discovery_max_stale=5)
+    app = make_http_app(caller, discovery_max_stale=5)
     caller.answers["Catalog.ListNodes"] = []
     for line, stale in [
         ("", True),
@@ -242,14 +242,14 @@ def test_discovery_max_stale_is_the_default_mode(caller: FakeCaller) -> None:
 )
 def test_consistency_header(caller: FakeCaller, query: str, mode: bytes) -> None:
     caller.answers["Catalog.ListNodes"] = [Row(Node(node="n"))]
-    response = ask(make_face(caller), "GET /v1/catalog/nodes" + query)
+    response = ask(make_http_app(caller), "GET /v1/catalog/nodes" + query)
     assert b"X-Consul-Effective-Consistency: " + mode in response.headers
     assert json.loads(response.body)[0]["Node"] == "n"
 
 
 def test_health_service_arguments(caller: FakeCaller) -> None:
     caller.answers["Health.ServiceNodes"] = []
-    app = make_face(caller)
+    app = make_http_app(caller)
     ask(app, "GET /v1/health/service/web?tag=a&tag=b&passing&filter=x")
     args = caller.calls[-1][1]
     assert args.service_tags == ["a", "b"]
@@ -263,7 +263,7 @@ def test_health_service_arguments(caller: FakeCaller) -> None:
 
 
 def test_catalog_answers(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     caller.answers["Catalog.ListServices"] = {"web": ["b"], "db": []}
     assert ask(app, "GET /v1/catalog/services").body == b'{"db":[],"web":["b"]}'
     caller.answers["Catalog.NodeServices"] = None
@@ -282,7 +282,7 @@ def test_catalog_answers(caller: FakeCaller) -> None:
 
 def test_register_takes_the_datacenter_from_the_body(caller: FakeCaller) -> None:
     caller.answers["Catalog.Register"] = True
-    app = make_face(caller)
+    app = make_http_app(caller)
     body = b'{"Node":"n","Address":"a","Service":{"Service":"web"}}'
     assert ask(app, "PUT /v1/catalog/register?dc=x&token=t", body).body == b"true"
     args = caller.calls[-1][1]
@@ -314,7 +314,7 @@ def test_session_create(
     caller: FakeCaller, body: bytes, expected: dict[str, Any]
 ) -> None:
     caller.answers["Session.Apply"] = "some-id"
-    response = ask(make_face(caller), "PUT /v1/session/create", body)
+    response = ask(make_http_app(caller), "PUT /v1/session/create", body)
     assert response.body == b'{"ID":"some-id"}'
     session = caller.calls[-1][1].session
     for name, value in expected.items():
@@ -322,13 +322,13 @@ def test_session_create(
 
 
 def test_session_ttl_must_be_text(caller: FakeCaller) -> None:
-    response = ask(make_face(caller), "PUT /v1/session/create", b'{"TTL":10}')
+    response = ask(make_http_app(caller), "PUT /v1/session/create", b'{"TTL":10}')
     assert response.status == 400
     assert response.body.startswith(b"Request decode failed: ")
 
 
 def test_session_reads_and_renew(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     caller.answers["Session.Renew"] = []
     gone = ask(app, "PUT /v1/session/renew/abc")
     assert (gone.status, gone.body) == (404, b"Session id 'abc' not found")
@@ -338,7 +338,7 @@ def test_session_reads_and_renew(caller: FakeCaller) -> None:
 
 
 def test_txn_of_reads_needs_no_raft(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     response = ask(app, "PUT /v1/txn", b'[{},{"KV":{"Verb":"get","Key":"a"}}]')
     assert caller.calls[-1][0] == "Txn.Read"
     assert len(caller.calls[-1][1].ops) == 1
@@ -357,7 +357,7 @@ def test_txn_of_reads_needs_no_raft(caller: FakeCaller) -> None:
 
 
 def test_txn_writes(caller: FakeCaller) -> None:
-    app = make_face(caller)
+    app = make_http_app(caller)
     body = b'[{"KV":{"Verb":"cas","Key":"a","Value":"YQ==","Index":5}}]'
     response = ask(app, "PUT /v1/txn", body)
     method, args = caller.calls[-1]
@@ -376,7 +376,7 @@ def test_txn_writes(caller: FakeCaller) -> None:
 def test_txn_rolled_back(caller: FakeCaller) -> None:
     error = TxnError(op_index=2, what='key "k" exists')
     caller.answers["Txn.Read"] = Reply(TxnResponse(errors=[error]), 9)
-    response = ask(make_face(caller), "PUT /v1/txn", b"[{}]")
+    response = ask(make_http_app(caller), "PUT /v1/txn", b"[{}]")
     assert response.status == 409
     answer = json.loads(response.body)
     assert answer["Results"] is None
@@ -384,7 +384,7 @@ def test_txn_rolled_back(caller: FakeCaller) -> None:
 
 
 def test_txn_limits(caller: FakeCaller) -> None:
-    app = make_face(caller, kv_max_value_size=3)
+    app = make_http_app(caller, kv_max_value_size=3)
     many = b"[" + b",".join([b"{}"] * 129) + b"]"
     response = ask(app, "PUT /v1/txn", many)
     assert response.status == 413
@@ -397,8 +397,10 @@ def test_txn_limits(caller: FakeCaller) -> None:
 
 def test_pretty(caller: FakeCaller) -> None:
     caller.put("a", b"1")
-    assert ask(make_face(caller), "GET /v1/kv/a?pretty").body.startswith(b"[\n    {\n")
-    assert ask(make_face(caller, pretty=True), "PUT /v1/kv/a").body == b"true\n"
+    assert ask(make_http_app(caller), "GET /v1/kv/a?pretty").body.startswith(
+        b"[\n    {\n"
+    )
+    assert ask(make_http_app(caller, pretty=True), "PUT /v1/kv/a").body == b"true\n"
 
 
 @pytest.mark.parametrize(
@@ -412,12 +414,12 @@ def test_pretty(caller: FakeCaller) -> None:
     ],
 )
 def test_acls_are_off(line: str, status: int) -> None:
-    assert ask(make_face(), line).status == status
+    assert ask(make_http_app(), line).status == status
 
 
 def test_which_answers_may_be_kept(caller: FakeCaller) -> None:
     caller.put("a", b"1")
-    app = make_face(caller)
+    app = make_http_app(caller)
     assert ask(app, "GET /v1/kv/a").cells == (caller.cell,)
     assert ask(app, "GET /v1/kv/b").cells == (caller.cell,)
     assert ask(app, "GET /v1/kv/a?consistent").cells is None
@@ -437,7 +439,7 @@ def test_which_answers_may_be_kept(caller: FakeCaller) -> None:
 def test_equal_waiters_share_an_encoding(caller: FakeCaller) -> None:
     rows = [Row(HealthCheck(check_id="c"))]
     caller.answers["Health.ChecksInState"] = reply = Reply(rows, 4)
-    app = make_face(caller)
+    app = make_http_app(caller)
     first = ask(app, "GET /v1/health/state/any")
     reply.value = None  # a second evaluation of the rows would fail
     assert ask(app, "GET /v1/health/state/any").body == first.body
@@ -447,8 +449,8 @@ def test_cached_conflicts_with_consistent_only_where_there_is_a_cache(
     caller: FakeCaller,
 ) -> None:
     line = "GET /v1/kv/a?cached&consistent"
-    assert ask(make_face(caller), line).status == 400
-    assert ask(make_face(caller, use_cache=False), line).status == 404
+    assert ask(make_http_app(caller), line).status == 400
+    assert ask(make_http_app(caller, use_cache=False), line).status == 404
 
 
 @pytest.mark.parametrize(("ui_path", "status"), [("", 200), ("/ui/", 301)])
@@ -478,13 +480,13 @@ def test_the_root_greets_where_there_is_no_ui(ui_path: str, status: int) -> None
 def test_huge_numbers_are_refused(
     caller: FakeCaller, line: str, digits: str, status: int, text: str
 ) -> None:
-    answer = ask(make_face(caller), line.format(digits))
+    answer = ask(make_http_app(caller), line.format(digits))
     assert (answer.status, text in answer.body.decode()) == (status, True)
 
 
 def test_leading_zeros_do_not_make_a_number_huge(caller: FakeCaller) -> None:
     flags = "0" * 5000 + "18446744073709551615"
-    assert ask(make_face(caller), f"PUT /v1/kv/a?flags={flags}").status == 200
+    assert ask(make_http_app(caller), f"PUT /v1/kv/a?flags={flags}").status == 200
     assert caller.calls[-1][1].dir_ent.flags == (1 << 64) - 1
 
 
@@ -497,7 +499,7 @@ def test_leading_zeros_do_not_make_a_number_huge(caller: FakeCaller) -> None:
     ],
 )
 def test_namespaces_of_the_catalog(caller: FakeCaller, line: str, body: bytes) -> None:
-    response = ask(make_face(caller), line, body)
+    response = ask(make_http_app(caller), line, body)
     assert response.status == 400
     assert response.body == (
         b'Request decode failed: json: unknown field "Namespace" - '
@@ -507,13 +509,13 @@ def test_namespaces_of_the_catalog(caller: FakeCaller, line: str, body: bytes) -
 
 def test_an_empty_max_stale_is_none(caller: FakeCaller) -> None:
     caller.answers["Catalog.ListNodes"] = []
-    assert ask(make_face(caller), "GET /v1/catalog/nodes?max_stale=").status == 200
+    assert ask(make_http_app(caller), "GET /v1/catalog/nodes?max_stale=").status == 200
     assert not caller.calls[-1][1].allow_stale
 
 
 def test_a_node_with_its_services() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     services = [NodeService(id="b"), NodeService(id="a")]
     for method, path in (
         ("Catalog.NodeServices", "node"),
@@ -535,7 +537,7 @@ def test_a_node_with_its_services() -> None:
 @pytest.mark.parametrize("parse", [reads.read_options, reads.checked_write_options])
 def test_no_option_is_lost_by_skipping_the_parser(caller, parse, monkeypatch):
     """Every word in the module is tried as a parameter and as a header."""
-    app = make_face(caller)
+    app = make_http_app(caller)
     words = set(re.findall(r'"([a-z_-]+)"', inspect.getsource(reads)))
     assert {"max_stale", "peer", "x-consul-namespace"} <= words
     requests = [
@@ -562,7 +564,7 @@ def test_no_option_is_lost_by_skipping_the_parser(caller, parse, monkeypatch):
 
 def test_the_repr_of_a_request_has_no_token(caller):
     headers = {b"x-consul-token": b"secret"}
-    request = make_face(caller).open("GET", b"/v1/kv/a?token=secret", headers)
+    request = make_http_app(caller).open("GET", b"/v1/kv/a?token=secret", headers)
     assert "secret" not in repr(request)
 
 
@@ -577,7 +579,7 @@ def test_a_catalog_check_rejects_an_expectation_by_name(caller, path, name, valu
         body = {"Node": "e", "Address": "127.0.0.1", "Check": check}
         if path == "txn":
             body = [{"Check": {"Verb": "set", "Check": check}}]
-        return ask(make_face(caller), f"PUT /v1/{path}", json.dumps(body).encode())
+        return ask(make_http_app(caller), f"PUT /v1/{path}", json.dumps(body).encode())
 
     response = send(value)
     assert response.status == 400

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import pytest
 from http_connections import Client, Room, run, until
-from http_fakes import make_face, opened
+from http_fakes import make_http_app, opened
 
 from pyconsul.http import compression
 from pyconsul.http.bodies import json_stream
@@ -59,7 +59,7 @@ def ask(made: JsonStream[int], line: str, packed: bool) -> tuple[Response, bytes
     headers = {b"accept-encoding": b"gzip"} if packed else {}
 
     async def main() -> tuple[Response, bytes]:
-        answer = made.respond(opened(make_face(), line, headers=headers))
+        answer = made.respond(opened(make_http_app(), line, headers=headers))
         response = answer if isinstance(answer, Response) else await answer
         if response.stream is None:
             return response, response.body
@@ -138,7 +138,7 @@ def test_equal_waiters_share_one_body() -> None:
 
     async def main() -> None:
         made = JsonStream(range(10_000), write)
-        request = opened(make_face(), "GET /v1/kv/?recurse")
+        request = opened(make_http_app(), "GET /v1/kv/?recurse")
         answers = [made.respond(request) for _ in range(5)]
         waiting = [one for one in answers if isinstance(one, asyncio.Future)]
         for one in waiting[1:2]:

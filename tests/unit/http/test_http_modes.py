@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face, opened
+from http_fakes import FakeCaller, ask, make_http_app, opened
 
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.response_cache import ResponseCache
@@ -157,7 +157,7 @@ def test_answers_beyond_max_stale_are_asked_of_the_leader(
     path: str, method: str
 ) -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     caller.answers[method] = Reply(None, 3, last_contact_ms=1500)
     if not path.startswith("query"):
         caller.answers[method].value = []
@@ -176,7 +176,7 @@ def test_answers_beyond_max_stale_are_asked_of_the_leader(
 def test_the_second_question_may_wait_as_well() -> None:
     async def main() -> None:
         caller = FakeCaller()
-        app = make_face(caller)
+        app = make_http_app(caller)
         loop = asyncio.get_running_loop()
         futures = [loop.create_future() for _ in "abc"]
         queue = list(futures)

@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 import pytest
-from http_fakes import FakeCaller, make_face, opened
+from http_fakes import FakeCaller, make_http_app, opened
 
 from pyconsul.http.routes.keyring import problems
 from pyconsul.http.routing import Response
@@ -48,7 +48,7 @@ def ask(
     """Run one request over the routes."""
 
     async def main() -> Response:
-        app = make_face(caller, **options)
+        app = make_http_app(caller, **options)
         line = f"{method} {path}?{query}" if query else f"{method} {path}"
         answer = app.handle(opened(app, line, body))
         return answer if isinstance(answer, Response) else await answer

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face
+from http_fakes import FakeCaller, ask, make_http_app
 
 from pyconsul.http.routing import Response
 
@@ -24,7 +24,7 @@ HOST = b"127.0.0.1:8500"
 )
 def test_who_may_write(headers: dict[bytes, bytes], status: int) -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     answer = ask(app, "PUT /v1/kv/a", b"1", {b"host": HOST} | headers)
     assert answer.status == status
     assert bool(caller.calls) == (status == 200)
@@ -48,7 +48,7 @@ def test_who_may_write(headers: dict[bytes, bytes], status: int) -> None:
 def test_a_name_that_is_made_to_mean_this_machine(
     origin: str, remote: str, status: int
 ) -> None:
-    app = make_face(FakeCaller())
+    app = make_http_app(FakeCaller())
     headers = {b"origin": origin.encode(), b"host": origin.partition("://")[2].encode()}
     request = app.open("PUT", b"/v1/kv/a", headers, remote)
     answer = app.handle(request)
@@ -58,7 +58,7 @@ def test_a_name_that_is_made_to_mean_this_machine(
 
 def test_an_origin_that_answers_name_may_write() -> None:
     allowed = {"access-control-allow-origin": "http://tools.lan"}
-    app = make_face(FakeCaller(), response_headers=allowed)
+    app = make_http_app(FakeCaller(), response_headers=allowed)
     for origin, status in ((b"http://tools.lan", 200), (b"http://other.lan", 403)):
         headers = {b"host": HOST, b"origin": origin}
         assert ask(app, "PUT /v1/kv/a", b"1", headers).status == status
@@ -79,7 +79,7 @@ def test_reads_by_a_name_that_is_made_to_mean_this_machine(
     host: bytes, more: dict[bytes, bytes], remote: str, status: int
 ) -> None:
     allowed = {"Access-Control-Allow-Origin": "http://tools.example"}
-    app = make_face(FakeCaller(), response_headers=allowed)
+    app = make_http_app(FakeCaller(), response_headers=allowed)
     program = {b"host": host, b"user-agent": b"Go-http-client/1.1"}
     browser = program | more | {b"accept-language": b"en"}
     for headers, expected in ((program, 404), (browser, status)):
@@ -94,7 +94,7 @@ def test_a_program_of_node_reads_by_any_name() -> None:
         b"accept-language": b"*",
         b"sec-fetch-mode": b"cors",
     }
-    request = make_face().open("GET", b"/v1/kv/a", headers, "127.0.0.1")
-    answer = make_face().handle(request)
+    request = make_http_app().open("GET", b"/v1/kv/a", headers, "127.0.0.1")
+    answer = make_http_app().handle(request)
     assert isinstance(answer, Response)
     assert answer.status == 404

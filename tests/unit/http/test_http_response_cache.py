@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from http_fakes import FakeCaller, FakeCell, ask, make_face
+from http_fakes import FakeCaller, FakeCell, ask, make_http_app
 
 from pyconsul.calls.cache import Signal
 from pyconsul.calls.query_cache import QueryCache
@@ -71,7 +71,7 @@ def cached(caller: FakeCaller, answer: object) -> None:
 
 def test_cached_misses_then_hits() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     cached(caller, Reply({"a": []}, 5, (caller.cell,)))
     first = ask(app, "GET /v1/catalog/services?cached")
     assert b"X-Cache: MISS\r\n" in first.headers
@@ -88,7 +88,7 @@ def test_cached_misses_then_hits() -> None:
 
 def test_cached_outlives_the_leader() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     cached(caller, Reply({"a": []}, 5, (caller.cell,)))
     ask(app, "GET /v1/catalog/services?cached")
     caller.cell.fire()
@@ -102,7 +102,7 @@ def test_cached_outlives_the_leader() -> None:
 
 def test_cached_is_made_anew_on_request_or_switched_off() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     cached(caller, Reply({}, 5, (caller.cell,)))
     line = "GET /v1/catalog/services?cached"
     ask(app, line)
@@ -113,13 +113,13 @@ def test_cached_is_made_anew_on_request_or_switched_off() -> None:
         assert b"X-Cache: HIT\r\n" in kept.headers
     bad = ask(app, line, headers={b"cache-control": b"max-age=x"})
     assert (bad.status, bad.body) == (400, b"Invalid Cache-Control header.")
-    plain = ask(make_face(caller, use_cache=False), line)
+    plain = ask(make_http_app(caller, use_cache=False), line)
     assert b"X-Cache" not in plain.headers
 
 
 def test_a_waiting_cached_read_shares_the_view_of_the_plain_one_only() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     cached(caller, Reply({"a": []}, 5, (caller.cell,)))
     ask(app, "GET /v1/catalog/services?cached&node-meta=k:a")
     caller.cell.fire()
@@ -132,7 +132,7 @@ def test_a_waiting_cached_read_shares_the_view_of_the_plain_one_only() -> None:
 
 def test_a_cached_execution_outlives_the_leader() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     line = "GET /v1/query/q/execute?cached&limit=1"
     result = QueryResult(service="web", nodes=[], dns=QueryDns(), datacenter="dc1")
     caller.answers["PreparedQuery.Execute"] = Reply(result, 1)
@@ -191,7 +191,7 @@ def test_one_entry_is_fetched_no_more_often_than_allowed() -> None:
 
 def test_cached_answers_with_the_last_when_it_may_not_fetch() -> None:
     caller = FakeCaller()
-    app = make_face(caller, cache_fetch_rate=1e-6, cache_fetch_burst=1)
+    app = make_http_app(caller, cache_fetch_rate=1e-6, cache_fetch_burst=1)
     cached(caller, Reply({"a": []}, 5, (caller.cell,)))
     ask(app, "GET /v1/catalog/services?cached")
     caller.cell.fire()

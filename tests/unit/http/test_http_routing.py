@@ -4,7 +4,7 @@ import asyncio
 from urllib.parse import quote
 
 import pytest
-from http_fakes import FakeCaller, ask, make_face
+from http_fakes import FakeCaller, ask, make_http_app
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -137,7 +137,7 @@ UNKNOWN_PATH = b"Invalid URL path: not a recognized HTTP API endpoint\n"
 def test_answers_without_a_handler(
     line: str, status: int, header: bytes, body: bytes | None
 ) -> None:
-    response = ask(make_face(), line)
+    response = ask(make_http_app(), line)
     assert response.status == status
     assert response.headers == header
     if body is not None:
@@ -145,7 +145,7 @@ def test_answers_without_a_handler(
 
 
 def test_only_known_paths_have_the_v1_headers() -> None:
-    app = make_face(response_headers={"X-Mine": "yes"})
+    app = make_http_app(response_headers={"X-Mine": "yes"})
     for target, known in ((b"/v1/kv/a", True), (b"/v1/nope", False)):
         request = app.open("GET", target, {})
         head, _ = app.render(request, Response(404))
@@ -158,7 +158,7 @@ def test_only_known_paths_have_the_v1_headers() -> None:
 def test_guards() -> None:
     from ipaddress import ip_network
 
-    app = make_face(
+    app = make_http_app(
         block_endpoints=("/v1/status",), allow_write_from=(ip_network("10.0.0.0/8"),)
     )
     assert ask(app, "GET /v1/status/leader").status == 403
@@ -169,7 +169,7 @@ def test_guards() -> None:
 
 
 def test_gzip_when_accepted_and_large() -> None:
-    app = make_face()
+    app = make_http_app()
     for accept, size, packed in [
         (b"gzip, deflate", 1400, True),
         (b"GZIP", 1400, True),
@@ -186,7 +186,7 @@ def test_gzip_when_accepted_and_large() -> None:
 def test_an_unexpected_error_is_a_500_without_its_text() -> None:
     caller = FakeCaller()
     caller.answers["Status.Leader"] = ValueError("inner detail")
-    response = ask(make_face(caller), "GET /v1/status/leader")
+    response = ask(make_http_app(caller), "GET /v1/status/leader")
     assert response.status == 500
     assert b"inner detail" not in response.body
 
@@ -215,7 +215,7 @@ def test_then_passes_values_errors_and_cancellation() -> None:
 
 
 def test_absolute_form_targets() -> None:
-    request: Request = make_face().open("GET", b"http://h:1/v1/kv/a?raw", {})
+    request: Request = make_http_app().open("GET", b"http://h:1/v1/kv/a?raw", {})
     assert request.argument == "a"
     assert "raw" in request.query
 
@@ -235,7 +235,7 @@ def test_a_missing_slash_is_not_the_argument_of_a_shorter_pattern(method: str) -
     assert found is not None
     assert found[1] == "maintenance-of-x"
     # The whole face answers with the way there.
-    moved = ask(make_face(), f"{method} /v1/catalog/service")
+    moved = ask(make_http_app(), f"{method} /v1/catalog/service")
     assert moved.status == 301
     assert b"Location: /v1/catalog/service/" in moved.headers
 

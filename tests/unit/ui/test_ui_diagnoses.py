@@ -4,7 +4,7 @@ import asyncio
 
 import polling
 import pytest
-from http_fakes import FakeCaller, make_face
+from http_fakes import FakeCaller, make_http_app
 
 from pyconsul.ui import diagnoses
 from pyconsul.ui.refresh_budget import RefreshBudget
@@ -18,7 +18,7 @@ async def test_page_views_share_runs_and_tokens_take_turns(monkeypatch):
         diagnoses, "run_checks", lambda *_: runs.append(loop.time()) or {}
     )
     runs, loop = [], asyncio.get_running_loop()
-    app, results = make_face(FakeCaller()), diagnoses.Diagnoses(RefreshBudget())
+    app, results = make_http_app(FakeCaller()), diagnoses.Diagnoses(RefreshBudget())
 
     async def have_results():
         return all([(await results.get(app, token)).latest for token in "ab"])
@@ -35,7 +35,7 @@ async def test_page_views_share_runs_and_tokens_take_turns(monkeypatch):
 async def test_only_a_server_reads_the_catalog_for_the_checks(is_server):
     caller = FakeCaller()
     caller.answers["Internal.NodeDump"] = []
-    app, loop = make_face(caller, server=is_server), asyncio.get_running_loop()
+    app, loop = make_http_app(caller, server=is_server), asyncio.get_running_loop()
     path = "/v1/internal/ui/nodes"
     status, _, body = await asyncio.to_thread(diagnoses._get, loop, app, "", path)
     assert (status == 200) == bool(caller.calls) == is_server

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from http_fakes import FakeCaller, make_face, opened
+from http_fakes import FakeCaller, make_http_app, opened
 
 from pyconsul.state import commands
 from pyconsul.state.memdb.key_encoding import to_byte_key
@@ -129,7 +129,7 @@ def test_a_step_that_fails_takes_the_others_back_or_says_how_far_it_came() -> No
 def test_a_text_outlives_servers_that_are_away() -> None:
     caller = FakeCaller()
     caller.answers |= {"Internal.Changes": None, "KVS.Get": NoLeaderError()}
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
     fields = b"form=f&index=7&base=&do=save&value=my+work"
     headers = {

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 import pytest
-from http_fakes import FakeCaller, make_face, opened
+from http_fakes import FakeCaller, make_http_app, opened
 from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.http.app import HttpApp
@@ -49,7 +49,7 @@ def written(caller: FakeCaller, method: str) -> list[Any]:
 
 async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
 
     def now(action: str) -> None:
@@ -77,7 +77,7 @@ async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
 
 async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
 
     def now(action: str) -> None:
@@ -100,7 +100,7 @@ async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() 
 
 async def test_a_config_entry_is_written_by_check_and_set() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
     fields = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
     entry = ConfigEntry(
@@ -121,7 +121,7 @@ async def test_a_config_entry_is_written_by_check_and_set() -> None:
 
 async def test_a_private_key_is_never_shown_and_survives_an_edit():
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
     key = "-----BEGIN EC PRIVATE KEY-----\nc2VjcmV0\n-----END EC PRIVATE KEY-----"
     fields = {"Kind": "inline-certificate", "Name": "shop", "PrivateKey": key}
@@ -141,7 +141,7 @@ async def test_a_private_key_is_never_shown_and_survives_an_edit():
 
 async def test_fields_of_a_newer_consul_keep_both_forms_from_saving() -> None:
     caller = FakeCaller()
-    app = make_face(caller)
+    app = make_http_app(caller)
     add_routes(app.routes, "/ui/")
     permission = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
     rule = Intention(

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 import idle_time
 import pytest
-from http_fakes import FakeCaller, FakeCell, make_face, opened
+from http_fakes import FakeCaller, FakeCell, make_http_app, opened
 from shared_fixtures import asyncio_only  # noqa: F401
 
 from pyconsul.http.app import HttpApp
@@ -57,7 +57,7 @@ def caller() -> FakeCaller:
 
 
 def site(caller: FakeCaller, path: str = "/ui/", **options: Any) -> HttpApp:
-    app = make_face(caller, **options)
+    app = make_http_app(caller, **options)
     add_routes(app.routes, path)
     return app
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from foreign import eventually
+from polling import eventually
 
 from pyconsul.testing import run_agent
 from pyconsul_client.errors import ApiError

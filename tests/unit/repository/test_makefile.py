@@ -18,7 +18,7 @@ esac
 
 @pytest.fixture
 def clone(tmp_path):
-    shutil.copy(Path(__file__).parents[2] / "Makefile", tmp_path)
+    shutil.copy(Path(__file__).parents[3] / "Makefile", tmp_path)
     (tmp_path / "pyproject.toml").touch()
     (tmp_path / "bin").mkdir()
     for name in ("cp", "echo", "make", "mkdir", "rm", "sed", "touch"):

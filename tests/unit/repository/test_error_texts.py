@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PREDICATES = {"server/pyconsul/types/errors.py", "client/pyconsul_client/advice.py"}
 TEXTS = ("response code", "ACL not found", "invalid session", "rpc: can't find")
 

@@ -1,4 +1,4 @@
-"""Rooms import from the floors below only, and cores do no input or output."""
+"""Packages import only from lower layers, and cores do no I/O."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
-# Rooms of one floor do not know each other either.
-FLOORS = {
+# Packages of one layer do not import each other either.
+LAYERS = {
     "types": 1,
     "lib": 2,  # raises the errors of types
     "entry_kinds": 3,
@@ -61,9 +61,9 @@ MAY_IMPORT = {
 CLI_MAY_IMPORT = {*SHARED, "pyconsul_replicate", "pyconsul_watch"}
 # The whole server may import these packages, which use nothing else of the toolkit.
 SHARED_WITH_SERVER = ("pyconsul_toolkit.rollout.shared.", "pyconsul_toolkit.watches.")
-# The rooms inside of a room, and what each may import of the others; what it is
-# for stands first in its ``__init__.py``. A file beside the folders that others
-# build on has a row of its own, "." are all other files there.
+# The subpackages of a package, and which of the others each may import. Each states
+# its purpose in its ``__init__.py``. A module that subpackages import has its own row,
+# and "." stands for all other modules of the parent.
 ALL = "*"
 INNER = {
     "pyconsul_template": {
@@ -162,7 +162,7 @@ INNER = {
     },
     "pyconsul.net.rpc": {"codec": "", "streaming": "", ".": "codec streaming"},
     "pyconsul.http": {
-        ".": "",  # requests, answers and the face, without sockets
+        ".": "",  # requests, answers and the app, without sockets
         "bodies": ".",
         "reads": ". bodies",
         "audit": ".",
@@ -259,25 +259,25 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
             yield from _statements(child)
 
 
-def room_of(name: str) -> str | None:
-    """Return the room of a dotted name below ``pyconsul``, None for its root."""
+def package_of(name: str) -> str | None:
+    """Return the package of a dotted name below ``pyconsul``, None for its root."""
     parts = name.split(".")
     return parts[1] if parts[0] == "pyconsul" and parts[1:] else None
 
 
-def inner_room(name: str, house: str) -> str:
-    """Return the row of ``INNER[house]`` that a dotted name below it is in."""
-    first = name.removeprefix(f"{house}.").split(".")[0]
-    return first if first in INNER[house] else "."
+def subpackage_of(name: str, parent: str) -> str:
+    """Return the row of ``INNER[parent]`` that a dotted name below it is in."""
+    first = name.removeprefix(f"{parent}.").split(".")[0]
+    return first if first in INNER[parent] else "."
 
 
 def problems(source: str, module: str) -> list[str]:
     """Say what is wrong with the imports of one module."""
     root = module.split(".")[0]
-    room = room_of(module)
+    package = package_of(module)
     found: list[str] = []
     names = [name for name, _ in imports(source, module)]
-    allowed = CLI_MAY_IMPORT if room == "cli" else MAY_IMPORT[root]
+    allowed = CLI_MAY_IMPORT if package == "cli" else MAY_IMPORT[root]
     for name in names:
         other = name.split(".")[0]
         is_shared = f"{name}.".startswith(SHARED_WITH_SERVER)
@@ -286,17 +286,17 @@ def problems(source: str, module: str) -> list[str]:
             found.append(f"{module} imports {name}: not for {root}")
         if module.startswith(SHARED_WITH_SERVER) and other == root and not is_shared:
             found.append(f"{module} imports {name}: the server would import it too")
-        for house, rooms in INNER.items():
-            if not (name.startswith(f"{house}.") and module.startswith(f"{house}.")):
+        for parent, packages in INNER.items():
+            if not (name.startswith(f"{parent}.") and module.startswith(f"{parent}.")):
                 continue
-            here, there = inner_room(module, house), inner_room(name, house)
-            if here != there and not {there, ALL} & {*rooms[here].split()}:
-                found.append(f"{module} imports {name}: not for {here} of {house}")
-        target = room_of(name)
-        if target not in FLOORS or room not in FLOORS or target == room:
+            here, there = subpackage_of(module, parent), subpackage_of(name, parent)
+            if here != there and not {there, ALL} & {*packages[here].split()}:
+                found.append(f"{module} imports {name}: not for {here} of {parent}")
+        target = package_of(name)
+        if target not in LAYERS or package not in LAYERS or target == package:
             continue
-        if FLOORS[target] >= FLOORS[room]:
-            found.append(f"{module} imports {name}: not a floor below")
+        if LAYERS[target] >= LAYERS[package]:
+            found.append(f"{module} imports {name}: not a lower layer")
     if module.endswith(".core"):
         found += [
             f"{module} imports {name}: a core does no input or output"
@@ -353,18 +353,18 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 
 def test_every_room_has_a_floor() -> None:
-    rooms = {path.parent.name for path in (ROOT / "server/pyconsul").glob("*/*.py")}
-    assert rooms <= set(FLOORS)
+    packages = {path.parent.name for path in (ROOT / "server/pyconsul").glob("*/*.py")}
+    assert packages <= set(LAYERS)
 
 
 def test_every_inner_room_is_listed_and_says_what_it_is_for() -> None:
-    for house, rooms in INNER.items():
-        top = SOURCES[house.split(".")[0]] / house.replace(".", "/")
+    for parent, packages in INNER.items():
+        top = SOURCES[parent.split(".")[0]] / parent.replace(".", "/")
         folders = {path.parent.name for path in top.glob("*/__init__.py")}
         files = {path.stem for path in top.glob("*.py")}
-        assert folders <= set(rooms) <= folders | files | {"."}
+        assert folders <= set(packages) <= folders | files | {"."}
         for name in folders:
-            assert ast.get_docstring(ast.parse(modules()[f"{house}.{name}.__init__"]))
+            assert ast.get_docstring(ast.parse(modules()[f"{parent}.{name}.__init__"]))
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from parser_table import NOT_PARSERS, check_mutation, parse_all, parsers
 from scale import scaled
 from system_features import needs_proc
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PARSER_FILE = re.compile(r"/formats/|(pars|lex|codec|decod|framing|frames)[^/]*$")
 PARSER_CLASS = re.compile(r"^class \w*(Parser|Lexer|Scanner|Decoder)\b", re.MULTILINE)
 

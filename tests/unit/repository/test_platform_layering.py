@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 # Test agents are forked, so they need POSIX.
 EXEMPT = ("support/pyconsul_support/platform/", "server/pyconsul/testing/")
 MODULES = re.compile(

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 IMPORT_OF_A_TEST = re.compile(
     r"^ *(?:(?:from|import) (?:[\w.]*\.)?test_|from \S+ import test_)\w*", re.MULTILINE
 )

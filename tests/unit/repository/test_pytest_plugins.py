@@ -10,7 +10,7 @@ import run_fast
 from file_times import QUICK, is_in_part
 from system_features import needs_proc
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 EXAMPLE = """
 import pytest
 from scale import scaled, soak_only

@@ -28,7 +28,7 @@ from pyconsul_toolkit.watches.change_filter import Invocation
 from pyconsul_toolkit.watches.http_handler import RequestHandler
 from pyconsul_toolkit.watches.plans import HttpHandler
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 BUILDERS = re.compile(
     r"ssl\.(SSLContext|_?create_\w+_context)"
     r"|httpx\.((Async)?(Client|HTTPTransport)|create_ssl_context"

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from syntax_trees import statements
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SERVER = ROOT / "server/pyconsul"
 SHARED = ROOT / "client", ROOT / "support", ROOT / "tools/toolkit"
 

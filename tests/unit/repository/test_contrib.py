@@ -15,7 +15,7 @@ import pytest
 from pyconsul.cli.main import COMMANDS
 from pyconsul.config.flags import AGENT_FLAGS
 
-CONTRIB = Path(__file__).parents[2] / "contrib"
+CONTRIB = Path(__file__).parents[3] / "contrib"
 UNIT = CONTRIB / "systemd" / "pyconsul.service"
 
 

@@ -63,7 +63,7 @@ def test_other_traceback():
 
 def test_tests_fail_for_what_real_programs_log(tmp_path):
     (tmp_path / "test_cases.py").write_text(CASES)
-    support = Path(__file__).parent.parent / "support"
+    support = Path(__file__).parents[2] / "support"
     env = {"PYTHONPATH": str(support), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-rE", "-p", "log_check"],
