@@ -9,7 +9,7 @@ Every request passes these checks in order:
 
 A blocking query then waits for its data to change. A request that this server cannot
 serve is forwarded to the leader, or held until a leader is known;
-``calls/forwarding.py`` implements that. ``Server._forward_to_datacenter`` sends all
+``calls/forwarding.py`` implements that. ``Server.forward_to_datacenter`` sends all
 requests for other datacenters.
 
 Forwarding cannot loop between two servers that each consider the other the leader. Each
@@ -448,8 +448,9 @@ class Server:
             args = msgspec.structs.replace(args, token="")
         if method in PRIMARY_ONLY:
             args = msgspec.structs.replace(args, datacenter=self._primary)
-        if args.datacenter and args.datacenter != self.options.datacenter:
-            return self._forward_to_datacenter(method, args)
+        is_remote = args.datacenter and args.datacenter != self.options.datacenter
+        if is_remote and not keyring.has_arrived(args):
+            return self.forward_to_datacenter(method, args)
         if self._is_secondary and self.options.acl.enabled:
             reads_locally = acl_secondary.READS.get(method)
             if reads_locally is not None and not reads_locally(self, args):
@@ -542,7 +543,7 @@ class Server:
             0 < args.max_stale_duration < self.log.staleness_ms() * MILLISECOND
         )
 
-    def _forward_to_datacenter(self, method: str, args: Any) -> Reply | Future[Reply]:
+    def forward_to_datacenter(self, method: str, args: Any) -> Reply | Future[Reply]:
         """Forward a call to another datacenter; fail if there is no WAN connection."""
         if self.wan is None:
             raise NoPathToDatacenterError
@@ -551,7 +552,7 @@ class Server:
 
     def _forward_to_primary(self, method: str, args: Any) -> Reply | Future[Reply]:
         args = msgspec.structs.replace(args, datacenter=self._primary)
-        return self._forward_to_datacenter(method, args)
+        return self.forward_to_datacenter(method, args)
 
     def serve_as_leader(self, method: str, args: Any) -> Reply | Future[Reply]:
         """Serve a call as the leader, first confirming leadership if there is no lease.

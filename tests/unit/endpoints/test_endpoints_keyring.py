@@ -229,3 +229,22 @@ def test_a_rotation_leaves_out_only_the_unreachable_branches_that_it_is_told_to(
         assert world.keys(hub) == world.keys(live) == ([NEW], [NEW])
 
     run(main)
+
+
+def test_a_forwarded_request_is_served_where_it_arrives():
+    """Consul passes on the datacenter that a pyconsul client agent has named."""
+
+    async def main():
+        world = await build([("shared key", 2)], [])
+        origin, receiver = world.names
+        request = KeyringRequest(
+            operation="install",
+            key=base64.b64encode(NEW).decode(),
+            datacenter=origin,
+            forwarded=True,
+        )
+        reply = await world.clusters[receiver].ask("Internal.KeyringOperation", request)
+        assert [one.datacenter for one in reply.value] == [receiver]
+        assert (world.lan[origin].keys, world.lan[receiver].keys) == ([OLD], [OLD, NEW])
+
+    run(main)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import math
+from asyncio import Future
 from statistics import median
-from typing import Protocol
+from typing import Any, Protocol
 
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.serf.consul import wan_name
 from pyconsul.serf.member import Status
 from pyconsul.types.coordinates import WAN, estimate_rtt
-from pyconsul.types.messages import Caller
+from pyconsul.types.messages import Caller, Reply
 
 
 class FederationContext(ClusterContext, Caller, Protocol):
     """A server context that can also call other datacenters."""
+
+    def forward_to_datacenter(self, method: str, args: Any) -> Reply | Future[Reply]:
+        """Send a call to a server of the datacenter that it names."""
+        ...
 
 
 def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str]:

@@ -55,6 +55,15 @@ _NOT_REMOVED = "the key was not removed from any datacenter"
 Responses = list[KeyringResponse]
 
 
+def has_arrived(args: object) -> bool:
+    """Return whether a keyring request is for its receiver, whatever it names.
+
+    Consul sends one request to every other datacenter, and leaves in it the datacenter
+    of the client agent (observed).
+    """
+    return isinstance(args, KeyringRequest) and args.forwarded
+
+
 def keyring_operation(
     server: FederationContext, args: KeyringRequest, authz: Authorizer
 ) -> Future[Reply]:
@@ -293,7 +302,8 @@ async def _on_datacenter(
     """
     request = replace(args, datacenter=name, forwarded=True)
     try:
-        reply = await await_call(server, "Internal.KeyringOperation", request)
+        sent = server.forward_to_datacenter("Internal.KeyringOperation", request)
+        reply = sent if isinstance(sent, Reply) else await sent
     except ConsulError as error:
         return [KeyringResponse(datacenter=name, error=str(error))]
     return reply.value
