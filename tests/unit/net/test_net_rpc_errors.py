@@ -57,6 +57,13 @@ def test_texts_around_a_known_one_are_kept() -> None:
     assert isinstance(error_from_text("wait: No cluster leader"), NoLeaderError)
 
 
+def test_consuls_refusal_of_a_second_bootstrap_is_a_denial() -> None:
+    text = "ACL bootstrap no longer allowed (reset index: 7)"
+    error = error_from_text(f"rpc error making call: {text}")
+    assert isinstance(error, PermissionDeniedError)
+    assert str(error) == f"Permission denied: {text}"
+
+
 def test_a_cause_inside_another_error_is_no_bad_request() -> None:
     text = 'Session TTL \'1x\' invalid: time: unknown unit "x" in duration "1x"'
     assert type(error_from_text(text)) is ConsulError

@@ -16,6 +16,7 @@ from pyconsul.types.errors import (
     INVALID_GROUP,
     INVALID_OVERRIDE,
     NO_SERVICE,
+    PERMISSION_DENIED,
     RELAY_PREFIX,
     UNKNOWN_METHOD_PREFIX,
     AclDisabledError,
@@ -46,6 +47,8 @@ ILL_FORMED = "rpc: service/method request ill-formed: "
 UNREADABLE = "codec.decoder: "
 STREAM_CLOSING_ERRORS = (UNKNOWN_METHOD_PREFIX, NO_SERVICE, ILL_FORMED, UNREADABLE)
 
+# Consul's agents, not its servers, turn this error into a denial (observed).
+_BOOTSTRAPPED = "ACL bootstrap no longer allowed"
 # Matched as substrings, as Consul's clients do. The first match wins.
 _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("Permission denied", PermissionDeniedError),
@@ -154,6 +157,8 @@ def error_from_text(text: str) -> ConsulError:
 def _classify(text: str) -> ConsulError:
     if text == STOPPING:
         return NoLeaderError()  # The server that has relayed it is not stopping.
+    if text.startswith(_BOOTSTRAPPED):
+        return PermissionDeniedError(f"{PERMISSION_DENIED}: {text}")
     for part, kind in _CONTAINED:
         if part in text:
             error = kind.__new__(kind)
