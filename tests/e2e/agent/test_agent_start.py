@@ -206,3 +206,23 @@ def test_who_left_rejoins_only_if_told_to(
         if alive() == 2:
             break
     assert alive() == (2 if rejoin else 1)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_leave_completes_after_its_caller_disconnects(agents, tmp_path, is_repeated):
+    def server(node, *flags):
+        drain = '-hcl=performance { leave_drain_time = "2s" }'
+        data = f"-data-dir={tmp_path / node}"
+        return agents("-server", data, drain, *flags, node=node)
+
+    first = server("first", "-bootstrap")
+    second = server("second", f"-retry-join=127.0.0.1:{first.ports['serf_lan']}")
+    first.eventually("/v1/operator/raft/configuration", lambda c: c["Servers"][1:])
+    with socket.create_connection(("127.0.0.1", second.ports["http"])) as caller:
+        caller.sendall(b"PUT /v1/agent/leave HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        polling.until(lambda: "Requesting agent leave" in second.output())
+    if is_repeated:
+        second.put("/v1/agent/leave")
+    assert second.process.wait(30) == 0
+    assert second.output().count("Requesting agent leave") == 1
+    first.eventually("/v1/operator/raft/configuration", lambda c: not c["Servers"][1:])

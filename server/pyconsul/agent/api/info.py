@@ -39,6 +39,7 @@ from pyconsul.calls.acl_cache import ACL_CACHE_BYTES, CachingAclResolver
 from pyconsul.config.model import AgentConfig
 from pyconsul.http.routes.agent.members import member_dict
 from pyconsul.http.routing import StreamSink
+from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.operations import ERROR_CHARS
 from pyconsul.lib.operations.redaction import hide_credentials, hide_uuids
 from pyconsul.mesh.intentions import Decision
@@ -82,6 +83,7 @@ class FullAgent(Agent):
     def __init__(self, config: AgentConfig, caller: Caller, process: Process) -> None:
         super().__init__(config, caller)
         self._process = process
+        self._leaving: Done | None = None
         self._factory.get_authorizer = self.get_authorizer
         self.more_stats: dict[str, Callable[[], dict[str, str]]] = {}
         """Functions that return additional ``pyconsul info`` sections, by section name.
@@ -411,8 +413,13 @@ class FullAgent(Agent):
         return self._done_by(self._process.pools.join([address], wan=wan))
 
     def leave(self, token: str) -> Done:
-        """Leave the cluster; the process exits after the response is sent."""
-        return self._done_by(self._process.leave())
+        """Leave the cluster; the process exits after the response is sent.
+
+        The leave continues if its caller disconnects, and later callers wait for it.
+        """
+        if self._leaving is None or self._leaving.done():
+            self._leaving = self._done_by(self._process.leave())
+        return then_shielded(self._leaving, lambda _: None)
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
         """Change the gossip status of the failed member ``node`` to ``left``.
