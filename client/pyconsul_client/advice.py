@@ -141,6 +141,16 @@ def is_denied(error: BaseException | None) -> bool:
     return isinstance(error, ApiError) and error.status == 403
 
 
+def mentions_denial(text: str) -> bool:
+    """Return whether an error message reports a denial, with or without a capital."""
+    return "ermission denied" in text
+
+
+def mentions_acl_denial(text: str) -> bool:
+    """Return whether an error message has the agent's text for a missing permission."""
+    return "Permission denied" in text
+
+
 def is_unknown_token(error: BaseException) -> bool:
     """Return whether the agent found no such ACL token, or no such ACL object."""
     return is_denied(error) and "ACL not found" in str(error)

@@ -59,6 +59,11 @@ class HiddenError(ApiError):
         return self.text
 
 
+def mentions_unknown_datacenter(text: str) -> bool:
+    """Return whether an error message says that the servers know no such datacenter."""
+    return "No path to datacenter" in text
+
+
 def ends_single_read(error: ClientError) -> bool:
     """Return whether a one-time read should give up on ``error`` instead of retrying.
 
@@ -66,7 +71,7 @@ def ends_single_read(error: ClientError) -> bool:
     daemon can wait for an unknown datacenter to join, but a script would hang forever
     on a mistyped datacenter name.
     """
-    if isinstance(error, ApiError) and "No path to datacenter" in error.text:
+    if isinstance(error, ApiError) and mentions_unknown_datacenter(error.text):
         return True
     return not error.retryable
 

@@ -15,7 +15,11 @@ from typing import Any, Final
 from pyconsul.acl.authorizer import Authorizer, MissingPermission
 from pyconsul.acl.resolver import Resolver, is_anonymous
 from pyconsul.acl.rules import UNNAMED_RESOURCES, Level
-from pyconsul.types.errors import PERMISSION_DENIED, PermissionDeniedError
+from pyconsul.types.errors import (
+    PERMISSION_DENIED,
+    PermissionDeniedError,
+    starts_with_acl_denial,
+)
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 
 _ANONYMOUS_NOTE: Final = (
@@ -110,7 +114,7 @@ def identify_token(text: str, resolver: Resolver, token: str) -> str:
 def is_missing_permission(text: str) -> bool:
     """Return whether an error message says that the token lacks a permission."""
     return text == PERMISSION_DENIED or (
-        text.startswith(PERMISSION_DENIED) and " lacks permission '" in text
+        starts_with_acl_denial(text) and " lacks permission '" in text
     )
 
 

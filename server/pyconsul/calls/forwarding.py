@@ -39,6 +39,7 @@ from pyconsul.types.errors import (
     ConsulError,
     NoLeaderError,
     NoServersError,
+    is_no_leader,
 )
 from pyconsul.types.messages import Reply
 from pyconsul_support.timeouts import IdleTimeout
@@ -358,7 +359,7 @@ class ForwardedCall(EagerFuture):
         return reply.index <= self._min_index
 
     def _failed(self, error: BaseException) -> None:
-        if str(NoLeaderError()) in str(error):
+        if is_no_leader(error):
             self._owner.on_no_leader()
         # Connection errors record whether the request may have been received.
         sent: bool | None = getattr(error, "sent", None)

@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from typing import BinaryIO
 
+from pyconsul.types.errors import starts_with_acl_denial
 from pyconsul_client.commandline import Flags
 from pyconsul_client.errors import OptionsError, TransportError
 from pyconsul_client.oneshot import Chunks, ConnectionPool, request, stream
@@ -281,7 +282,7 @@ def _status_error(failing: str, status: int, body: bytes) -> CommandError:
             "\nThis address has too many open connections to the agent. Close some, or "
             "raise limits.http_max_conns_per_client."
         )
-    if status == 403 and detail.startswith("Permission denied"):
+    if status == 403 and starts_with_acl_denial(detail):
         permission, on, name = _denied_permission(detail)
         known = on and _UNQUOTED.issuperset((permission + name).encode())
         required = f"{permission}:{name}" if known else _ANY_PERMISSION

@@ -9,6 +9,7 @@ from typing import IO, Any
 
 import click
 
+from pyconsul.types.errors import mentions_acl_denial
 from pyconsul_client.commandline import BadFlagError as BadFlagError
 from pyconsul_client.commandline import WrongUsageError as WrongUsageError
 from pyconsul_support.system.journal import print_error
@@ -40,7 +41,7 @@ class CommandError(click.ClickException):
     @property
     def lacks_permission(self) -> bool:
         """Whether the token lacks a permission. An unknown token also gets a 403."""
-        return self.status == 403 and "Permission denied" in self.message
+        return self.status == 403 and mentions_acl_denial(self.message)
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the error message, if any, followed by the advice."""

@@ -13,7 +13,7 @@ import msgspec
 
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Status
-from pyconsul.types.errors import UNKNOWN_RPC_PREFIX
+from pyconsul.types.errors import UNKNOWN_RPC_PREFIX, starts_with_acl_denial
 from pyconsul.types.operator import ServerIdentity
 from pyconsul_client.override_names import draining_rules
 from pyconsul_client.records import KVPair, Override
@@ -218,7 +218,7 @@ class Cluster:
                 text = f"{label} returned an invalid response: {error}"
                 raise UnavailableError(text) from None
         text = body[:300].decode("utf-8", "replace").strip()
-        if status == 403 and text.startswith("Permission denied"):
+        if status == 403 and starts_with_acl_denial(text):
             raise self._denied(needs)
         raise UnavailableError(f"{label}: {status} {text}" if status else text)
 

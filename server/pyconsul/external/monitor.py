@@ -17,7 +17,7 @@ from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.status import Thresholds
 from pyconsul.config.definitions import MIN_INTERVAL
 from pyconsul.lib.operations.tools import ToolOperations
-from pyconsul_client.advice import OmissionWarnings
+from pyconsul_client.advice import OmissionWarnings, mentions_denial
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.locks import Lock, LockRules
@@ -305,7 +305,7 @@ class Monitor:
         except ClientError as error:
             self._counts["write_failures"] += 1
             advice = ""
-            if "ermission denied" in str(error):
+            if mentions_denial(str(error)):
                 advice = "; the token needs node:write and service:write"
             self._unwritten.add((stored.node, stored.check_id))
             self._writes.failed(f"{_name(stored)}: {error}{advice}")

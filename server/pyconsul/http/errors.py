@@ -22,6 +22,7 @@ from pyconsul.types.errors import (
     TooManyRequestsError,
     TryLaterError,
     is_acl_not_found,
+    mentions_acl_denial,
 )
 
 _log = logging.getLogger(__name__)
@@ -47,9 +48,7 @@ def status_of(error: BaseException) -> int:
         status = STATUSES.get(ancestor)
         if status is not None:
             text = str(error)
-            if status == 500 and (
-                "Permission denied" in text or is_acl_not_found(error)
-            ):
+            if status == 500 and (mentions_acl_denial(text) or is_acl_not_found(error)):
                 return 403
             return status
     return 500

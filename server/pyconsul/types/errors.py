@@ -31,6 +31,7 @@ RELAY_PREFIX = "rpc error making call: "
 """The prefix that a Consul agent adds to an error received from another agent."""
 PERMISSION_DENIED = "Permission denied"
 """The start of the message of every ACL denial, which clients match on."""
+NO_LEADER = "No cluster leader"
 ACL_NOT_FOUND = "ACL not found"
 """The text with which every error for an unknown ACL token or object is recognized."""
 NO_SUCH_TOKEN = f"token does not exist: {ACL_NOT_FOUND}"
@@ -40,6 +41,36 @@ NO_SUCH_TOKEN = f"token does not exist: {ACL_NOT_FOUND}"
 def is_unknown_method(error: Exception) -> bool:
     """Return whether a call failed because the server lacks its RPC method."""
     return UNKNOWN_RPC_PREFIX in str(error)
+
+
+def lacks_method(error: BaseException) -> bool:
+    """Return whether the server has a call's RPC service, but not its method."""
+    return UNKNOWN_METHOD_PREFIX in str(error)
+
+
+def peer_lacks_method(error: BaseException) -> bool:
+    """Return whether ``lacks_method`` holds for an error that was not relayed."""
+    return str(error).startswith(UNKNOWN_METHOD_PREFIX)
+
+
+def peer_lacks_service(error: BaseException) -> bool:
+    """Return whether the called server itself lacks a call's RPC service."""
+    return str(error).startswith(NO_SERVICE)
+
+
+def is_no_leader(error: BaseException | str) -> bool:
+    """Return whether a call failed because the cluster has no leader."""
+    return NO_LEADER in str(error)
+
+
+def mentions_acl_denial(text: str) -> bool:
+    """Return whether an error message contains an ACL denial, even a relayed one."""
+    return PERMISSION_DENIED in text
+
+
+def starts_with_acl_denial(text: str) -> bool:
+    """Return whether an error message is an ACL denial without a relay's prefix."""
+    return text.startswith(PERMISSION_DENIED)
 
 
 def is_acl_not_found(error: BaseException) -> bool:
@@ -146,7 +177,7 @@ class NoLeaderError(ConsulError):
     """The cluster has no leader, so the request was not accepted."""
 
     def __init__(self) -> None:
-        super().__init__("No cluster leader")
+        super().__init__(NO_LEADER)
 
 
 class NoServersError(ConsulError):

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
+from pyconsul_client.advice import mentions_denial
 from pyconsul_client.errors import ApiError, ClientError, ProtocolError
 
 T = TypeVar("T")
@@ -39,12 +40,12 @@ class ConcurrentWriterError(ClientError):
 
 def is_unwritable(reason: str) -> bool:
     """Return whether an operation's error means that repeating it would not help."""
-    return "ermission denied" in reason or "too large" in reason
+    return mentions_denial(reason) or "too large" in reason
 
 
 def write_error(key: str, reason: str) -> ApiError:
     """Return the error for a transaction that was not allowed to write a key."""
-    if "ermission denied" in reason and "key:write on" not in reason:
+    if mentions_denial(reason) and "key:write on" not in reason:
         reason += f'; the ACL token needs key:write on "{key}"'
     return ApiError(403, f"{key}: {reason}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from pyconsul_client.advice import CLI_SETTINGS, advice_for
+from pyconsul_client.advice import CLI_SETTINGS, advice_for, mentions_acl_denial
 from pyconsul_support.system.journal import print_error
 from pyconsul_support.system.terminal import hint
 
@@ -33,7 +33,7 @@ def fail_with_advice(text: str, error: BaseException, permission: str = "") -> i
     while cause is not None:
         if advice := advice_for(cause, permission, CLI_SETTINGS):
             # Scripts compare the output after a denial with Consul's.
-            show = hint if "Permission denied" in str(cause) else print_stderr
+            show = hint if mentions_acl_denial(str(cause)) else print_stderr
             show(f"Hint: {advice}")
             break
         cause = cause.__cause__

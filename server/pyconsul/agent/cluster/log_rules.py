@@ -32,11 +32,11 @@ from pyconsul.state.rules import session_checks
 from pyconsul.state.rules.versions import DEFAULT, LATEST, RULES, V1, V2, Rules
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
-    UNKNOWN_METHOD_PREFIX,
     ConsulError,
     PermissionDeniedError,
     StartError,
     format_os_error,
+    lacks_method,
 )
 from pyconsul.types.messages import EmptyRequest
 from pyconsul.types.operator import LogRulesStatus
@@ -370,7 +370,7 @@ class LogRules:
         except PermissionDeniedError:
             pass
         except ConsulError as error:
-            if UNKNOWN_METHOD_PREFIX not in str(error):
+            if not lacks_method(error):
                 raise
             return _Start(V1, True, since, since)
         return _Start(V2, True, since, since)
@@ -478,7 +478,7 @@ class LogRules:
         try:
             return await self._call(address, "Status.LogRules")
         except ConsulError as error:
-            if UNKNOWN_METHOD_PREFIX not in str(error):
+            if not lacks_method(error):
                 raise
             return None
 

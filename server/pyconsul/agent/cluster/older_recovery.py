@@ -14,7 +14,7 @@ from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.raft.messages import Peer
 from pyconsul.serf.consul import pyconsul_version, runs_consul
 from pyconsul.serf.member import Member
-from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
+from pyconsul.types.errors import ConsulError, lacks_method
 from pyconsul.types.messages import EmptyRequest
 
 _UNLOGGED_SINCE: tuple[int, ...] = (0, 7, 0)
@@ -48,7 +48,7 @@ async def match_peers(driver: RaftDriver, remote: Remote, datacenter: str) -> No
                     peer.address, "Status.LogRules", request, timeout_s=_TIMEOUT_S
                 )
             except (ConsulError, OSError) as error:
-                if UNKNOWN_METHOD_PREFIX in str(error):  # The peer runs Consul.
+                if lacks_method(error):  # The peer runs Consul.
                     return
                 await asyncio.sleep(_POLL_S)
             else:

@@ -28,10 +28,10 @@ from pyconsul.mesh.envoy.inputs import (
 )
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import (
-    UNKNOWN_METHOD_PREFIX,
     AclNotFoundError,
     ConsulError,
     PermissionDeniedError,
+    lacks_method,
 )
 from pyconsul.types.messages import Caller
 from pyconsul.types.peering.calls import lacks_peering
@@ -98,7 +98,7 @@ async def watch_query(
         if query.method == "ConfigEntry.Get" and INVALID_KIND in str(error):
             # An old Consul server cannot have an entry of a kind that it lacks.
             publish(query.read(None))
-        elif query.method == _DESTINATIONS and UNKNOWN_METHOD_PREFIX in str(error):
+        elif query.method == _DESTINATIONS and lacks_method(error):
             publish([])  # Older servers have no destinations.
         elif query.method in _PEERING and lacks_peering(error):
             publish(query.read(_PEERING[query.method]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pyconsul.cli.base import command, require_arguments
 from pyconsul.cli.errors import CommandError
+from pyconsul_client.advice import mentions_denial
 from pyconsul_client.commandline import (
     BOOL,
     DURATION,
@@ -100,7 +101,7 @@ def _external_checks(flags: Flags) -> int:
         raise CommandError(f"Error: -status-addr: {error}") from error
     except ApiError as error:
         text = f"Error: {error}"
-        if "ermission denied" in error.text:
+        if mentions_denial(error.text):
             text += f'; the token needs key:write on "{prefix}/" and session:write'
         raise CommandError(text) from error
     return 0

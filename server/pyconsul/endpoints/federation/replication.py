@@ -24,7 +24,7 @@ from pyconsul.endpoints.mesh_enabled import wait_for_mesh
 from pyconsul.lib.operations import Operation
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import CA_ROOTS
-from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
+from pyconsul.types.errors import ConsulError, peer_lacks_method
 from pyconsul.types.messages import QueryOptions, Reply, WriteOptions
 from pyconsul.types.operator import (
     REPLICATION_PAUSED,
@@ -338,7 +338,7 @@ class Replication:
 
     def _record_failure(self, name: str, rounds: Operation, error: ConsulError) -> None:
         text = str(error)
-        if text.startswith(UNKNOWN_METHOD_PREFIX):
+        if peer_lacks_method(error):
             text = "the primary datacenter's servers are too old to replicate this data"
         elif not self._token and self._server.options.acl.enabled:
             text += " (without a token: set acl.tokens.replication)"

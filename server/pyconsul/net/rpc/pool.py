@@ -42,7 +42,12 @@ from pyconsul.net.rpc.reply_decoder import ReplyDecoder
 from pyconsul.net.rpc.streaming.grpc_methods import GRPC_METHODS, TRANSFER_LEADER
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.net.tls import OutgoingTls, connect, type_byte
-from pyconsul.types.errors import NO_SERVICE, ConsulError, NotFoundError
+from pyconsul.types.errors import (
+    ConsulError,
+    NotFoundError,
+    peer_lacks_method,
+    peer_lacks_service,
+)
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux.events import (
     Event,
@@ -233,7 +238,7 @@ class RpcPool:
         """Repeat a call as gRPC if the server lacks the RPC method."""
 
         def fall_back(error: BaseException) -> asyncio.Future[Reply] | BaseException:
-            is_unknown = str(error).startswith((UNKNOWN_METHOD_PREFIX, NO_SERVICE))
+            is_unknown = peer_lacks_method(error) or peer_lacks_service(error)
             if not is_unknown or self._closed:
                 return error
             # The gRPC request names no datacenter, so it would apply to the local one.

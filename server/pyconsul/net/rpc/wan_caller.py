@@ -37,7 +37,11 @@ from pyconsul.net.rpc.client_caller import PING_METHOD
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.pool import RpcPoolLimits
 from pyconsul.net.rpc.server_list import ServerList
-from pyconsul.types.errors import ConsulError, NoLeaderError, NoPathToDatacenterError
+from pyconsul.types.errors import (
+    ConsulError,
+    NoPathToDatacenterError,
+    is_no_leader,
+)
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux.events import YamuxSettings
 from pyconsul_client.backoff import Backoff
@@ -323,7 +327,7 @@ def _has_no_leader(response: Future[Reply]) -> bool:
     error = response.exception()
     if error is None:
         return not response.result().known_leader
-    return str(NoLeaderError()) in str(error)
+    return is_no_leader(error)
 
 
 def _is_broken(error: BaseException | None) -> bool:

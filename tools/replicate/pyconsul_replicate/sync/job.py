@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from pyconsul_client.advice import mentions_denial
 from pyconsul_client.errors import ApiError, ClientError, OptionsError
 from pyconsul_support.system.terminal import printable
 
@@ -318,7 +319,7 @@ class SyncJob:
     async def _commit_batch(self, batch: list[Operation]) -> bool:
         _, failed = await self.store.commit(batch)
         for position, reason in failed.items():
-            if "ermission denied" in reason:
+            if mentions_denial(reason):
                 raise write_error(batch[position].key, reason)
             if "index is stale" not in reason:
                 raise ApiError(409, f"{batch[position].key[:200]}: {reason}")

@@ -24,6 +24,7 @@ from pyconsul_client.advice import (
     explained,
 )
 from pyconsul_client.blocking.trust import is_named
+from pyconsul_client.errors import mentions_unknown_datacenter
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
     CatalogNode,
@@ -409,7 +410,7 @@ def describe_error(query: Query, error: Exception | None) -> str:
     """Describe a query's error, with the permission or setting to check."""
     if error is None:
         return ""
-    if query.kind is Kind.SERVICES and "No path to datacenter" in str(error):
+    if query.kind is Kind.SERVICES and mentions_unknown_datacenter(str(error)):
         return (
             f"{error}; the argument of services is a datacenter, so use service for "
             "the instances of a service"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from pyconsul_client.advice import mentions_denial
 from pyconsul_client.commandline import (
     CLIENT_FLAGS,
     DURATION,
@@ -159,7 +160,7 @@ def _run(flags: Flags) -> int:
         return fail(f"Error: -status-addr: {error}")
     except ClientError as error:
         text, prefix = f"Error: {error}", flags.text("kv-prefix").strip("/")
-        if "ermission denied" in text:
+        if mentions_denial(text):
             text += f'; the token needs key:write on "{prefix}/" and session:write'
         return fail_with_advice(text, error)
     except KeyboardInterrupt:

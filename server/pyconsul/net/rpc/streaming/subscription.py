@@ -19,7 +19,7 @@ from pyconsul.net.rpc.streaming.events import read_event, subscribe_request
 from pyconsul.net.rpc.streaming.grpc_client import GrpcClient
 from pyconsul.net.rpc.streaming.leader_contact import LeaderContact
 from pyconsul.types.catalog_keys import scope_of
-from pyconsul.types.errors import NoLeaderError
+from pyconsul.types.errors import is_no_leader
 from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("agent.views")
@@ -111,7 +111,7 @@ class Subscription:
             status.name,
             text,
         )
-        if str(NoLeaderError()) in text:
+        if is_no_leader(text):
             self._on_no_leader()
         if self._loop.time() - self._started_at > RETRY_S:
             self._backoff.reset()
