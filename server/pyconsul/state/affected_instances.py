@@ -86,7 +86,8 @@ class _Selection:
         found = sidecar.node_entry.instance(wanted)
         if found is None or found.svc.id != wanted or found.svc.kind == _PROXY:
             return None
-        return found if self._can_read(found) else None
+        is_own = sidecar.svc.is_proxy_for(found.svc.service)
+        return found if is_own and self._can_read(found) else None
 
     def _can_read(self, instance: Instance) -> bool:
         authz = self._authz

@@ -158,7 +158,8 @@ class Health:
         owner = self._catalog.get_service(key, service_id)
         if owner is not None and owner.kind == _SIDECAR:
             proxied = owner.proxy_config.destination_service_id
-            if (instance := self._catalog.get_service(key, proxied)) is not None:
+            instance = self._catalog.get_service(key, proxied)
+            if instance is not None and owner.is_proxy_for(instance.service):
                 service_id, service = instance.id, instance.service
         self._affect(service)
         return key, service_id.lower()

@@ -145,6 +145,14 @@ class NodeService(ServiceFields, frozen=True, kw_only=True):
         if self.ports:  # Consul's commands, snapshots and RPC replies have port 0.
             msgspec.structs.force_setattr(self, "port", self.default_port)
 
+    def is_proxy_for(self, service: str) -> bool:
+        """Return whether this is a sidecar proxy of the service with this exact name.
+
+        ACLs protect a proxy's destination name, but its ``DestinationServiceID`` can
+        name any instance.
+        """
+        return self.kind == "connect-proxy" and self.proxy_destination == service
+
 
 SERVICE_NODE_NAMES: Mapping[str, str] = {
     field.name: f"Service{field.name}"

@@ -22,6 +22,7 @@ from mesh_proxies.recorded_xds import (
     recorded,
     scenarios,
 )
+from polling import until
 from running_agent import free_ports
 
 from pyconsul.net.rpc.pool import RpcPool
@@ -373,6 +374,39 @@ def test_grpc_checks_are_let_through_too() -> None:
         # The service as such speaks TCP: requests need a way that speaks HTTP/2.
         assert f"exposed_cluster_{own}" in clusters
         (shown,) = agent.request("GET", "/v1/health/checks/web")
+        assert shown["ExposedPort"] == exposed
+
+
+@pytest.mark.parametrize("has_acls", [True, False])
+def test_acls_keep_a_proxy_from_exposing_another_services_checks(has_acls) -> None:
+    port, own, exposed = free_ports(3)
+    ports = {"grpc": port, "expose_min_port": exposed, "expose_max_port": exposed + 1}
+    root = "11111111-2222-3333-4444-555555555555"
+    tokens = {"initial_management": root, "agent": root, "default": root}
+    acl = {"enabled": has_acls, "default_policy": "deny", "tokens": tokens}
+    settings = {"connect": {"enabled": True}, "acl": acl, "ports": ports}
+    check = {"HTTP": f"http://127.0.0.1:{own}/health", "Interval": "1h"}
+
+    def add_proxy(destination: str) -> None:
+        proxy = {"DestinationServiceName": destination, "DestinationServiceID": "app"}
+        body = {"Kind": "connect-proxy", "Name": f"{destination}-proxy", "Port": own}
+        body["Proxy"] = proxy | {"Expose": {"Checks": True}}
+        agent.request("PUT", "/v1/agent/service/register", body)
+
+    def exposes(proxy: str) -> bool:
+        found = steered(port, proxy, lambda e: e.resources["listeners"], token=root)
+        return any("health" in name for name in found)
+
+    with run_agent(settings=settings) as agent:
+        trust_domain(agent)
+        add_proxy("web")
+        assert not exposes("web-proxy")  # It can be registered before its instance.
+        service = {"Name": "web", "ID": "app", "Port": own, "Check": check}
+        agent.request("PUT", "/v1/agent/service/register", service)
+        until(lambda: exposes("web-proxy"))
+        add_proxy("db")
+        assert exposes("db-proxy") is not has_acls
+        (shown,) = agent.request("GET", "/v1/agent/checks").values()
         assert shown["ExposedPort"] == exposed
 
 

@@ -123,6 +123,13 @@ def test_a_sidecar_affects_its_instance(world):
     assert world.read("web", limit=1).changes[0].name == "web-proxy-1"
 
 
+def test_a_proxy_of_another_service_does_not_affect_the_instance_it_names(world):
+    proxy = {"DestinationServiceID": "web-1", "DestinationServiceName": "db"}
+    world.add("a", "db-proxy-1", kind="connect-proxy", proxy=proxy)
+    world.at(2.5).set("a", "db-proxy-1", "critical")
+    assert world.lanes("web") == {"": "pppppp", "web-1": "pppppp", "web-2": "pppppp"}
+
+
 def test_a_rolling_deployment_is_marked_and_is_no_failure(world):
     world.at(2.5).add("c", "web-3", "critical")
     world.at(2.501).set("c", "web-3", "passing")

@@ -31,8 +31,8 @@ async def register(cluster, node, service=None, status="passing"):
     await cluster.ask("Catalog.Register", request)
 
 
-def sidecar(name):
-    proxy = {"DestinationServiceID": name, "DestinationServiceName": name}
+def sidecar(name, destination):
+    proxy = {"DestinationServiceID": name, "DestinationServiceName": destination}
     own = f"{name}-sidecar-proxy"
     return NodeService(kind="connect-proxy", id=own, service=own, port=1, proxy=proxy)
 
@@ -59,7 +59,8 @@ def test_the_affected_instances_give_the_same_impacts_and_causes(seed):
         for node in "n1", "n2", "n3":
             await register(cluster, node, None, random.choice(statuses))
             for name in "abcd":
-                for service in NodeService(id=name, service=name), sidecar(name):
+                proxy = sidecar(name, random.choice([name, name, "other"]))
+                for service in NodeService(id=name, service=name), proxy:
                     if random.random() < 0.6:
                         await register(cluster, node, service, random.choice(statuses))
         state = cluster.state

@@ -61,6 +61,15 @@ def test_an_instance_is_as_well_as_its_sidecar() -> None:
     assert (cause.service, cause.where, cause.touches) == ("web", "on a", ("web",))
 
 
+def test_a_proxy_of_another_service_does_not_affect_the_instance_it_names() -> None:
+    web = row("a", NodeService(id="web-1", service="web"))
+    own = row("a", sidecar("web-1", "web"), check("a", "o", "passing", "web-1-p"))
+    foreign = row("a", sidecar("web-1", "db"), check("a", "f", "critical", "db-p"))
+    for rows in ([web, own, foreign], [foreign, own, web]):
+        states = {name: one.states for name, one in services(rows).items()}
+        assert states == {"web": ["passing"], "p": ["critical"]}
+
+
 def test_one_full_disk_is_one_cause_and_a_dead_node_has_no_others() -> None:
     names = ("db", "vault")
     rows = [row("n", NodeService(id=f"{n}-1", service=n)) for n in names]

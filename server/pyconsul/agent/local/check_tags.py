@@ -135,8 +135,7 @@ class CheckTags:
         """Return the checks that change a service, with those of its destination."""
         own = self._services.get(defined.id)
         behind = self._services.get(self._destinations.get(defined.id, ""))
-        # The sidecar's token was authorized for the destination's name, not its ID.
-        if behind and behind.defined.service != defined.proxy_destination:
+        if behind and not defined.is_proxy_for(behind.defined.service):
             behind = None
         return [
             check

@@ -85,6 +85,11 @@ class ProxyAgent(Protocol):
     leaves: LeafCertCache
     proxy_settings: ProxySettings
 
+    @property
+    def acl_enabled(self) -> bool:
+        """Whether ACLs are enabled on this agent."""
+        ...
+
     def service(self, service_id: str) -> NodeService | None:
         """Return the local service with this ID, or ``None``."""
         ...
@@ -162,7 +167,7 @@ class DataSources:
         self._proxies: dict[str, _Published] = {}
         self._refresh_timer = Timer()
         self._exposing: dict[str, str] = {}
-        """The service whose checks each proxy exposes, by proxy ID."""
+        """The instance whose checks each proxy is configured to expose, by proxy ID."""
         self._unsubscribe = agent.on_service_change(self._schedule_refresh)
 
     @property
@@ -372,18 +377,36 @@ class DataSources:
         """Route a service's checks through its proxy if ``Expose.Checks`` is set.
 
         Return the URL paths that the proxy must expose for the checks. If the setting
-        is off, any existing routing is removed and the result is empty.
+        is off, or the instance is not the proxy's own, any existing routing is removed
+        and the result is empty.
         """
         settings = proxy.proxy_config
-        owner = settings.destination_service_id
-        if not (owner and settings.expose.checks):
+        owner = settings.destination_service_id if settings.expose.checks else ""
+        if self._exposing.get(proxy.id) != owner:
             self._hide_checks(proxy.id)
+        if not owner:
             return ()
         self._exposing[proxy.id] = owner
+        if not self._may_expose(proxy.id, owner):
+            self._release_checks(owner)
+            return ()
         bound = text(normalized(settings.config), "bind_address")
         host = proxy.address if bound in _ANY else bound
         return self._agent.exposed_checks.expose(owner, host)
 
     def _hide_checks(self, proxy_id: str) -> None:
         if owner := self._exposing.pop(proxy_id, ""):
+            self._release_checks(owner)
+
+    def _may_expose(self, proxy_id: str, owner: str) -> bool:
+        """Return whether a proxy may receive an instance's checks and their secrets."""
+        proxy, instance = self._agent.service(proxy_id), self._agent.service(owner)
+        if proxy is None or instance is None:
+            return False
+        return proxy.is_proxy_for(instance.service) or not self._agent.acl_enabled
+
+    def _release_checks(self, owner: str) -> None:
+        """Stop routing an instance's checks, unless its own proxy exposes them."""
+        proxies = (proxy for proxy, named in self._exposing.items() if named == owner)
+        if not any(self._may_expose(proxy, owner) for proxy in proxies):
             self._agent.exposed_checks.hide(owner)

@@ -151,13 +151,15 @@ class Service:
 def services(rows: Sequence[Row]) -> dict[str, Service]:
     """Group ``Internal.ServiceDump`` rows by service, attaching sidecars to instances.
 
-    A sidecar whose instance is missing is listed as an ordinary service.
+    A sidecar is listed as an ordinary service if its instance is missing, or belongs
+    to a service other than its destination.
     """
     records: list[CheckServiceNode] = [row.record for row in rows]
-    sidecars: dict[tuple[str, str], CheckServiceNode] = {}
-    for record in records:
+    sidecars: dict[tuple[str, str], list[CheckServiceNode]] = {}
+    for record in reversed(records):
         if record.service.kind == PROXY:
-            sidecars[record.node.node, proxied_id(record.service)] = record
+            place = record.node.node, proxied_id(record.service)
+            sidecars.setdefault(place, []).append(record)
     by_name: dict[str, list[Instance]] = {}
     placed: set[int] = set()
     for record in records:
@@ -166,7 +168,9 @@ def services(rows: Sequence[Row]) -> dict[str, Service]:
             continue
         sidecar = None
         if sidecars:
-            sidecar = sidecars.get((record.node.node, service.id))
+            named = sidecars.get((record.node.node, service.id), ())
+            own = (one for one in named if one.service.is_proxy_for(service.service))
+            sidecar = next(own, None)
             placed.add(id(sidecar))
         by_name.setdefault(service.service, []).append(Instance(record, sidecar))
     for record in records:

@@ -109,9 +109,10 @@ def _find(rows: Sequence[Row], node: str, service_id: str) -> CheckServiceNode |
 def _sidecar(
     record: CheckServiceNode, infos: Sequence[NodeInfo]
 ) -> CheckServiceNode | None:
+    own = record.service
     for info in infos:
         for service in info.services:
-            if proxied_id(service) == record.service.id:
+            if service.is_proxy_for(own.service) and proxied_id(service) == own.id:
                 checks = [
                     check for check in info.checks if check.service_id == service.id
                 ]
