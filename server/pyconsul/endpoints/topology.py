@@ -18,8 +18,8 @@ from pyconsul.endpoints.context import Context
 from pyconsul.mesh.chain import ChainError, CompileRequest
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.entries import TCP
-from pyconsul.state.memdb.watch import Cell, Read
-from pyconsul.types.catalog_keys import service_key
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.catalog_keys import ServiceKey, service_key
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.intentions import WILDCARD as ANY
 from pyconsul.types.intentions import Intention
@@ -94,8 +94,7 @@ class _TopologyBuilder:
         self._datacenter = server.options.datacenter
         self._authz = authz
         self._service = service
-        self._index = 1
-        self._cells: dict[Cell, None] = {}
+        self._reads: list[Read] = []
         self._hidden = False
         self._default = server.options.acl.intention_policy()
         self._intentions: dict[str, list[Intention]] = {}
@@ -136,7 +135,9 @@ class _TopologyBuilder:
         result = IndexedServiceTopology(
             service_topology=service_topology, filtered_by_acls=self._hidden
         )
-        return Read(result, self._index, tuple(self._cells))
+        index = max(read.index for read in self._reads)
+        cells = (cell for read in self._reads for cell in read.cells + read.index_cells)
+        return Read(result, index, tuple(dict.fromkeys(cells)))
 
     def reachable(self) -> Read:
         """Return a ``Read`` of the names of the services that this service may call.
@@ -144,32 +145,43 @@ class _TopologyBuilder:
         Intentions decide which services it may call. Services that the token may not
         read are omitted.
         """
-        outside = set(map(service_key, self._track_names(self._state.destinations())))
-        virtual = self._track_names(self._state.virtual_services())
+        state, among = self._state, self._candidates()
+        outside = set(map(service_key, self._track_names(state.destinations(among))))
+        virtual = self._track_names(state.virtual_services(among))
         inside = [name for name in virtual if service_key(name) not in outside]
-        return self._readable(self._allowed(inside))
+        return self._readable(self._allowed(among, inside))
 
     def destinations(self) -> Read:
         """Return a ``Read`` of the destinations that this service may call."""
-        names = self._track_names(self._state.destinations())
+        names = self._track_names(self._state.destinations(self._candidates()))
         return self._readable(
             name for name in names if self._reaches(self._service, name)
         )
 
     def _readable(self, allowed: Iterable[str]) -> Read:
         names = [name for name in allowed if self._authz.service_read(name)]
-        return Read(names, self._index, tuple(self._cells))
+        result = Read(names, 1, ())
+        for read in self._reads:
+            result.depend_on(read)
+        return result
 
-    def _allowed(self, virtual: Iterable[str] = ()) -> dict[str, str]:
+    def _candidates(self) -> set[ServiceKey] | None:
+        """Return the only services that this one might call, or ``None`` for all."""
+        # Unless a wildcard or the default allows it, a call needs its own intention.
+        if self._reaches(self._service, ANY):
+            return None
+        named = (to for to in self._intentions if self._reaches(self._service, to))
+        return set(map(service_key, named))
+
+    def _allowed(
+        self, among: set[ServiceKey] | None, virtual: Iterable[str] = ()
+    ) -> dict[str, str]:
         """Return the services that intentions allow this service to connect to.
 
         Each name maps to the reason: an exact intention, a wildcard intention or the
-        default policy. The services in the mesh are tested. ``virtual`` names
-        additional services to test, which have no proxy.
+        default policy. The candidates ``among`` that are in the mesh are tested.
+        ``virtual`` names additional services to test, which have no proxy.
         """
-        # Unless a wildcard or the default allows it, a call needs its own intention.
-        is_open = self._reaches(self._service, ANY)
-        among = None if is_open else set(map(service_key, self._intentions))
         proxied = self._track_names(self._state.mesh_services(among=among))
         names = {service_key(name): name for name in (*virtual, *proxied)}
         reasons = {
@@ -180,8 +192,7 @@ class _TopologyBuilder:
         return {name: reason for name, reason in reasons.items() if reason}
 
     def _track(self, read: Read) -> Iterable[Intention]:
-        self._index = max(self._index, read.index)
-        self._cells.update(dict.fromkeys(read.cells + read.index_cells))
+        self._reads.append(read)
         return read.value
 
     # -- upstreams
@@ -203,7 +214,7 @@ class _TopologyBuilder:
                 if target.datacenter == self._datacenter:
                     sources.setdefault(target.service, ROUTED)
         if transparent:
-            sources = {**self._allowed(), **sources}
+            sources = {**self._allowed(self._candidates()), **sources}
         sources.pop(self._service, None)
         return sources
 

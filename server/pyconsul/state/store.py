@@ -45,7 +45,6 @@ from pyconsul.state.tables.declared import SCHEMAS
 from pyconsul.state.tables.peerings import PEERINGS
 from pyconsul.state.tables.virtual_ips import (
     ADDRESSED_KINDS,
-    ROUTING_KINDS,
     VirtualIPTable,
 )
 from pyconsul.types.catalog_keys import (
@@ -701,9 +700,9 @@ class StateStore:
         self._add_gateways(read, service, self.check_service_nodes)
         return read
 
-    def destinations(self) -> Read:
+    def destinations(self, among: Collection[ServiceKey] | None = None) -> Read:
         """Read the sorted names of the services that have a ``Destination``."""
-        return self._config.destinations()
+        return self._config.destinations(among)
 
     def downstream_proxies(self, service: ServiceKey) -> Read:
         """Read the ``ServiceInstance`` rows of the proxies with this upstream.
@@ -713,7 +712,7 @@ class StateStore:
         return self._reads_of(service).downstream_proxies(service)
 
     def mesh_services(
-        self, scope: Scope = LOCAL, among: Iterable[ServiceKey] | None = None
+        self, scope: Scope = LOCAL, among: Collection[ServiceKey] | None = None
     ) -> Read:
         """Read the sorted names of the proxied and Connect-native services."""
         return self._reads_in(scope).mesh_services(among)
@@ -747,12 +746,14 @@ class StateStore:
         read.cells += self._journal.table_cells("services")
         return read
 
-    def virtual_services(self) -> Read:
+    def virtual_services(self, among: Collection[ServiceKey] | None = None) -> Read:
         """Read the names of the services that can be reached without their own proxy.
 
         They have a virtual IP, and routing config entries or a terminating gateway.
         """
-        read, names = self._config.service_names(ROUTING_KINDS), list[str]()
+        read, names = self._config.reachable_names(among), list[str]()
+        if self._config.has_reachable_names:  # The index is that of all services.
+            read.index = max(read.index, self.virtual_ips.index)
         for name in read.value:
             if read.depend_on(self.virtual_ips.read(service_key(name))):
                 names.append(name)
@@ -783,6 +784,10 @@ class StateStore:
     def config_entries(self, kind: str = "") -> Read:
         """Read config entries, as ``ConfigEntry`` rows sorted by kind and name."""
         return self._config.list(kind)
+
+    def directly_dialed(self) -> Read:
+        """Read the rows of the ``service-defaults`` that set ``DialedDirectly``."""
+        return self._config.directly_dialed()
 
     def sameness_group(self, name: str) -> Read:
         """Read a ``SamenessGroup``, or ``None``."""

@@ -76,3 +76,5 @@ class ConfigEntryQuery(QueryOptions, frozen=True, kw_only=True):
 
     kind: str = ""
     name: str = ""
+    only_dialed_directly: Annotated[bool, Trait.NEWER] = False
+    """Whether a list of ``service-defaults`` can omit all but the directly dialed."""

@@ -56,9 +56,6 @@ SCANS = {
     "absent.node.consul A minimised": "any node's name can end with these labels",
     "mine.ingress.consul A": _INGRESS,
     "Internal.ServiceDump": "the result also lists the links of all gateways",
-    "Internal.IntentionUpstreams": (
-        "any config entry can add a service with a virtual IP, which the index covers"
-    ),
 }
 
 ENTRIES = (
@@ -71,7 +68,6 @@ ENTRIES = (
 SCAN_ONLY_ENTRIES = (
     "/v1/health/ingress/{service}",
     "mine.ingress.consul A",
-    "Internal.IntentionUpstreams",
     "Internal.ServiceDump",
 )
 """The reads in ``SCANS`` that grow with config entries, but not with the catalog."""

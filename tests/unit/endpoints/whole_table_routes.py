@@ -29,10 +29,6 @@ WHOLE_TABLES = {
     "/v1/config/{kind}": (["service-defaults"], _LIST),
     "/v1/connect/ca/trust-bundles?service=mine": (["peerings"], _FEW),
     "/v1/connect/intentions": (["service-intentions"], _LIST),
-    "/v1/connect/intentions/match?by=source&name=mine-caller": (
-        ["service-intentions"],
-        "the entry of any destination can name the source",
-    ),
     "/v1/connect/intentions/{id}": (
         ["service-intentions"],
         "the entry of any destination can have the ID",

@@ -126,7 +126,9 @@ def _query_for(key: InputKey, own_service: str) -> InputQuery:
             read = partial(_entries, key.detail[0])
             return InputQuery("ConfigEntry.List", args, read)
         case "direct":
-            args = ConfigEntryQuery(kind=ServiceDefaults.KIND)
+            args = ConfigEntryQuery(
+                kind=ServiceDefaults.KIND, only_dialed_directly=True
+            )
             return InputQuery("ConfigEntry.List", args, _dialed_directly)
         case "served":
             return InputQuery("Catalog.GatewayServices", service)
@@ -202,6 +204,7 @@ def _entries(kind: type[Entry], rows: Iterable[Any]) -> dict[str, Entry]:
 
 
 def _dialed_directly(rows: Iterable[Any]) -> frozenset[str]:
+    # Consul and older servers return all entries.
     entries = (ServiceDefaults.of(entry) for entry in _records(rows))
     return frozenset(
         entry.name.lower()

@@ -33,6 +33,7 @@ from pyconsul.entry_kinds import INVALID_KIND, UNSUPPORTED_KINDS, invalid_kind_e
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name
+from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.filter import compile_filter
 from pyconsul.filter.config_entries import config_entry_schema
@@ -86,7 +87,10 @@ def list_entries(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> 
         return server.state.config_read([], {args.kind})
     if args.kind:
         _check_kind(args.kind)
-    read = server.state.config_entries(args.kind)
+    if args.only_dialed_directly and args.kind == ServiceDefaults.KIND:
+        read = server.state.directly_dialed()
+    else:
+        read = server.state.config_entries(args.kind)
     # ``allows_all`` says nothing about ``mesh``, which protects certificates' keys.
     if not authz.allows_all or authz.decide("mesh").level < Level.READ:
         read.value = [

@@ -31,7 +31,7 @@ RULE = "rule "
 class CatalogItems:
     """Names the watched items of one scope, and marks those that a write changes."""
 
-    __slots__ = ("_mark", "_scope", "node_meta", "not_passing")
+    __slots__ = ("_mark", "_scope", "node_meta", "not_passing", "proxies")
 
     def __init__(self, journal: Journal, scope: Scope) -> None:
         self._mark = journal.mark
@@ -40,6 +40,8 @@ class CatalogItems:
         """The metadata of all nodes, other than that of a new or deleted node."""
         self.not_passing = scope.prefix + "not passing"
         """The checks with any other status than ``passing``."""
+        self.proxies = scope.prefix + "all proxies"
+        """The proxies and Connect-native instances of all services."""
 
     def status(self, status: str) -> str:
         """Return the item of the checks with a status."""
@@ -72,7 +74,7 @@ class CatalogItems:
             items[SERVICES_ON + instance.key[0]] = None
             items[INSTANCES_OF + scope.service_key(instance.svc.service)] = None
             for destination in destination_keys(instance.svc, scope):
-                items[PROXIES_OF + destination] = None
+                items[PROXIES_OF + destination] = items[self.proxies] = None
         for item in items:
             self._mark(item, index)
 

@@ -31,6 +31,7 @@ from pyconsul.state.tables.catalog_items import (
     DRAINS_ON,
     INSTANCES_OF,
     NODE,
+    PROXIES_OF,
     SERVICES_ON,
 )
 from pyconsul.state.tables.catalog_rows import (
@@ -167,14 +168,17 @@ class CatalogReads:
         cell = Cell(catalog.journal.watch.tables, DOWNSTREAMS_CELL_PREFIX + service)
         return Read(rows, self._read(None, "services").index, (cell,), cacheable=False)
 
-    def mesh_services(self, among: Iterable[ServiceKey] | None = None) -> Read:
+    def mesh_services(self, among: Collection[ServiceKey] | None = None) -> Read:
         """Return the names of the services that have a proxy or are Connect-native."""
         names: set[str] = set()
         groups = self._catalog.connect
         for group in filter(None, map(groups.get, groups if among is None else among)):
             service = group.first
             names.add(service.proxy_destination or service.service)
-        return self._read(sorted(names), "services")
+        read = self._read(sorted(names), "services")
+        if among is None:
+            return self._narrow(read, self._catalog.items.proxies)
+        return self._narrow(read, *(PROXIES_OF + key for key in among))
 
     def services_at(self, address: str) -> Read:
         """Return the instances with this service address, sorted by service name.

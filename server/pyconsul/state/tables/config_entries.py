@@ -52,6 +52,7 @@ from pyconsul.state.tables.case_conflicts import (
     DroppedRecord,
     find_conflicts,
 )
+from pyconsul.state.tables.catalog_items import INSTANCES_OF
 from pyconsul.state.tables.chain_validation import (
     FAILS_OVER_TO_INDEX,
     failover_services,
@@ -97,6 +98,12 @@ _CHAIN_KINDS = kinds_with(Role.CHAIN_INPUT)
 _LINKS = "links"
 """The name of the index that finds terminating gateways by a linked service's key."""
 _DESTINATIONS = "destinations"
+"""The name of the index of ``Destination`` entries, by service key and by ``True``."""
+_REACHES = "reaches"
+"""The name of the index of the entries that make a service reachable, by its key."""
+_REACHABLE_KINDS = kinds_with(Role.REACHABLE)
+"""The kinds of config entries that make a service reachable without its own proxy."""
+_DIRECT = "dialed directly"
 _KIND = "kind"
 _HEADER_FIELD = "SamenessGroups"
 _DEFAULT_GROUPS = "default sameness groups"
@@ -382,16 +389,55 @@ class ConfigEntryTable(Table[ConfigEntry]):
                 names |= dict.fromkeys(configured_services(row.record))
         return self.as_read([*names])
 
-    def destinations(self) -> Read:
-        """Read the sorted names that have a ``Destination`` and are not registered."""
-        read = self.as_read([])
+    @property
+    def has_reachable_names(self) -> bool:
+        """Whether ``reachable_names`` has a result for any service."""
+        return bool(self._secondary[_REACHES])
+
+    def reachable_names(self, among: Collection[ServiceKey] | None = None) -> Read:
+        """Read the names that entries make reachable, of all services or of some."""
+        if among is None:
+            names = self.service_names(_REACHABLE_KINDS).value
+            return self.items_read(names, *map(self.kind_item, _REACHABLE_KINDS))
+        spellings = {
+            name: key
+            for entry in self.where_any(_REACHES, among)
+            for name in configured_services(entry)
+            if (key := service_key(name)) in among
+        }
+        names = [*spellings]
+        if len(set(spellings.values())) < len(names):
+            # The order of the table decides which spelling of a name is used.
+            names = [name for name in self.reachable_names().value if name in spellings]
+        items = (self.item_where(_REACHES, key) for key in among)
+        return self.items_read(names, *items)
+
+    def directly_dialed(self) -> Read:
+        """Read the rows of the ``service-defaults`` that set ``DialedDirectly``."""
+        rows = [self.rows[k] for k in sorted(self._secondary[_DIRECT].get(True, ()))]
+        return self.items_read(rows, self.item_where(_DIRECT, True))
+
+    def destinations(self, among: Collection[ServiceKey] | None = None) -> Read:
+        """Read the sorted names that have a ``Destination`` and are not registered.
+
+        ``among`` limits the result and what it watches, but not its index.
+        """
+        read = self.items_read([], self.item_where(_DESTINATIONS, True))
         for entry in self.where(_DESTINATIONS, True):
             key = service_key(entry.name)
             is_registered = key in self._catalog.groups
             if not read.depend_on(self._catalog.instances_read(is_registered, key)):
                 read.value.append(entry.name)
         read.value.sort()
-        return read
+        if among is None:
+            return read
+        read.value = [name for name in read.value if service_key(name) in among]
+        defined = self._secondary[_DESTINATIONS]
+        return self.journal.narrow(
+            read,
+            *(self.item_where(_DESTINATIONS, key) for key in among),
+            *(INSTANCES_OF + key for key in among if key in defined),
+        )
 
     def gateway_services(self, gateway: str) -> Read:
         """Read the services that a gateway serves, as ``GatewayService`` records.
@@ -716,6 +762,24 @@ def _is_destination(entry: ConfigEntry) -> bool:
     return entry.kind == ServiceDefaults.KIND and not is_zero(destination)
 
 
+def _as_destination(entry: ConfigEntry) -> Collection[object]:
+    return (True, service_key(entry.name)) if _is_destination(entry) else ()
+
+
+def _is_dialed_directly(entry: ConfigEntry) -> bool:
+    return (
+        entry.kind == ServiceDefaults.KIND
+        and not is_zero(entry.fields.get("TransparentProxy"))
+        and ServiceDefaults.of(entry).transparent_proxy.dialed_directly
+    )
+
+
+def _made_reachable(entry: ConfigEntry) -> set[ServiceKey]:
+    if entry.kind not in _REACHABLE_KINDS:
+        return set()
+    return set(map(service_key, configured_services(entry)))
+
+
 def _is_default_group(entry: ConfigEntry) -> bool:
     is_group = entry.kind == SamenessGroup.KIND
     return is_group and SamenessGroup.of(entry).default_for_failover
@@ -753,11 +817,13 @@ def _schema(rules: Rules) -> Schema[ConfigEntry]:
             _LINKS: _linked,
             _DEFAULT_GROUPS: lambda entry: [True] if _is_default_group(entry) else [],
             _API_GATEWAYS: lambda entry: [True] * (entry.kind in _API_GATEWAY_KINDS),
-            _DESTINATIONS: lambda entry: [True] if _is_destination(entry) else [],
+            _DESTINATIONS: _as_destination,
+            _REACHES: _made_reachable,
+            _DIRECT: lambda entry: [True] if _is_dialed_directly(entry) else [],
             BY_SOURCE: partial(_in_sources, "Name"),
             BY_LEGACY_ID: lambda entry: _in_sources("LegacyID", entry) - {""},
         },
-        unwatched=(BY_SOURCE, BY_LEGACY_ID),
+        unwatched=(BY_LEGACY_ID,),
         also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
         commands={CONFIG_ENTRY: ConfigEntryTable.apply},
     )

@@ -70,24 +70,26 @@ class IntentionReads:
 
     def from_sources(self, sources: Collection[str]) -> Read:
         """Read the intentions that have one of these exact source names."""
-        return self._select(BY_SOURCE, sources, lambda one: one.source_name)
+        found = self._select(BY_SOURCE, sources, lambda one: one.source_name)
+        items = (self._config.item_where(BY_SOURCE, name) for name in sources)
+        return self._sorted_read(found, *items)
 
     def with_id(self, intention_id: str) -> Read:
         """Read the intentions that have a legacy ID, which must not be empty."""
-        return self._select(BY_LEGACY_ID, (intention_id,), lambda one: one.id)
+        found = self._select(BY_LEGACY_ID, (intention_id,), lambda one: one.id)
+        return self._sorted_read(found, self._config.kind_item(KIND))
 
     def _select(
         self, index: str, values: Collection[str], field: Callable[[Intention], str]
-    ) -> Read:
-        """Read a part of all intentions, with the index and the cells of the whole."""
+    ) -> list[Intention]:
+        """Return the intentions whose ``field`` has one of the values in an index."""
         config = self._config
         if len(self._legacy):  # The table is empty after the migration.
             lists = [self.read().value]
         else:
             entries = config.where_any(index, values)
             lists = [self._for_destination(entry.name) for entry in entries]
-        found = [one for part in lists for one in part if field(one) in values]
-        return self._sorted_read(found, config.kind_item(KIND))
+        return [one for part in lists for one in part if field(one) in values]
 
     def _sorted_read(self, intentions: list[Intention], *items: str) -> Read:
         config = self._config

@@ -44,8 +44,6 @@ from pyconsul.types.wire_fields import wire_name
 
 SERVICE_VIRTUAL_IP, FREE_VIRTUAL_IP = RECORD_TYPES = (32, 33)
 HEADER_FIELD = "VirtualIPs"
-ROUTING_KINDS = kinds_with(Role.REACHABLE)
-"""The kinds of config entries that make a service reachable without its own proxy."""
 ADDRESSED_KINDS = kinds_with(Role.VIRTUAL_IP)
 """The kinds of config entries whose services get a virtual IP."""
 
