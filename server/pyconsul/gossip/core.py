@@ -409,7 +409,7 @@ class Memberlist:
     @property
     def queued(self) -> int:
         """The number of membership messages in the broadcast queue."""
-        return len(self._outbox.queue)
+        return len(self._outbox.queue) + len(self._outbox.own_leave)
 
     @property
     def health_score(self) -> int:

@@ -16,6 +16,7 @@ from pyconsul.gossip.messages import (
     RemoteNode,
     Suspect,
 )
+from pyconsul.gossip.queue import retransmit_limit
 from pyconsul.gossip.rules import StateRules, alive_of
 from pyconsul.gossip.table import NodeTable
 from pyconsul.lib.timeslice import SlicedWork
@@ -69,6 +70,11 @@ class Merger:
         self._delegate = delegate
         self._table = table
         self._rules = rules
+        self._peers = 0
+        """The number of known peers after the last merge.
+
+        A restarted node also learns of a few members from gossip before it has joined.
+        """
 
     def local_message(self, join: bool) -> bytes:
         """Encode this node's membership state as a push/pull message for a peer.
@@ -112,14 +118,24 @@ class Merger:
         yield
         if remote.join:
             yield from self._delegate.check_merge(map(_node_of, remote.nodes))
-        # A new agent would otherwise fill its packets for many minutes with members
-        # that the whole pool knows. Small pools form faster with the redundancy.
-        is_news = len(self._table.nodes) > 1 or len(remote.nodes) <= NODES_UNSCALED
+        is_news = self._is_worth_broadcasting(len(remote.nodes))
         for node in remote.nodes:
             self._merge_node(node, clock(), is_news)
             yield
+        self._peers = len(self._table.nodes) - 1
         if remote.user_state:
             yield from self._delegate.merge_state(remote.user_state, remote.join)
+
+    def _is_worth_broadcasting(self, count: int) -> bool:
+        """Return whether gossip can bring ``count`` merged nodes to the earlier peers.
+
+        Gossip goes to random members, and the merged ones already know each other. If
+        they far outnumber the earlier peers, a broadcast is unlikely to reach one of
+        those, and only fills packets for minutes. Small pools form faster with the
+        redundancy.
+        """
+        transmits = retransmit_limit(self._rules.settings.retransmit_mult, count)
+        return count <= max(NODES_UNSCALED, transmits * self._peers)
 
     def _merge_node(self, node: RemoteNode, now: float, is_news: bool) -> None:
         rules = self._rules

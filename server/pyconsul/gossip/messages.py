@@ -200,6 +200,13 @@ class Delegate(Protocol):
         """
         ...
 
+    def reserve(self, overhead: int, limit: int) -> int:
+        """Return how many of a new packet's ``limit`` bytes the delegate reserves.
+
+        Memberlist leaves at least that many for the next call of ``broadcasts``.
+        """
+        ...
+
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
         """Return the delegate's queued messages to piggyback on an outgoing packet.
 

@@ -43,6 +43,8 @@ class Outbox:
         table: NodeTable,
     ) -> None:
         self.queue = BroadcastQueue(settings.retransmit_mult)
+        self.own_leave = BroadcastQueue(settings.retransmit_mult)
+        """The announcement of this node's leave, which waits for no other message."""
         self.outputs: list[Output] = []
         self._settings = settings
         self._keyring = keyring
@@ -86,17 +88,20 @@ class Outbox:
         """Return the queued broadcasts that fit into the remaining space of a packet.
 
         ``used`` is the number of bytes that the packet already holds. Memberlist's own
-        broadcasts come first, followed by the broadcasts of its delegate (Serf).
+        broadcasts come first, except in the space that its delegate (Serf) reserves.
         """
         limit = self._limit_plain - used
         if self._keyring and self._settings.verify_outgoing:
             limit -= OVERHEAD_BYTES
         taken: list[bytes] = []
-        if self.queue:
-            count = len(self._table.nodes)
-            taken = self.queue.next_batch(COMPOUND_PART_BYTES, limit, count)
-            limit -= sum(map(len, taken)) + COMPOUND_PART_BYTES * len(taken)
         overhead = COMPOUND_PART_BYTES + len(_USER)
+        reserved = self._delegate.reserve(overhead, limit)
+        for queue in self.own_leave, self.queue:
+            if queue:
+                count = len(self._table.nodes)
+                batch = queue.next_batch(COMPOUND_PART_BYTES, limit - reserved, count)
+                limit -= sum(map(len, batch)) + COMPOUND_PART_BYTES * len(batch)
+                taken += batch
         if limit > overhead:
             for payload in self._delegate.broadcasts(overhead, limit):
                 taken.append(_USER + payload)

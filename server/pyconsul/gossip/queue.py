@@ -19,7 +19,7 @@ BACKLOG_MAX = Limit(1024, "gossip_backlog")
 other members that were already queued at the previous push/pull are dropped.
 
 That exchange has carried their content. Packets carry only about five new members a
-second, so a larger backlog could keep events and queries waiting for hours.
+second, so a larger backlog could delay newer changes for hours.
 """
 
 
@@ -89,15 +89,19 @@ class BroadcastQueue:
         replaced or pruned.
         """
         if name is not None:
-            old = self._by_name.get(name)
-            if old is not None:
-                self._drop(old)
+            self.discard(name)
         self._number += 1
         broadcast = _Broadcast(data, name, done, (-len(data), -self._number))
         if name is not None:
             self._by_name[name] = broadcast
         self._insert(broadcast)
         self._count += 1
+
+    def discard(self, name: str) -> None:
+        """Remove the queued message with this name, if there is one."""
+        old = self._by_name.get(name)
+        if old is not None:
+            self._drop(old)
 
     def next_batch(self, overhead: int, limit: int, node_count: int) -> list[bytes]:
         """Return the next messages to send, at most ``limit`` bytes in total.

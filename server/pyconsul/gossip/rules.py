@@ -270,7 +270,8 @@ class StateRules:
         dead = Dead(local.incarnation, local.name, local.name)
         outputs = self.outbox.outputs
         if any(n.state <= NodeState.SUSPECT for n in self._others()):
-            self.outbox.queue.add(
+            self.outbox.queue.discard(local.name)
+            self.outbox.own_leave.add(
                 encode_dead(dead), local.name, lambda: outputs.append(LeaveSent())
             )
         else:

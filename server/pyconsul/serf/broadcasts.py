@@ -77,6 +77,20 @@ class BroadcastQueue:
             done()
         return [entry[2] for _, entry in taken]
 
+    def next_batch_bytes(self, overhead: int, limit: int, enough: float) -> int:
+        """Return the size of the first messages that ``next_batch`` would return.
+
+        The count includes their overhead, and stops once it has reached ``enough``.
+        """
+        free = limit
+        for transmits in sorted(self._tiers):
+            tier = self._tiers[transmits]
+            at = bisect_left(tier, (overhead - free,))
+            while at < len(tier) and limit - free < enough:
+                free -= overhead - tier[at][0]
+                at = bisect_left(tier, (overhead - free,), at + 1)
+        return limit - free
+
     def drop_backlog(self) -> None:
         """Apply ``BACKLOG_MAX`` to the droppable messages after a push/pull."""
         old, self._number_at_push_pull = self._number_at_push_pull, self._number

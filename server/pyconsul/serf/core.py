@@ -237,7 +237,7 @@ class Serf:
         intent = LeaveIntent(ltime=ltime, node=name, prune=prune)
         self._table.leave_intent(intent, now)
         if self.has_alive_peers():
-            self.delegate.intents.add(codec.encode(intent))
+            self.delegate.leaves.add(codec.encode(intent))
         self._collect_outputs()
 
     def set_tags(self, tags: Mapping[str, str], now: float) -> None:
@@ -368,7 +368,7 @@ class Serf:
             "event_time": self.delegate.event_clock.time,
             "failed": len(self._table.failed),
             "health_score": self.memberlist.health_score,
-            "intent_queue": len(self.delegate.intents),
+            "intent_queue": self.delegate.queued_intents,
             "left": len(self._table.left),
             "member_time": self._table.clock.time,
             "members": len(self._table),

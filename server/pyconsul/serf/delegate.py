@@ -29,6 +29,7 @@ from pyconsul.serf.messages import (
     Query,
 )
 from pyconsul.serf.outputs import NameConflict, StateIgnored
+from pyconsul.serf.packet_share import PacketShare
 from pyconsul.serf.query_manager import QueryManager
 from pyconsul.serf.rejoin import Rejoiner
 from pyconsul.serf.round_trips import RoundTrips
@@ -81,9 +82,16 @@ class PoolDelegate:
         """Whether this node has been in the pool, now or according to its snapshot."""
         self.left_ltime = self._joined_ltime = 0
         """The event clock at this node's last graceful leave, and at its join."""
+        self.own_leave = BroadcastQueue()
+        self.leaves = BroadcastQueue()
+        """The leave intents of other members."""
         self.intents = BroadcastQueue()
+        """Join intents, and requests to refute a leave."""
         self.queries = BroadcastQueue()
         self.user_events = BroadcastQueue()
+        self._share = PacketShare(
+            (self.own_leave, self.queries, self.user_events, self.leaves)
+        )
         self.query_manager = QueryManager(serf, table, self.queries)
         self.coordinates = coordinate.CoordinateClient(serf.rng)
         self.round_trips = RoundTrips()
@@ -97,9 +105,14 @@ class PoolDelegate:
         self._peer_acks: dict[str, bytes] = {}  # Encoded coordinates by member.
 
     @property
-    def queues(self) -> tuple[BroadcastQueue, BroadcastQueue, BroadcastQueue]:
+    def queues(self) -> tuple[BroadcastQueue, ...]:
         """The broadcast queues, in order of priority."""
-        return self.intents, self.queries, self.user_events
+        return self.own_leave, self.leaves, self.intents, self.queries, self.user_events
+
+    @property
+    def queued_intents(self) -> int:
+        """The number of queued join and leave intents."""
+        return len(self.own_leave) + len(self.leaves) + len(self.intents)
 
     def coordinate_of(self, name: str) -> coordinate.Coord | None:
         """Return a member's network coordinate from its last ping ack, or ``None``."""
@@ -142,24 +155,33 @@ class PoolDelegate:
                 self.queries.add(payload)
         elif isinstance(message, LeaveIntent):
             if self._table.leave_intent(message, self._serf.now):
-                self.intents.add(payload, is_droppable=not message.prune)
+                self.leaves.add(payload, is_droppable=not message.prune)
         elif isinstance(message, JoinIntent):
             if self._table.join_intent(message, self._serf.now):
                 self.intents.add(payload, is_droppable=True)
         else:
             self.query_manager.handle_response(message)
 
+    def reserve(self, overhead: int, limit: int) -> int:
+        """Return how many of a packet's ``limit`` bytes memberlist must leave free."""
+        return self._share.reserve(overhead, limit)
+
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
         """Return the queued Serf messages that fit into ``limit`` bytes of a packet.
 
         Join and leave intents have priority, followed by queries and then user events.
+        No queue uses the space that is reserved for a later one.
         """
-        if not (self.intents or self.queries or self.user_events):
+        queues = [queue for queue in self.queues if queue]
+        if not queues:
             return []
         mult = self._serf.memberlist_settings.retransmit_mult
         transmits_max = reliable_retransmit_limit(mult, len(self._table))
         taken: list[bytes] = []
-        for queue in self.queues:
+        reserved = self._share.reserved
+        limit -= sum(reserved.values())
+        for queue in queues:
+            limit += reserved.pop(queue, 0)
             batch = queue.next_batch(overhead, limit, transmits_max)
             limit -= sum(map(len, batch)) + overhead * len(batch)
             taken += batch
@@ -234,6 +256,7 @@ class PoolDelegate:
     def on_push_pull(self) -> None:
         """Drop a backlog of intents, whose content the push/pull has carried."""
         self.intents.drop_backlog()
+        self.leaves.drop_backlog()
 
     def _merge_event_clock(self, ltime: int, join: bool) -> None:
         """Witness a peer's event clock; a new member skips all earlier events."""

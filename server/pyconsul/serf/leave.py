@@ -44,7 +44,7 @@ class GracefulLeave:
             return
         serf.at(serf.now + serf.settings.broadcast_timeout_s, self._leave_memberlist)
         # Defer the next step, because memberlist calls this while filling a packet.
-        serf.delegate.intents.add(
+        serf.delegate.own_leave.add(
             codec.encode(intent), lambda: serf.at(serf.now, self._leave_memberlist)
         )
 

@@ -56,6 +56,9 @@ class Layer:
     def on_message(self, payload: bytes) -> None:
         self.messages.append(payload)
 
+    def reserve(self, overhead: int, limit: int) -> int:
+        return 0
+
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
         taken: list[bytes] = []
         while self.outgoing and len(self.outgoing[0]) + overhead <= limit:

@@ -132,6 +132,66 @@ def test_only_an_agent_with_peers_rebroadcasts_a_large_pool(serf):
     assert len(serf.memberlist._outbox.queue) == 51
 
 
+@pytest.mark.parametrize("earlier", ["gossip", "joins"])
+def test_a_restarted_agent_does_not_rebroadcast_the_pool(earlier):
+    serf, new = agent(), range(SIZE, SIZE + (40 if earlier == "gossip" else 5))
+    if earlier == "gossip":
+        announce(serf, new)
+    else:
+        for number in new:
+            run_to_end(serf.receive_stream(push_pull([record(number)], join=True), 0.0))
+    run_to_end(serf.receive_stream(push_pull(POOL, join=True), 0.0))
+    assert serf.alive_count == 1 + len(new) + SIZE
+    assert serf.memberlist.queued == 1 + len(new)
+
+
+def test_a_smaller_pool_hears_of_the_larger_one_that_it_joins():
+    serf, own = agent(), [record(number) for number in range(SIZE, SIZE + 50)]
+    run_to_end(serf.receive_stream(push_pull(own, join=True), 0.0))
+    run_to_end(serf.receive_stream(push_pull(POOL, join=True), 0.0))
+    assert serf.memberlist.queued == 1 + SIZE
+
+
+def packets(serf, count):
+    """Return the messages of the next gossip packets."""
+    return [serf.memberlist._outbox.broadcasts() for _ in range(count)]
+
+
+def test_a_large_event_passes_a_backlog_of_joins_and_leaves():
+    serf = agent()
+    announce(serf, range(1000))
+    for number in range(1000):
+        leave = serf_codec.encode(LeaveIntent(ltime=2, node=f"n{number}"))
+        serf.receive_packet(b"\x08" + leave, SOURCE, 0.0)
+    packets(serf, 50)  # The leaves use up the credit.
+    serf.user_event("deploy", b"x" * 450, False, 0.0)
+    assert any(b"deploy" in b"".join(packet) for packet in packets(serf, 8))
+
+
+def test_a_leave_passes_a_backlog_of_short_messages():
+    serf = agent()
+    announce(serf, range(1000))
+    for number in range(999):
+        serf.receive_packet(codec.encode_dead(Dead(1, f"n{number}", "n1")), SOURCE, 0.0)
+    serf.leave(0.0)
+    serf.memberlist.leave(0.0)
+    for packet in packets(serf, 12):
+        assert codec.encode_dead(Dead(1, "me", "me")) in packet
+        assert any(one[:2] == b"\x08\x00" and b"\xa2me" in one for one in packet)
+
+
+def test_a_flood_of_events_gets_only_its_share():
+    serf = agent()
+    announce(serf, range(3000))
+    for _ in range(300):
+        serf.user_event("flood", b"x" * 400, False, 0.0)
+    sent = packets(serf, 400)
+    assert all(len(set(packet)) == len(packet) for packet in sent)
+    assert all(sum(len(one) + 2 for one in packet) <= 1400 for packet in sent)
+    events = sum(len(one) for packet in sent for one in packet if b"flood" in one)
+    assert 0.035 < events / (400 * 1400) < 0.05
+
+
 def test_many_failed_members_are_reaped_over_several_ticks(serf):
     for node in POOL:
         serf.receive_packet(codec.encode_dead(Dead(1, node.name, "x")), SOURCE, 0.0)
@@ -220,7 +280,7 @@ def periodic_push_pull(serf, succeeds=True):
     serf.memberlist._push_pull(0.0)
     stream = serf.memberlist.take_outputs()[-1]
     run_to_end(serf.stream_done(stream.id, push_pull([]) if succeeds else None, 0.0))
-    return serf.memberlist.queued, len(serf.delegate.intents)
+    return serf.memberlist.queued, serf.delegate.queued_intents
 
 
 def test_a_backlog_is_dropped_once_a_push_pull_has_carried_it():
