@@ -30,6 +30,7 @@ _LINKED_FROM_MANUAL = (
     "CONTRIBUTING.md",
     "README.md",
     "SECURITY.md",
+    "UPGRADING-OLDER.md",
     "UPGRADING.md",
     "contrib",
     "tests/README.md",

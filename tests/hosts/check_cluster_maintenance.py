@@ -75,9 +75,9 @@ def test_roll_back_the_package_and_upgrade_again(dc, version):
         if version != "0.10":
             dc.run(code("../../UPGRADING.md", "Roll back to 0.9")[0])
         if version not in ("0.10", "0.9"):
-            dc.run(code("../../UPGRADING.md", "Roll back to 0.8")[0])
+            dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.8")[0])
         if version == "0.5":
-            dc.run(code("../../UPGRADING.md", "Roll back to 0.5")[0])
+            dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.5")[0])
         dc.run(loop)
     assert versions(dc) == {f"{version}.0"}
     dc.use_package()

@@ -85,7 +85,7 @@ def test_a_rollback_and_another_upgrade_keep_the_units_and_the_data(dc, package)
     client.run("systemctl enable --now envconsul@nobody")
     before = dc.node_ids(), dc.on_each(SANDBOX + DATA_DIR)
     two_hosts = "servers=10.0.0.1 clients=10.0.0.12\n"
-    keep, delete = code("../../UPGRADING.md", "Roll back to 0.4")
+    keep, delete = code("../../UPGRADING-OLDER.md", "Roll back to 0.4")
     steps = {
         images.previous_package(): keep + maintenance("Roll back the package")[0],
         package: maintenance("Upgrade the package")[0] + delete,

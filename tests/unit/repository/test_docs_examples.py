@@ -40,7 +40,7 @@ PAGES = sorted(
     str(path.relative_to(ROOT))
     for path in (
         ROOT / "README.md",
-        ROOT / "UPGRADING.md",
+        *ROOT.glob("UPGRADING*.md"),
         ROOT / "tests/README.md",
         *(ROOT / "contrib").glob("*.md"),
         *(ROOT / "docs").rglob("*.md"),

@@ -7,7 +7,7 @@ from typed_docs import ROOT
 
 from pyconsul import __version__
 
-HISTORY = {"CHANGES.md", "UPGRADING.md"}
+HISTORY = {"CHANGES.md", "UPGRADING.md", "UPGRADING-OLDER.md"}
 PAGES = sorted(
     {
         path.relative_to(ROOT).as_posix()

@@ -63,7 +63,7 @@ def test_the_reboot_loop_skips_departed_hosts_and_fails_if_it_stops(
 def test_every_until_loop_has_a_deadline():
     loops = [
         (page.name, loop)
-        for page in (ROOT / "UPGRADING.md", *ROOT.glob("docs/**/*.md"))
+        for page in (*ROOT.glob("UPGRADING*.md"), *ROOT.glob("docs/**/*.md"))
         for loop in re.findall(
             r"(?m)^ *until .*; do(?s:.*?)done", page.read_text("utf-8")
         )
