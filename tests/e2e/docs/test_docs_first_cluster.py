@@ -20,7 +20,7 @@ def test_the_first_cluster_runs_every_tool(tmp_path):
         blocks("docs/how-to/tools/replicate.md", "Replicate from a secured cluster")
     )
     text = f"""{"".join(steps)}
-        curl -sL 127.0.0.1:8500/ui/ | grep "Log in" > /dev/null
+        curl -s 127.0.0.1:8500/ui/dc1/overview | grep "Log in" > /dev/null
         until_ok grep {b64encode(b"bonjour").decode()} changes.json
         {remote.replace("10.0.0.1", "127.0.0.11")}
         cp dc1/keep/tls/{{ca,cert,key}}.pem .

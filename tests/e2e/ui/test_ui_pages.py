@@ -313,3 +313,25 @@ def test_a_live_update_keeps_the_causes_of_one_check(browser, agents):
     assert page.locator(".causes tr.critical").count() == 1
     assert page.locator(".causes tr.warning").count() == 2
     page.close()
+
+
+@pytest.mark.parametrize("has_scripts", [True, False])
+def test_the_root_leads_to_the_overview_behind_a_path_prefix(
+    browser, shop, has_scripts
+):
+    root = shop.removesuffix("dc1/")
+    prefixed = root.replace("/ui/", "/consul/ui/")
+    context = browser.new_context(java_script_enabled=has_scripts)
+
+    def forward(route):
+        url = route.request.url.replace(prefixed, root)
+        if "index=" not in url:
+            route.fulfill(response=route.fetch(url=url))
+
+    context.route(f"{prefixed}**", forward)
+    page = context.new_page()
+    assert page.goto(prefixed).status == 200
+    page.wait_for_url(f"{prefixed}dc1/overview")
+    assert page.locator("h1").inner_text()
+    context.unroute_all(behavior="ignoreErrors")
+    context.close()

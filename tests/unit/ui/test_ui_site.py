@@ -72,10 +72,18 @@ async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Res
     return answer if isinstance(answer, Response) else await answer
 
 
+async def test_the_root_passes_a_health_probe_without_a_read(caller) -> None:
+    app = site(caller, acl_enabled=True)
+    assert (await ask(app, "HEAD /ui/")).status == 200
+    page = await ask(app, "GET /ui/", cookie="consul-ui-token=deleted")
+    assert page.status == 200
+    assert b'"refresh" content="0; url=./dc1/overview"' in page.body
+    assert caller.calls == []
+
+
 async def test_addresses_are_relative_and_lead_to_consuls_pages(caller) -> None:
     app = site(caller)
     for path, location in [
-        ("/ui/", b"./dc1/overview"),
         ("/ui/dc1", b"./dc1/overview"),
         ("/ui/dc2/", b"./overview"),
     ]:
