@@ -407,6 +407,14 @@ def _set_address(options: Options, address: str) -> None:
     try:
         _parse_address(options, address)
     except OptionsError:
+        from pyconsul_support.secret_values import quotable
+
+        # In YAML, "token:SECRET" without a space is a string, and thus an address.
+        name, _, rest = address.partition(":")
+        if "@" not in address and "/" not in rest and quotable(rest, [name]) != rest:
+            raise OptionsError(
+                f"invalid address {quotable(name) + ':<hidden>'!r}: expected HOST:PORT"
+            ) from None
         if "@" not in address:
             raise
         host = address.rpartition("@")[2]  # The rest can be a password.

@@ -21,9 +21,9 @@ from pyconsul.agent.listener_options import (
 from pyconsul.agent.local.identities import Identity
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.agent.metrics.collectors import Collectors
-from pyconsul.agent.secrets import redact_arguments
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
+from pyconsul.config.redaction import redact_arguments
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.server import DnsServer
 from pyconsul.http.routes import debug, snapshot

@@ -14,6 +14,7 @@ from msgspec import Struct, ValidationError, convert
 
 from pyconsul_client import settings
 from pyconsul_client.errors import SettingsError, reason_of
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -86,9 +87,9 @@ class S3Settings(Block):
     """The settings for storing snapshots in Amazon S3 or in a compatible store."""
 
     access_key_id = field(text, "", "Access key ID.")
-    secret_access_key = field(text, "", "Secret access key.")
-    session_token = field(text, "", "Session token.")
-    iam_endpoint = field(text, "", "Ignored; IAM is never called.")
+    secret_access_key = field(text, "", "Secret access key.", secrecy=Secrecy.SECRET)
+    session_token = field(text, "", "Session token.", secrecy=Secrecy.SECRET)
+    iam_endpoint = field(text, "", "Ignored; IAM is never called.", secrecy=Secrecy.URL)
     role_arn = field(text, "", "Role to assume.")
     role_session_name = field(
         text, "", "Session name for the role. The default is consul-snapshot."
@@ -96,9 +97,9 @@ class S3Settings(Block):
     web_identity_token_file = field(
         text, "", "File with the OIDC token to assume the role with.", offers="files"
     )
-    sts_endpoint = field(text, "", "URL of the STS service.")
+    sts_endpoint = field(text, "", "URL of the STS service.", secrecy=Secrecy.URL)
     s3_region = field(text, "", "Region of the bucket.")
-    s3_endpoint = field(text, "", "URL of an S3-compatible store.")
+    s3_endpoint = field(text, "", "URL of an S3-compatible store.", secrecy=Secrecy.URL)
     s3_bucket = field(text, "", "Bucket for the archives.")
     s3_key_prefix = field(text, "consul-snapshot", "Prefix of the object keys.")
     s3_server_side_encryption = field(
@@ -143,14 +144,16 @@ class AzureSettings(Block):
     """The settings for storing snapshots in an Azure Blob Storage container."""
 
     account_name = field(text, "", "Storage account.")
-    account_key = field(text, "", "Key of the account.")
+    account_key = field(text, "", "Key of the account.", secrecy=Secrecy.SECRET)
     container_name = field(text, "", "Container for the archives.")
     environment = field(text, "", "Azure cloud. The default is AZUREPUBLICCLOUD.")
     service_principal_id = field(text, "", "Client ID of a service principal.")
-    service_principal_secret = field(text, "", "Secret of the service principal.")
+    service_principal_secret = field(
+        text, "", "Secret of the service principal.", secrecy=Secrecy.SECRET
+    )
     tenant_id = field(text, "", "Tenant of the service principal.")
     prefix = field(text, "")
-    endpoint = field(text, "")
+    endpoint = field(text, "", secrecy=Secrecy.URL)
 
     @property
     def url(self) -> str:
@@ -177,7 +180,7 @@ class GoogleSettings(Block):
     bucket = field(text, "", "Bucket for the archives.")
     credentials_file = field(text, "")
     prefix = field(text, "")
-    endpoint = field(text, "")
+    endpoint = field(text, "", secrecy=Secrecy.URL)
 
     @property
     def url(self) -> str:
@@ -213,7 +216,7 @@ class Login(Block):
     auth_method = field(
         text, "", "Auth method to log in with, instead of using a token."
     )
-    bearer_token = field(text, "", "Credential to log in with.")
+    bearer_token = field(text, "", "Credential to log in with.", secrecy=Secrecy.SECRET)
     bearer_token_file = field(
         text,
         "",
@@ -281,8 +284,8 @@ class _Destinations(Block):
 class Config(Block):
     """The snapshot agent's settings, from ``snapshot_agent`` in its JSON files."""
 
-    http_addr = field(text, "")
-    token = field(text, "")
+    http_addr = field(text, "", secrecy=Secrecy.URL)
+    token = field(text, "", secrecy=Secrecy.SECRET)
     token_file = field(text, "")
     datacenter = field(text, "")
     ca_file = field(text, "")

@@ -22,6 +22,7 @@ from pyconsul.config.key_types import (
 from pyconsul.config.schema import SCHEMA
 from pyconsul.types.errors import ConfigError, multi_error
 from pyconsul_support.redaction import HIDDEN
+from pyconsul_support.secrecy import Secrecy, quote_in_error
 from pyconsul_support.secret_values import is_secret_setting, quotable
 from pyconsul_support.system.secret_sources import (
     SecretReader,
@@ -75,7 +76,7 @@ class _Decoder:
             case Scalar(name):
                 if name == "string" and (reference := find_reference(raw)):
                     return self._with_secrets(reference, path)
-                return self._scalar(raw, name, path)
+                return self._scalar(raw, spec, path)
             case ListOf(item):
                 return [
                     self.value(element, item, f"{path}[{at}]")
@@ -143,7 +144,8 @@ class _Decoder:
         self.problems.append(f"'{path}' expected a map, got '{got}'")
         return {}
 
-    def _scalar(self, raw: Any, name: str, path: str) -> Any:
+    def _scalar(self, raw: Any, spec: Scalar, path: str) -> Any:
+        name = spec.name
         whole = isinstance(raw, int) and not isinstance(raw, bool)
         real = isinstance(raw, float)
         if name == "string" and isinstance(raw, str):
@@ -154,9 +156,9 @@ class _Decoder:
             return int(raw)
         if name == "float64" and (whole or real):
             return float(raw)
-        # A number or a boolean cannot be secret, whatever the setting's name.
-        keys = re.findall(r"[^.\[\]]+", re.sub(r"\[\d+]", "", path))
-        shown = _go_format(raw, keys if name == "string" else [])
+        # The key of a free-form map, as in ``meta[password]``, is not in the schema.
+        entry = re.findall(r"\[([^][]*)]$", path) if name == "string" else []
+        shown = _go_format(raw, spec.secrecy, entry)
         self.problems.append(
             f"'{path}' expected type '{name}', got unconvertible type "
             f"'{self._type(raw)}', value: '{shown}'"
@@ -182,25 +184,28 @@ class _Decoder:
         return "[]interface {}"
 
 
-def _go_format(raw: Any, keys: list[str]) -> str:
-    """Format the value of the setting ``keys`` as Go's ``%v`` does, without secrets."""
+def _go_format(raw: Any, secrecy: Secrecy, keys: list[str]) -> str:
+    """Format a value as Go's ``%v`` does, without secrets.
+
+    ``keys`` leads to the value, and has only the keys that the schema does not know.
+    """
     if isinstance(raw, bool):
         return "true" if raw else "false"
-    if is_secret_setting(keys):
+    if secrecy is Secrecy.SECRET or is_secret_setting(keys):
         return HIDDEN
     if isinstance(raw, float):
-        return f"{raw:g}"
+        return quote_in_error(f"{raw:g}", secrecy)
     if isinstance(raw, list):
-        items = (_go_format(item, keys) for item in cast("list[Any]", raw))
+        items = (_go_format(item, secrecy, keys) for item in cast("list[Any]", raw))
         return "[" + " ".join(items) + "]"
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
         pairs = (
-            f"{quotable(key)}:{_go_format(given[key], [*keys, key])}"
+            f"{quotable(key)}:{_go_format(given[key], secrecy, [*keys, key])}"
             for key in sorted(given)
         )
         return "map[" + " ".join(pairs) + "]"
-    return "<nil>" if raw is None else quotable(str(raw))
+    return "<nil>" if raw is None else quote_in_error(str(raw), secrecy)
 
 
 def _unwrap_blocks(raw: Any) -> Any:

@@ -13,6 +13,8 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
+from pyconsul_support.secrecy import Declared, Secrecy
+
 
 class KeySupport(msgspec.Struct, frozen=True):
     """Whether a configuration key has an effect and, if it has none, the reason."""
@@ -69,6 +71,8 @@ class Scalar(_Row, frozen=True):
 
     name: str
     unit: str = ""
+    secrecy: Secrecy = Secrecy.PUBLIC
+    """The part of the value that errors, responses and logs must not show."""
 
 
 class ListOf(_Row, frozen=True):
@@ -107,6 +111,8 @@ class Opaque(_Row, frozen=True):
 
     Other free-form objects are passed on to proxies or to the catalog as they are.
     """
+    secrecy: Declared = None
+    """The secrecy of the keys that are known. It is guessed for any other key."""
 
 
 Spec = Scalar | ListOf | MapOf | Obj | Opaque
@@ -123,6 +129,11 @@ ANY = Opaque()
 ANY_WITH_SECRETS = Opaque(has_secrets=True)
 STRING_LIST = ListOf(STRING)
 STRING_MAP = MapOf(STRING)
+SECRET = Scalar("string", secrecy=Secrecy.SECRET)
+URL = Scalar("string", secrecy=Secrecy.URL)
+WEBHOOK = Scalar("string", secrecy=Secrecy.WEBHOOK)
+COMMAND = ListOf(Scalar("string", secrecy=Secrecy.COMMAND))
+JOIN_LIST = ListOf(Scalar("string", secrecy=Secrecy.JOIN))
 
 
 def obj(
@@ -132,3 +143,22 @@ def obj(
 ) -> Obj:
     """Return the schema type of an object, with one keyword argument for each key."""
     return Obj(fields, aliases or {}, support=support)
+
+
+def secrecy_of(spec: Spec) -> Declared:
+    """Return the secrecy that the schema declares for a value of the type ``spec``."""
+    match spec:
+        case Scalar() | Opaque():
+            return spec.secrecy
+        case ListOf(item):
+            return secrecy_of(item)
+        case MapOf(item):  # Users choose the keys, and can put a secret under any.
+            declared = secrecy_of(item)
+            is_secret = isinstance(declared, Secrecy) and declared is not Secrecy.PUBLIC
+            return declared if is_secret else None
+        case Obj(fields, aliases):
+            names = {**aliases, **{name: name for name in fields}}
+            return {
+                spelling.replace("_", ""): secrecy_of(fields[name])
+                for spelling, name in names.items()
+            }

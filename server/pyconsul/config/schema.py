@@ -14,29 +14,36 @@ from pyconsul.config.key_types import (
     ANY_WITH_SECRETS,
     BOOL,
     BYTES,
+    COMMAND,
     DURATION,
     ENTERPRISE,
     ENTERPRISE_DEFAULT_ONLY,
     GRPC,
     INT,
+    JOIN_LIST,
     MESH,
     NOT_IMPLEMENTED,
     PORT,
     RATE,
     SECONDS,
+    SECRET,
     STRING,
     STRING_LIST,
     STRING_MAP,
     UI,
+    URL,
+    WEBHOOK,
     KeySupport,
     ListOf,
     MapOf,
     Obj,
+    Opaque,
     Spec,
     no_effect,
     obj,
 )
 from pyconsul.config.schema_services import CHECK, SERVICE
+from pyconsul_toolkit.watches.secrecy import WATCH_SECRECY
 
 _NOT_SENT = no_effect("metrics are not sent to Circonus")
 _TELEMETRY = Obj(
@@ -44,12 +51,15 @@ _TELEMETRY = Obj(
         **{
             f"circonus_{name}": STRING("", _NOT_SENT)
             for name in (
-                *("api_app", "api_token", "api_url", "broker_id", "broker_select_tag"),
+                *("api_app", "broker_id", "broker_select_tag"),
                 *("check_display_name", "check_force_metric_activation", "check_id"),
                 *("check_instance_id", "check_search_tag", "check_tags"),
-                *("submission_interval", "submission_url"),
+                "submission_interval",
             )
         },
+        "circonus_api_token": SECRET("", _NOT_SENT),
+        "circonus_api_url": URL("", _NOT_SENT),
+        "circonus_submission_url": WEBHOOK("", _NOT_SENT),
         "certificate": obj(
             cache_duration=DURATION("", no_effect("expiry times are always current")),
             critical_threshold_days=INT(
@@ -251,22 +261,22 @@ _UI = obj(
     metrics_provider_options_json=STRING("", UI),
     metrics_proxy=obj(
         support=UI,
-        base_url=STRING,
-        add_headers=ListOf(obj(name=STRING, value=STRING)),
+        base_url=URL,
+        add_headers=ListOf(obj(name=STRING, value=SECRET)),
         path_allowlist=STRING_LIST,
     ),
-    dashboard_url_templates=STRING_MAP("", UI),
+    dashboard_url_templates=MapOf(URL)("", UI),
 )
 _AUTO_CONFIG = obj(
     enabled=BOOL(
         "Makes this client agent request its initial configuration from the servers."
     ),
-    intro_token=STRING(
+    intro_token=SECRET(
         "JWT that authorizes the auto-config request. It can also be set in "
         "`CONSUL_INTRO_TOKEN`."
     ),
     intro_token_file=STRING("File that contains the JWT for the auto-config request."),
-    server_addresses=STRING_LIST(
+    server_addresses=JOIN_LIST(
         "RPC addresses of the servers to request the configuration from."
     ),
     dns_sans=STRING_LIST("Additional DNS names (SANs) for the agent's certificate."),
@@ -292,7 +302,7 @@ _AUTO_CONFIG = obj(
                 "Accepted audiences. The JWT's `aud` claim must match one of them."
             ),
             bound_issuer=STRING("Required value of the JWT's `iss` claim."),
-            jwks_url=STRING(
+            jwks_url=URL(
                 "URL of the JSON Web Key Set (JWKS) used to verify JWT signatures."
             ),
             jwks_ca_cert=STRING(
@@ -301,7 +311,7 @@ _AUTO_CONFIG = obj(
             jwt_validation_pub_keys=STRING_LIST(
                 "PEM-encoded public keys used to verify JWT signatures."
             ),
-            oidc_discovery_url=STRING(
+            oidc_discovery_url=URL(
                 "Issuer URL from which the signing keys are found by OIDC discovery."
             ),
             oidc_discovery_ca_cert=STRING(
@@ -425,36 +435,36 @@ SCHEMA = obj(
         enable_token_persistence=BOOL(
             "Stores agent tokens set through the API so that they survive a restart."
         ),
-        first_tokens=ListOf(obj(name=STRING, secret=STRING, rules=STRING))(
+        first_tokens=ListOf(obj(name=STRING, secret=SECRET, rules=STRING))(
             "ACL tokens that the first leader of a new cluster creates. Each entry has "
             "the fields `name`, `secret` and `rules`. Each token gets a policy with "
             "the same name."
         ),
         tokens=obj(
-            master=STRING("Legacy name of `initial_management`."),
-            initial_management=STRING(
+            master=SECRET("Legacy name of `initial_management`."),
+            initial_management=SECRET(
                 "Secret of the bootstrap token: a management token that the first "
                 "leader creates. If the token has been deleted, a later leader creates "
                 "it again, unless `acl.first_tokens` is set."
             ),
-            replication=STRING(
+            replication=SECRET(
                 "Token used to replicate data from `primary_datacenter`."
             ),
-            agent_master=STRING("Legacy name of `agent_recovery`."),
-            agent_recovery=STRING(
+            agent_master=SECRET("Legacy name of `agent_recovery`."),
+            agent_recovery=SECRET(
                 "Token that can manage this agent even when no server is available."
             ),
-            default=STRING("Token used for requests that do not provide one."),
-            agent=STRING("Token used for the agent's own requests to the servers."),
-            config_file_service_registration=STRING(
+            default=SECRET("Token used for requests that do not provide one."),
+            agent=SECRET("Token used for the agent's own requests to the servers."),
+            config_file_service_registration=SECRET(
                 "Token used to register the services and checks in configuration "
                 "files, unless their definition sets its own token. Falls back to "
                 "the `default` token."
             ),
-            dns=STRING(
+            dns=SECRET(
                 "Token used for DNS queries. Falls back to the `default` token."
             ),
-            managed_service_provider=ListOf(obj(accessor_id=STRING, secret_id=STRING))(
+            managed_service_provider=ListOf(obj(accessor_id=STRING, secret_id=SECRET))(
                 "", ENTERPRISE
             ),
         ),
@@ -465,11 +475,11 @@ SCHEMA = obj(
     acl_default_policy=STRING("Legacy name of `acl.default_policy`."),
     acl_down_policy=STRING("Legacy name of `acl.down_policy`."),
     acl_ttl=STRING("Legacy name of `acl.token_ttl`."),
-    acl_token=STRING("Legacy name of `acl.tokens.default`."),
-    acl_agent_token=STRING("Legacy name of `acl.tokens.agent`."),
-    acl_agent_master_token=STRING("Legacy name of `acl.tokens.agent_recovery`."),
-    acl_master_token=STRING("Legacy name of `acl.tokens.initial_management`."),
-    acl_replication_token=STRING("Legacy name of `acl.tokens.replication`."),
+    acl_token=SECRET("Legacy name of `acl.tokens.default`."),
+    acl_agent_token=SECRET("Legacy name of `acl.tokens.agent`."),
+    acl_agent_master_token=SECRET("Legacy name of `acl.tokens.agent_recovery`."),
+    acl_master_token=SECRET("Legacy name of `acl.tokens.initial_management`."),
+    acl_replication_token=SECRET("Legacy name of `acl.tokens.replication`."),
     acl_enable_key_list_policy=BOOL("Legacy name of `acl.enable_key_list_policy`."),
     acl_enforce_version_8=BOOL("", no_effect("deprecated; the agent logs a warning")),
     enable_acl_replication=BOOL("Legacy name of `acl.enable_token_replication`."),
@@ -510,7 +520,7 @@ SCHEMA = obj(
     ),
     ae_interval=DURATION("", _INTERNAL),
     alt_domain=STRING("Additional domain that the DNS interface serves."),
-    areas=ListOf(obj(peer_datacenter=STRING, retry_join=STRING_LIST, use_tls=BOOL))(
+    areas=ListOf(obj(peer_datacenter=STRING, retry_join=JOIN_LIST, use_tls=BOOL))(
         "[Network areas](../how-to/operate/network-areas.md), which must be the same "
         "on all servers. Each has a `peer_datacenter`, and optionally `retry_join` "
         "(its servers) and `use_tls` (default: `verify_incoming`)."
@@ -769,7 +779,7 @@ SCHEMA = obj(
     ),
     enable_syslog=BOOL("Sends logs to syslog in addition to the console."),
     enable_xds_load_balancing=BOOL("", GRPC),
-    encrypt=STRING(
+    encrypt=SECRET(
         "Gossip encryption key, in base64. Generate one with `pyconsul keygen`."
     ),
     encrypt_verify_incoming=BOOL("Drops unencrypted incoming gossip."),
@@ -972,7 +982,7 @@ SCHEMA = obj(
     primary_datacenter=STRING(
         "Datacenter that is authoritative for config entries, ACLs and the root CA."
     ),
-    primary_gateways=STRING_LIST(
+    primary_gateways=JOIN_LIST(
         "Addresses of the primary datacenter's mesh gateways, for the servers of a "
         "secondary. The syntax is that of `retry_join`, and the default port is 8443."
     ),
@@ -1016,17 +1026,17 @@ SCHEMA = obj(
         "Rejoins the cluster at startup even after a graceful leave."
     ),
     reporting=ANY("", ENTERPRISE),
-    remote_exec_commands=ListOf(STRING_LIST)(
+    remote_exec_commands=ListOf(COMMAND)(
         'The only commands that `pyconsul exec` can run, such as `[["uname", "-r"]]`. '
         "They run without a shell. If the key is unset, any command is allowed."
     ),
     retry_interval=DURATION("Time between `retry_join` attempts."),
     retry_interval_wan=DURATION("Time between `retry_join_wan` attempts."),
-    retry_join=STRING_LIST(
+    retry_join=JOIN_LIST(
         "Addresses of agents to join, retried until one succeeds. Use "
         "`provider=...` for cloud auto-join."
     ),
-    retry_join_wan=STRING_LIST(
+    retry_join_wan=JOIN_LIST(
         "Addresses of servers in other datacenters to join, retried until one succeeds."
     ),
     retry_max=INT(
@@ -1088,11 +1098,11 @@ SCHEMA = obj(
             "snapshot agent"
         ),
     ),
-    start_join=STRING_LIST(
+    start_join=JOIN_LIST(
         "Deprecated form of `retry_join`. The agent makes the first attempt before it "
         "serves requests."
     ),
-    start_join_wan=STRING_LIST(
+    start_join_wan=JOIN_LIST(
         "Deprecated form of `retry_join_wan`. The agent makes the first attempt before "
         "it serves requests."
     ),
@@ -1139,7 +1149,7 @@ SCHEMA = obj(
     ),
     version_metadata=STRING("", _INTERNAL),
     version_prerelease=STRING("", _INTERNAL),
-    watches=ListOf(ANY_WITH_SECRETS)(
+    watches=ListOf(Opaque(has_secrets=True, secrecy=WATCH_SECRECY))(
         "Watches, which run a program or call a URL when data changes."
     ),
     xds=obj(support=GRPC, update_max_per_second=RATE),

@@ -5,10 +5,32 @@ from __future__ import annotations
 import msgspec
 
 from pyconsul.config.definitions import SCOPE_KEYS, CheckDefinition, ServiceDefinition
-from pyconsul.config.key_types import ANY, BOOL, INT, STRING, ListOf, MapOf, Obj, Spec
+from pyconsul.config.key_types import (
+    ANY,
+    BOOL,
+    COMMAND,
+    INT,
+    SECRET,
+    STRING,
+    URL,
+    ListOf,
+    MapOf,
+    Obj,
+    Spec,
+)
 from pyconsul.types.field_table import Trait, ValueType, fields_of
 
 _SCALARS = {"str": STRING, "int": INT, "bool": BOOL}
+_WITH_SECRETS: dict[type, dict[str, Spec]] = {
+    ServiceDefinition: {"token": SECRET},
+    CheckDefinition: {
+        "token": SECRET,
+        "args": COMMAND,
+        "http": URL,
+        "header": MapOf(ListOf(SECRET)),
+        "body": SECRET,
+    },
+}
 
 
 def _object(struct: type[msgspec.Struct], *, in_sidecar: bool = False) -> Obj:
@@ -25,6 +47,7 @@ def _object(struct: type[msgspec.Struct], *, in_sidecar: bool = False) -> Obj:
         )
         aliases |= dict.fromkeys(field.details.config_aliases, field.attribute)
     if struct in (ServiceDefinition, CheckDefinition):
+        keys |= _WITH_SECRETS[struct]
         keys |= dict.fromkeys(SCOPE_KEYS, STRING)
     return Obj(keys, aliases)
 

@@ -439,10 +439,15 @@ class _Parser:
         first = self._at - key_count
         follows_value = first > 0 and self._tokens[first - 1][0] not in _BRACES
         is_rest = follows_value and is_secret_setting(_keys(self._latest))
+        if is_rest and keys[0][0] == "IDENT":  # A new line starts a new key.
+            is_rest = "\n" not in self._text[self._tokens[first - 1][3] : keys[0][2]]
+        if kind == "BOOL" and key_count == 1:  # This is a key that lacks its "=".
+            is_rest = False
         words: list[str] = []
         path = _keys(parent)
         for _, name, start, end in keys:
-            is_value = is_secret_setting(path)
+            # No key has a space, but a command does.
+            is_value = is_secret_setting(path) or (bool(words) and " " in name)
             words.append(
                 HIDDEN if is_rest or is_value else quotable(self._text[start:end])
             )

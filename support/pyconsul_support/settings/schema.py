@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 from pyconsul_support.errors import SettingsError
 from pyconsul_support.formats.govalues import parse_bool
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.system.text_file import read_text
 
 from . import config_files
@@ -84,9 +85,16 @@ class Key(Entry):
     """
 
     def __init__(
-        self, read: Scalar, default: object, text: str = "", offers: Offers = ()
+        self,
+        read: Scalar,
+        default: object,
+        text: str = "",
+        offers: Offers = (),
+        secrecy: Secrecy = Secrecy.PUBLIC,
     ) -> None:
         self.read = read
+        self.secrecy = Secrecy.COMMAND if read is words else secrecy
+        """The part of the value that errors and logs must not show."""
         self.offers = read.known if isinstance(read, Choice) else offers
         self.default: object = None if default is None else read(default)
         self.text = text
@@ -188,6 +196,7 @@ def field(
     flag: str | None = None,
     group: str = "",
     offers: Offers = (),
+    secrecy: Secrecy = Secrecy.PUBLIC,
 ) -> T:
     """Declare a configuration key of a :class:`Block`.
 
@@ -195,9 +204,10 @@ def field(
     written as in a configuration file, such as ``"250ms"``.
 
     ``flag`` overrides the name of the key's command-line flag, ``group`` is the flag's
-    section in the help, and ``offers`` supplies its shell completions.
+    section in the help, and ``offers`` supplies its shell completions. ``secrecy`` is
+    the secret part of the value; a key that ``words`` parses is always a command.
     """
-    return _marked(Key(read, default, text, offers), flag, group)
+    return _marked(Key(read, default, text, offers, secrecy), flag, group)
 
 
 def maybe(
@@ -207,6 +217,7 @@ def maybe(
     flag: str | None = None,
     group: str = "",
     offers: Offers = (),
+    secrecy: Secrecy = Secrecy.PUBLIC,
 ) -> T | None:
     """Declare an optional configuration key, whose value is ``None`` if it is not set.
 
@@ -214,7 +225,7 @@ def maybe(
     the name of the key's command-line flag, ``group`` is the flag's section in the
     help, and ``offers`` supplies its shell completions.
     """
-    return _marked(Key(read, None, text, offers), flag, group)
+    return _marked(Key(read, None, text, offers, secrecy), flag, group)
 
 
 def nested(kind: type[B], *, flag: str | None = None, group: str = "") -> B:

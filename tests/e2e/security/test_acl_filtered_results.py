@@ -7,7 +7,7 @@ import json
 import pytest
 from rule_tokens import token_with
 
-from pyconsul.agent.secrets import redact_arguments
+from pyconsul.config.redaction import redact_arguments
 from pyconsul.testing import run_agent, run_cluster
 from pyconsul_client.errors import ApiError
 from pyconsul_client.oneshot import request

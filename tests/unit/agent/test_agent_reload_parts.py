@@ -21,7 +21,6 @@ from pyconsul.agent.listener_options import (
     set_socket_permissions,
 )
 from pyconsul.agent.reload import needs_restart, with_reloadable_settings
-from pyconsul.agent.secrets import redact_settings
 from pyconsul.agent.watches.local_transport import LocalTransport
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
@@ -33,6 +32,7 @@ from pyconsul.http.routing import Request, Response, Routes
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.serf.member import Member
 from pyconsul.types.errors import NotFoundError, StartError
+from pyconsul_support.secrecy import redact
 from pyconsul_support.system.interfaces import interfaces
 from pyconsul_support.timeouts import expiry
 
@@ -122,12 +122,10 @@ def test_debug_config_has_names_forms_and_no_secrets() -> None:
     assert "s3cret" not in str(view)
     assert "pUqJ" not in str(view)
     assert len(view) > 150
-    assert redact_settings({"a": [{"Password": "x"}]}) == {
-        "a": [{"Password": "hidden"}]
-    }
+    assert redact({"a": [{"Password": "x"}]}, None) == {"a": [{"Password": "hidden"}]}
     url = "http://me:x@a.b/c?api_key={}&v={}&token={}"
     shown = url.replace("me:x", "me:***").format(*["hidden"] * 3)
-    assert redact_settings({"HTTP": url.format("x", "1", "y"), "Body": "z"}) == {
+    assert redact({"HTTP": url.format("x", "1", "y"), "Body": "z"}, None) == {
         "HTTP": shown,
         "Body": "hidden",
     }
@@ -141,11 +139,11 @@ def test_debug_config_has_names_forms_and_no_secrets() -> None:
         {"http_handler_config": {"path": "https://a.b/c?sig=s3cr3t"}},
         {"HTTP": "a.b/c?code=one s3cr3t&s3cr3t&s3cr3t==&a=#s3cr3t"},
         {"HTTP": "https://s3cr3t@a.b/"},
-        {"args": ["sh", "-c", "curl https://a.b/?x=s3cr3t https://c.d/?s3cr3t"]},
+        {"notes": ["sh", "-c", "curl https://a.b/?x=s3cr3t https://c.d/?s3cr3t"]},
     ],
 )
 def test_header_and_query_values_are_hidden_whatever_their_names(settings) -> None:
-    shown = str(redact_settings(settings))
+    shown = str(redact(settings, None))
     assert "s3cr3t" not in shown
     assert "53" not in shown
     assert shown.count("a.b") == str(settings).count("a.b")

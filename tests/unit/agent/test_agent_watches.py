@@ -291,7 +291,7 @@ async def test_what_fails_is_in_the_log(caplog: pytest.LogCaptureFixture) -> Non
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert "Watch errored: type=key error=" in caplog.text
-    assert "Failed to run watch handler: watch_handler=/bin/sh -c seq" in caplog.text
+    assert "Failed to run watch handler: watch_handler=seq ..." in caplog.text
     assert "error=exit status 3" in caplog.text
     assert "Captured 4096 of 8893 bytes\n...\n" in caplog.text
 
@@ -342,9 +342,7 @@ async def test_requests_carry_json_and_index() -> None:
     try:
         assert await handler.call(call) == HandlerResult(output="busy")
         status[0] = 503
-        assert (
-            await handler.call(call)
-        ).reason == f"http://{where}/x: status 503: busy"
+        assert (await handler.call(call)).reason == f"http://{where}: status 503: busy"
     finally:
         await handler.aclose()
         await asyncio.to_thread(server.shutdown)
@@ -355,7 +353,7 @@ async def test_requests_carry_json_and_index() -> None:
     assert headers["X-Consul-Index"] == "7"
     assert headers["X-Own"] == "1"
     assert headers["Content-Type"] == "application/json"
-    refused = f"http://{where}/x: dial tcp {where}: connection refused"
+    refused = f"http://{where}: dial tcp {where}: connection refused"
     assert (await handler.call(call)).reason == refused
     await handler.aclose()
 

@@ -5,25 +5,20 @@ import re
 
 import pytest
 import yaml
+from declared_settings import TOOLS, Setting, agent_settings, tool_settings
 
 from pyconsul.agent.checks.http_client import request_bytes
 from pyconsul.agent.join_providers import parse_settings
-from pyconsul.agent.secrets import redact_join_entry
 from pyconsul.agent.watches.plans import read_watches
-from pyconsul.backup import config as backup
-from pyconsul.config.key_types import ListOf, MapOf, Obj, Scalar
-from pyconsul.config.schema import SCHEMA
 from pyconsul.config.sources import parse_text
 from pyconsul.net.tls import TlsFiles
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.options import resolve
-from pyconsul_envconsul import config as envconsul
-from pyconsul_replicate import config as replicate
 from pyconsul_support.errors import SettingsError
+from pyconsul_support.secrecy import Secrecy, redact_join_entry
 from pyconsul_support.settings import schema
 from pyconsul_support.system.secret_sources import SecretReader
-from pyconsul_template.settings import schema as template
 from pyconsul_toolkit.vault.credentials import read_file
 
 SECRETS = (
@@ -35,10 +30,6 @@ SECRETS = (
     "1plumjuice",
     "47114711",
     "4711471147114711471147114711",
-)
-NAME = re.compile(
-    r"(token|tokens\.\w+|secret|secret_id|password|^encrypt|header\.\w+"
-    r"|(access|account|secret|api)_key)$"
 )
 HCL_VALUES = (
     "= @",
@@ -63,27 +54,6 @@ YAML_VALUES = ("*@", "!!int @", "[@]", "{value: @}", '"@', "@: a: b")
 TOML_VALUES = ("@", '["@"]', '"@', '{ value = "@" }')
 
 
-def agent_keys(spec, path=()):
-    if isinstance(spec, Obj):
-        for name, inner in spec.fields.items():
-            yield from agent_keys(inner, (*path, name))
-    elif isinstance(spec, MapOf):
-        yield from agent_keys(spec.item, (*path, "name"))
-    elif isinstance(spec, ListOf):
-        yield from agent_keys(spec.item, path)
-    elif isinstance(spec, Scalar) and spec.name == "string":
-        yield path
-
-
-def tool_keys(keys, path=()):
-    for name, entry in keys.items():
-        if isinstance(entry, schema.Blocks):
-            label = ("name",) * isinstance(entry, schema.Named)
-            yield from tool_keys(entry.schema, (*path, name, *label))
-        elif getattr(entry, "read", None) is schema.text:
-            yield (*path, name)
-
-
 def documents(path):
     """Yield the format and the text of broken files, with @ in the secret's place."""
     *blocks, key = path
@@ -101,9 +71,9 @@ def documents(path):
         yield "toml", f"{'.'.join(path)} = {value}"
 
 
-def leaks(paths, load, formats):
+def leaks(settings, load, formats):
     found, errors = [], 0
-    secret_paths = [path for path in paths if NAME.search(".".join(path))]
+    secret_paths = [one.path for one in settings if one.secrecy is Secrecy.SECRET]
     for number, path in enumerate(secret_paths):
         for at, (kind, text) in enumerate(documents(path)):
             # Each form of secret meets each mistake, in one setting or another.
@@ -120,24 +90,21 @@ def leaks(paths, load, formats):
 
 
 def test_the_agent_quotes_no_secret():
-    opaque = [("connect", "ca_config", key) for key in ("token", "secret_key")]
-    paths = [*agent_keys(SCHEMA), *opaque, ("watches", "token")]
-    assert leaks(paths, parse_text, ("hcl", "json")) == []
-
-
-@pytest.mark.parametrize("module", [backup, envconsul, replicate, template])
-def test_a_tool_quotes_no_secret(module):
-    blocks = [
-        one
-        for one in vars(module).values()
-        if isinstance(one, type) and issubclass(one, schema.Block)
+    free_form = [
+        Setting(("connect", "ca_config", key), Secrecy.SECRET)
+        for key in ("token", "secret_key")
     ]
-    keys = max((one.keys for one in blocks), key=lambda one: len([*tool_keys(one)]))
+    assert leaks([*agent_settings(), *free_form], parse_text, ("hcl", "json")) == []
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_a_tool_quotes_no_secret(tool):
+    keys = TOOLS[tool].keys
 
     def load(text, _, name):
         schema.load_text(text, keys, name)
 
-    assert leaks(tool_keys(keys), load, ("hcl", "json", "yaml", "toml")) == []
+    assert leaks(tool_settings(keys), load, ("hcl", "json", "yaml", "toml")) == []
 
 
 @pytest.mark.parametrize(
@@ -152,6 +119,14 @@ def test_a_tool_quotes_no_secret(module):
         ("acl { tokens { agent = a } }", "acl.tokens.agent needs double quotes"),
         ("acl { tokens { agent = 1 } }", "'acl.tokens.agent' expected type 'string'"),
         ('acl { tokens { agnet = "a" } }', "invalid config key acl.tokens.agnet"),
+        ('encrypt = "a"\nserver true', "key 'server' expected"),
+        ('encrypt = "a" server true', "key 'server' expected"),
+        ('encrypt = "a"\ndatacenter "east"', "key 'datacenter \"east\"' expected"),
+        ("auto_encrypt { allow_tls true }", "key 'allow_tls' expected"),
+        ('auto_encrypt { dns_san = [["web"]] }', "value: '[web]'"),
+        ('acl { first_tokens = [{ name = ["ops"] }] }', "value: '[ops]'"),
+        ('check { expected_body = ["ready"] }', "value: '[ready]'"),
+        ('key_file = ["/pods/0123456789abcdef0/a"]', "/pods/0123456789abcdef0/a"),
     ],
 )
 def test_an_error_keeps_the_key_and_harmless_values(text, shown):
@@ -167,6 +142,10 @@ def test_an_error_keeps_the_key_and_harmless_values(text, shown):
         'retry_join = [["provider=aws secret_access_key=d41c7e"]]',
         'check { http = ["https://user:d41c7e@host"] }',
         'datacenter { token = "d41c7e" }',
+        'node_meta { password = ["d41c7e"] }',
+        'check { http = ["user:d41c7e@host"] }',
+        'encrypt = "a" d41c7e',
+        'remote_exec_commands "curl -u user:d41c7e"',
         f'encrypt = {{ from_env = "{SECRETS[0]}" }}',
     ],
 )
@@ -181,6 +160,7 @@ def test_a_secret_in_an_unexpected_place_is_hidden(text):
     [
         {"args": ["curl", "-u", "user:plum"]},
         {"args": "curl -u user:plum"},
+        {"args": ["curl -u user:plum"]},
         {"handler": "curl -u user:plum"},
         {"args": ["a"], "Token": "plum", "tokn": ["plum"]},
         {
@@ -202,6 +182,13 @@ def test_an_invalid_address_hides_its_password():
     with pytest.raises(OptionsError, match="@host") as caught:
         resolve({}, address="u:plum@host")
     assert "plum" not in str(caught.value)
+
+
+@pytest.mark.parametrize("secret", [SECRETS[0], "plumjuice"])
+def test_a_yaml_token_without_a_space_is_not_quoted_as_an_address(secret):
+    with pytest.raises(OptionsError, match="token:<hidden>") as caught:
+        resolve({}, address=f"token:{secret}")
+    assert secret not in str(caught.value)
 
 
 def test_a_tool_that_never_uses_its_address_starts_with_a_password_in_it():

@@ -18,7 +18,7 @@ from pyconsul.agent.cluster import join_addresses
 from pyconsul.agent.join_providers import DiscoverError, discover, parse_settings
 from pyconsul.agent.join_providers import aws as join_aws
 from pyconsul.agent.join_providers.aws import own_region
-from pyconsul.agent.secrets import redact_join_entry
+from pyconsul_support.secrecy import redact_join_entry
 
 
 def found(text: str) -> list[str]:

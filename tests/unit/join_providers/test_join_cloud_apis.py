@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from pyconsul.agent.join_providers import DiscoverError, azure, discover, gce, rest
 from pyconsul.agent.main import validated_config
-from pyconsul.agent.secrets import redact_join_entry
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.types.errors import StartError
+from pyconsul_support.secrecy import redact_join_entry
 
 INSTANCES = "/compute/v1/projects/shop/aggregated/instances"
 INTERFACES = "/subscriptions/sub/providers/Microsoft.Network/networkInterfaces"

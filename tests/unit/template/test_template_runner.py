@@ -158,7 +158,7 @@ async def test_a_failed_command_fails_a_once_run_after_the_others(
         bench.block("2", "two", command=note(bench, "second")),
         once=True,
     )
-    with pytest.raises(RunError, match="exit 3: exit status 3"):
+    with pytest.raises(RunError, match=r"exit \.\.\.: exit status 3"):
         await runner.run()
     assert ran(bench) == ["second"]
 

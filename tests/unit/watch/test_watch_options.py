@@ -363,7 +363,7 @@ def test_a_request_for_every_change(agent, tmp_path):
             assert json.loads(body) == SHAPED
             sink.status = 503
             put(agent, 1, 6)
-            said = f"Error executing handler: {sink.url}/hook: status 503: what it says"
+            said = f"Error executing handler: {sink.url}: status 503: what it says"
             command.until(said, command.err)
             sink.status = 204
             put(agent, 2, 7)
@@ -379,7 +379,7 @@ def test_a_request_that_hangs_is_given_up(agent, tmp_path):
         words = ("-handler-timeout=300ms", f"-http-handler={sink.url}/", *KEY)
         with Command(tmp_path, "-once", *words) as command:
             assert command.wait() == 1
-            said = f"Error executing handler: {sink.url}/: timed out\n"
+            said = f"Error executing handler: {sink.url}: timed out\n"
             assert command.err.read_text() == said
 
 
@@ -408,7 +408,7 @@ watches {{ type = "key", key = "x", handler_type = "http"
         assert headers["content-type"] == "text/plain"
         assert headers["x-key"] in ("k", "l")
         assert [one[1] for one in own.got] == ["/trusted"]
-        start = f"type=key key=x: Error executing handler: {own.url}/not: "
+        start = f"type=key key=x: Error executing handler: {own.url}: "
         assert said.startswith(start)
         assert "certificate" in said
         assert said.count("\n") == 1

@@ -10,8 +10,10 @@ import signal
 
 from pyconsul_client.commandline import BOOL, FILE, KEY, PAIR, SERVICE, Flag, Kind
 from pyconsul_client.errors import ClientError, FlagError
+from pyconsul_support.redaction import HIDDEN
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.exits import ToolError
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -27,6 +29,7 @@ from pyconsul_support.settings.schema import (
     text,
 )
 from pyconsul_support.settings.values import child_reload_signal
+from pyconsul_support.system.command_names import describe_command
 from pyconsul_toolkit import common
 from pyconsul_toolkit.commandline import setting_flags
 from pyconsul_toolkit.logins import Logins
@@ -140,6 +143,7 @@ class Settings(WorkloadSettings, group="Command Options"):
         "restart",
         "Action when variables change: restart, signal:NAME, command:TEXT, exit "
         "or none.",
+        secrecy=Secrecy.COMMAND,
     )
     on_reload = field(
         ON_RELOAD, "restart",
@@ -569,4 +573,5 @@ def _on_change(given: str) -> tuple[str, Any]:
         return kind, child_reload_signal(value)
     if kind == "command" and value:
         return kind, value
-    raise ValueError(f'invalid on_change "{given}"')
+    shown = f"{kind}:{HIDDEN}" if value else describe_command([kind])
+    raise ValueError(f'invalid on_change "{shown}"')

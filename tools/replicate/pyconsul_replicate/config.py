@@ -12,6 +12,7 @@ from pyconsul_client.commandline import BOOL, KEY, Flag
 from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_client.options import Options
 from pyconsul_replicate.model import compile_patterns
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -56,8 +57,8 @@ SAFETY = "Safety Options"
 class SideBlock(Block):
     """The agent connection keys that ``source`` and ``destination`` blocks share."""
 
-    address = field(text, "", flag="")
-    token = field(text, "")
+    address = field(text, "", flag="", secrecy=Secrecy.URL)
+    token = field(text, "", secrecy=Secrecy.SECRET)
     token_file = field(text, "")
     login = maybe_nested(common.Login, flag="")
     vault_path = field(text, "", flag="")
@@ -74,8 +75,9 @@ class SourceBlock(SideBlock):
         "Address of an agent in the source cluster. Use it if the destination's "
         "agent cannot reach the source datacenter.",
         flag="source-addr",
+        secrecy=Secrecy.URL,
     )
-    token = field(text, "", "ACL token of the source.")
+    token = field(text, "", "ACL token of the source.", secrecy=Secrecy.SECRET)
     token_file = field(
         text, "", "File that contains the source's ACL token.", offers="files"
     )

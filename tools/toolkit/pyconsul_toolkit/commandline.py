@@ -23,8 +23,10 @@ from pyconsul_client.commandline import (
 )
 from pyconsul_client.errors import ClientError, FlagError, OptionsError, SettingsError
 from pyconsul_support import release
+from pyconsul_support.formats.govalues import quoted
 from pyconsul_support.runtime import exits
 from pyconsul_support.runtime.logger import ToolLogger
+from pyconsul_support.secrecy import Secrecy, quote_in_error
 from pyconsul_support.secret_values import quotable
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.values import duration, integer, number
@@ -70,6 +72,18 @@ class SettingFlag(Flag):
         if key.read is schema.boolean:
             param_type = BOOL
         super().__init__(name, key.text, param_type, multiple=many, group=group)
+        self._secrecy = key.secrecy
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        """Parse the flag's value, which an error quotes only if it is not secret."""
+        try:
+            return super().type_cast_value(ctx, value)
+        except click.BadParameter as error:
+            if self._secrecy is Secrecy.PUBLIC:
+                raise
+            shown = quote_in_error(str(value), self._secrecy)
+            text = error.message.replace(quoted(str(value)), quoted(shown))
+            raise click.BadParameter(text, ctx, self) from None
 
 
 def setting_flags(

@@ -25,6 +25,7 @@ from pyconsul_support.runtime.logger import (
     ToolLogger,
     level_of,
 )
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -181,7 +182,7 @@ class Auth(Block):
 
     enabled = field(boolean, True)
     username = field(text, "")
-    password = field(text, "")
+    password = field(text, "", secrecy=Secrecy.SECRET)
 
 
 class Login(Block):
@@ -206,11 +207,13 @@ class Consul(Block):
         "",
         "Address of the agent's HTTP API. The default is 127.0.0.1:8500.",
         flag="consul-addr",
+        secrecy=Secrecy.URL,
     )
     token = field(
         text,
         "",
         "ACL token. Use -consul-token-file to keep it out of the process list.",
+        secrecy=Secrecy.SECRET,
     )
     token_file = field(text, "", "File that contains the ACL token.", offers="files")
     login = maybe_nested(Login)
@@ -231,7 +234,10 @@ class Environment(Block):
         boolean, False, "Do not let the child inherit the tool's environment."
     )
     custom = field(
-        strings, [], "Variable to set, as NAME=VALUE. It overrides all other variables."
+        strings,
+        [],
+        "Variable to set, as NAME=VALUE. It overrides all other variables.",
+        secrecy=Secrecy.SECRET,
     )
     allowlist = field(strings, [], "Pattern of variable names to pass to the child.")
     denylist = field(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -162,7 +163,7 @@ class AppRole(Block):
 
     role_id = field(text, "", "AppRole role ID.")
     role_id_file = field(text, "", "File with the AppRole role ID.", offers="files")
-    secret_id = field(text, "", "AppRole secret ID.", flag="")
+    secret_id = field(text, "", "AppRole secret ID.", flag="", secrecy=Secrecy.SECRET)
     secret_id_file = field(text, "", "File with the AppRole secret ID.", offers="files")
     secret_id_response_wrapping_path = field(
         text,
@@ -196,10 +197,16 @@ class Aws(Block):
         boolean, False, "Also get AWS credentials from the EC2 or container metadata."
     )
     region = field(text, "us-east-1", "Region of Vault's STS endpoint.", flag="")
-    header_value = field(text, "", "Value of X-Vault-AWS-IAM-Server-ID.", flag="")
-    access_key = field(text, "", "AWS access key ID.", flag="")
-    secret_key = field(text, "", "AWS secret access key.", flag="")
-    session_token = field(text, "", "AWS session token.", flag="")
+    header_value = field(
+        text, "", "Value of X-Vault-AWS-IAM-Server-ID.", flag="", secrecy=Secrecy.SECRET
+    )
+    access_key = field(text, "", "AWS access key ID.", flag="", secrecy=Secrecy.SECRET)
+    secret_key = field(
+        text, "", "AWS secret access key.", flag="", secrecy=Secrecy.SECRET
+    )
+    session_token = field(
+        text, "", "AWS session token.", flag="", secrecy=Secrecy.SECRET
+    )
     credential_poll_interval = field(
         interval, "60s", "How often to look for new AWS credentials.", flag=""
     )
@@ -218,12 +225,19 @@ class TemplateConfig(Block):
 class VaultSettings(Block):
     """``vault``: how to reach Vault, authenticate and refresh secrets."""
 
-    address = field(text, "", "URL of Vault, with its scheme.", flag="vault-addr")
+    address = field(
+        text,
+        "",
+        "URL of Vault, with its scheme.",
+        flag="vault-addr",
+        secrecy=Secrecy.URL,
+    )
     enabled = field(boolean, True, "If false, reading a secret is an error.", flag="")
     token = field(
         text,
         "",
         "Vault token. Use -vault-agent-token-file to keep it out of the process list.",
+        secrecy=Secrecy.SECRET,
     )
     vault_agent_token_file = field(
         text,
@@ -257,7 +271,9 @@ class VaultSettings(Block):
     )
     client_user_agent = field(text, "", "User-Agent header of Vault requests.")
     k8s_auth_role_name = field(text, "", "Role of the Kubernetes auth method.")
-    k8s_service_account_token = field(text, "", "Service account token.", flag="")
+    k8s_service_account_token = field(
+        text, "", "Service account token.", flag="", secrecy=Secrecy.SECRET
+    )
     k8s_service_account_token_path = field(
         text,
         "/run/secrets/kubernetes.io/serviceaccount/token",
@@ -322,7 +338,12 @@ class VaultSettings(Block):
 class VaultKeys(common.Common):
     """The top-level keys of a tool that can use Vault."""
 
-    auto_auth = maybe(auto_auth, "Vault Agent's block for logging in.", flag="")
+    auto_auth = maybe(
+        auto_auth,
+        "Vault Agent's block for logging in.",
+        flag="",
+        secrecy=Secrecy.SECRET,
+    )
     api_proxy = maybe(_proxy_block, "Vault Agent's block; it is an error.", flag="")
     listener = maybe(_proxy_block, "Vault Agent's block; it is an error.", flag="")
     template_config = maybe_nested(TemplateConfig, flag="")

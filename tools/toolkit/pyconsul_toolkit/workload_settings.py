@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pyconsul_client.errors import SettingsError
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings.schema import (
     Block,
     boolean,
@@ -85,7 +86,7 @@ class ProbeBlock(Block):
     """The probes that the tool runs itself; all that are set must succeed."""
 
     command = field(words, "", "Command that must exit with status 0.")
-    http = field(_url, "", "URL that must return a 2xx status.")
+    http = field(_url, "", "URL that must return a 2xx status.", secrecy=Secrecy.URL)
     tcp = field(_address, "", "HOST:PORT that must accept connections.")
 
 
@@ -114,7 +115,7 @@ class FleetProbeBlock(Block):
     )
     interval = field(duration, "10s", "Time between two fleet-wide probes.")
     max = maybe(_threshold, "Highest value that the Prometheus query may return.")
-    prometheus = field(_url, "", "URL of the Prometheus server.")
+    prometheus = field(_url, "", "URL of the Prometheus server.", secrecy=Secrecy.URL)
     query = field(text, "", "Prometheus query, such as the service's error rate.")
     token_file = field(
         text, "", "File with a bearer token for Prometheus.", offers="files"

@@ -8,18 +8,19 @@ listeners have the form ``tcp://host:port``. Secrets are replaced with the strin
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from pyconsul import BUILD_DATE
 from pyconsul.agent.cluster.pool_options import lan_settings, wan_settings
-from pyconsul.agent.secrets import HIDDEN, redact_join_entry, redact_settings
 from pyconsul.config.model import AgentConfig
+from pyconsul.config.redaction import redact_setting
 from pyconsul.config.tls import grpc_accepts_tls, tls_settings, wants_certificate
 from pyconsul.gossip.messages import Settings
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul_support.formats.host_port import join_host_port
+from pyconsul_support.secrecy import MASK
 
 
 def debug_config(config: AgentConfig) -> dict[str, Any]:
@@ -54,7 +55,7 @@ def _node(config: AgentConfig) -> dict[str, Any]:
         "PeeringEnabled": config.peering_enabled,
         "PidFile": config.pid_file,
         "PrimaryDatacenter": config.primary_datacenter,
-        "PrimaryGateways": [*map(redact_join_entry, config.primary_gateways)],
+        "PrimaryGateways": redact_setting("primary_gateways", config.primary_gateways),
         "PrimaryGatewaysInterval": _time(config.primary_gateways_interval),
         "Revision": "",
         "SegmentName": config.segment,
@@ -146,14 +147,14 @@ def _cluster(config: AgentConfig) -> dict[str, Any]:
         "RejoinAfterLeave": config.rejoin_after_leave,
         "RetryJoinIntervalLAN": _time(config.retry_interval),
         "RetryJoinIntervalWAN": _time(config.retry_interval_wan),
-        "RetryJoinLAN": [redact_join_entry(text) for text in config.retry_join],
+        "RetryJoinLAN": redact_setting("retry_join", config.retry_join),
         "RetryJoinMaxAttemptsLAN": config.retry_max,
         "RetryJoinMaxAttemptsWAN": config.retry_max_wan,
-        "RetryJoinWAN": [redact_join_entry(text) for text in config.retry_join_wan],
+        "RetryJoinWAN": redact_setting("retry_join_wan", config.retry_join_wan),
         "SessionTTLMin": _time(config.session_ttl_min),
         "SkipLeaveOnInt": config.skip_leave_on_interrupt,
-        "StartJoinAddrsLAN": list(config.start_join),
-        "StartJoinAddrsWAN": list(config.start_join_wan),
+        "StartJoinAddrsLAN": redact_setting("start_join", config.start_join),
+        "StartJoinAddrsWAN": redact_setting("start_join_wan", config.start_join_wan),
     }
 
 
@@ -194,7 +195,7 @@ def _dns(config: AgentConfig) -> dict[str, Any]:
 
 def _http(config: AgentConfig) -> dict[str, Any]:
     http, raw = config.http, config.raw
-    given: Mapping[str, Any] = raw.get("ui_config") or {}
+    given: Mapping[str, Any] = redact_setting("ui_config", raw.get("ui_config") or {})
     ui = {
         "ContentPath": given.get("content_path") or raw.get("ui_content_path", "/ui/"),
         "DashboardURLTemplates": dict(given.get("dashboard_url_templates") or {}),
@@ -248,12 +249,12 @@ def _security(config: AgentConfig) -> dict[str, Any]:
             "ACLDefaultToken",
             "ACLReplicationToken",
         ),
-        HIDDEN,
+        MASK,
     )
     return {
         "ACLDefaultPolicy": acl.get("default_policy", "allow"),
         "ACLDownPolicy": acl.get("down_policy", "extend-cache"),
-        "ACLInitialManagementToken": HIDDEN,
+        "ACLInitialManagementToken": MASK,
         "ACLResolverSettings": {
             "ACLDefaultPolicy": config.acl_default_policy,
             "ACLDownPolicy": config.acl_down_policy,
@@ -272,10 +273,10 @@ def _security(config: AgentConfig) -> dict[str, Any]:
         "CertFile": raw.get("cert_file", ""),
         "DisableKeyringFile": config.disable_keyring_file,
         "DisableRemoteExec": config.disable_remote_exec,
-        "EncryptKey": HIDDEN,
+        "EncryptKey": MASK,
         "EncryptVerifyIncoming": config.encrypt_verify_incoming,
         "EncryptVerifyOutgoing": config.encrypt_verify_outgoing,
-        "KeyFile": HIDDEN,
+        "KeyFile": MASK,
         "TLS": {
             "AutoTLS": wants_certificate(raw),
             "Domain": config.domain,
@@ -305,7 +306,7 @@ def _listener_tls(raw: Mapping[str, Any], listener: str) -> dict[str, Any]:
         "CAPath": tls.ca_path,
         "CertFile": tls.cert_file,
         "CipherSuites": tls.cipher_suites.replace(",", " ").split(),
-        "KeyFile": HIDDEN,
+        "KeyFile": MASK,
         "TLSMinVersion": "TLSv1_3" if tls.min_version == "tls13" else "TLSv1_2",
         "UseAutoCert": bool(own.get("use_auto_cert")),
         "VerifyIncoming": tls.verify_incoming,
@@ -320,7 +321,7 @@ def _agent(config: AgentConfig) -> dict[str, Any]:
         "AutoReloadConfig": config.auto_reload_config,
         "CheckOutputMaxSize": config.check_output_max_size,
         "CheckUpdateInterval": _time(config.check_update_interval),
-        "Checks": [_definition(check) for check in config.checks],
+        "Checks": redact_setting("checks", msgspec.to_builtins(config.checks)),
         # Nomad reads this and does not place mesh jobs here if it is false.
         "ConnectEnabled": config.connect_enabled,
         "DisableAnonymousSignature": bool(raw.get("disable_anonymous_signature")),
@@ -344,9 +345,9 @@ def _agent(config: AgentConfig) -> dict[str, Any]:
             "Name": "",
             "SyslogFacility": config.syslog_facility,
         },
-        "Services": [_definition(service) for service in config.services],
-        "Telemetry": _pascal(raw.get("telemetry") or {}),
-        "Watches": [redact_settings(watch) for watch in config.watches],
+        "Services": redact_setting("services", msgspec.to_builtins(config.services)),
+        "Telemetry": _pascal(redact_setting("telemetry", raw.get("telemetry") or {})),
+        "Watches": redact_setting("watches", config.watches),
     }
 
 
@@ -378,13 +379,8 @@ def _listeners(hosts: Sequence[str], port: int) -> list[str]:
     return [_tcp(host, port) for host in hosts] if port > 0 else []
 
 
-def _definition(record: msgspec.Struct) -> dict[str, Any]:
-    return redact_settings(msgspec.to_builtins(record))
-
-
 def _pascal(settings: Mapping[str, Any]) -> dict[str, Any]:
-    shown = cast("dict[str, Any]", redact_settings(settings))
     return {
         "".join(part.capitalize() for part in name.split("_")): value
-        for name, value in shown.items()
+        for name, value in settings.items()
     }

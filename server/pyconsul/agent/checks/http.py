@@ -22,8 +22,8 @@ from pyconsul.agent.checks.http_client import request_bytes, request_once
 from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
 from pyconsul.agent.checks.http_response import REDIRECTS, SEARCHED_BYTES, CheckResponse
 from pyconsul.agent.checks.runner import Probe
-from pyconsul.agent.secrets import hide_password
 from pyconsul_client.http.asyncio_connection import Exchange
+from pyconsul_support.secrecy import redact_url
 
 MAX_REDIRECTS = 10
 _SAFE_METHODS = ("GET", "HEAD")
@@ -133,7 +133,7 @@ class HttpProbe(Probe):
         status = response.status
         text = response.body.decode("utf-8", "replace")
         reason = response.reason or _PHRASES.get(status, "")
-        url = hide_password(self._url)
+        url = redact_url(self._url)
         verdict, problem = "passing", ""
         if status not in (self._expected_status or range(200, 300)):
             verdict = "warning" if status == 429 else "critical"
@@ -257,7 +257,7 @@ class HttpProbe(Probe):
         try:
             port = parts.port or (443 if secure else 80)
         except ValueError:
-            raise ValueError(f'parse "{hide_password(url)}": invalid port') from None
+            raise ValueError(f'parse "{redact_url(url)}": invalid port') from None
         target = quote(parts.path, safe=_PLAIN) or "/"
         if parts.query:
             target += "?" + quote(parts.query, safe=_PLAIN)
@@ -357,4 +357,4 @@ class _Hop(NamedTuple):
 
 def _error(method: str, url: str, text: str) -> ValueError:
     """Return an error that names the method and URL as Go's HTTP client does."""
-    return ValueError(f'{method.title()} "{hide_password(url)}": {text}')
+    return ValueError(f'{method.title()} "{redact_url(url)}": {text}')

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
 from pyconsul.types.durations import format_duration
 from pyconsul_client.process import Tail, run
+from pyconsul_support.system.command_names import describe_command
 
 
 class ScriptProbe(Probe):
@@ -32,7 +33,8 @@ class ScriptProbe(Probe):
             output = kept.text()
             raise CommandTimeoutError(f"{text}\n\n{output}" if output else text)
         if outcome.code is None:
-            raise OSError(outcome.reason)
+            first = self._args[0]  # It can be a whole command line by mistake.
+            raise OSError(outcome.reason.replace(first, describe_command([first])))
         if outcome.code < 0 and not kept.total:
             return "critical", f"signal: {-outcome.code}"
         return exit_status(outcome.code), kept.text()

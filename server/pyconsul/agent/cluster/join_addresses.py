@@ -6,8 +6,8 @@ import logging
 from collections.abc import Sequence
 
 from pyconsul.agent.join_providers import discover, is_provider
-from pyconsul.agent.secrets import redact_join_entry
 from pyconsul.types.errors import ConsulError
+from pyconsul_support.secrecy import redact_join_entry
 
 log = logging.getLogger("agent")
 

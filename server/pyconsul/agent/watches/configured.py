@@ -61,13 +61,21 @@ class ConfiguredWatches:
         from pyconsul.agent.watches.runner import new_watches
 
         async with anyio.create_task_group() as group:
-            watches = self._watches = new_watches(group, self._app, self._token_for)
+            watches = self._watches = new_watches(
+                group, self._app, self._token_for, self._label
+            )
             while True:
                 self._changed.clear()
                 watches.configure(self._plans)
                 self._apply_restored(watches)
                 self.set_paused(self._is_paused)
                 await self._changed.wait()
+
+    def _label(self, plan: WatchPlan) -> str:
+        """Tell apart watches that differ only in the secret parts of their handlers."""
+        if plan not in self._plans:
+            return "removed"
+        return f"watches[{self._plans.index(plan)}]"
 
     # -- restarts in place
 

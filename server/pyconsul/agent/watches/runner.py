@@ -20,6 +20,8 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.options import Options
+from pyconsul_support.secrecy import program_name
+from pyconsul_support.system.command_names import describe_command
 from pyconsul_toolkit.watches.handlers import (
     CommandHandler,
     HandlerResult,
@@ -35,34 +37,43 @@ TOKEN_CHECK_S = 5.0
 _SELECTORS = ("key", "prefix", "service", "state", "name", "datacenter")
 
 
-def _subject(plan: WatchPlan) -> str:
-    """Identify a watch without its handler's arguments, which can have secrets."""
+def _selection(plan: WatchPlan) -> str:
     given = (
         f"{name}={plan.given[name]}" for name in _SELECTORS if plan.given.get(name)
     )
-    handler = plan.argv[0] if plan.argv else "http"
-    return " ".join((f"type={plan.type}", *given, f"handler={handler}"))
+    return " ".join((f"type={plan.type}", *given))
+
+
+def _subject(plan: WatchPlan) -> str:
+    """Identify a watch without its handler's arguments, which can have secrets."""
+    handler = program_name(plan.argv[0]) if plan.argv else "http"
+    return f"{_selection(plan)} handler={handler}"
 
 
 class WatchLogger:
     """Writes the handler results and errors of a watch to the agent's log."""
 
-    def __init__(self, plan: WatchPlan) -> None:
+    def __init__(self, plan: WatchPlan, label: Callable[[WatchPlan], str]) -> None:
+        self._plan, self._label = plan, label
         self._type = plan.type
-        self._handler = "http" if plan.http is not None else " ".join(plan.argv)
+        self._handler = "http" if plan.http is not None else describe_command(plan.argv)
         self._runs = Operation("watch-handler", "", _subject(plan))
+
+    @property
+    def _watch(self) -> str:
+        return f"{self._label(self._plan)} {_selection(self._plan)}"
 
     def handled(self, done: HandlerResult) -> None:
         """Log the error and output in ``done``, the result of a watch handler."""
         if done.reason:
-            text = "Failed to run watch handler: watch_handler=%s error=%s"
-            log.error(text, self._handler, done.reason)
+            text = 'Failed to run watch handler: watch_handler=%s watch="%s" error=%s'
+            log.error(text, self._handler, self._watch, done.reason)
             self._runs.failed(done.reason)
         else:
             self._runs.succeeded()
         if done.output:
-            text = "watch handler output: watch_handler=%s output=%s"
-            log.debug(text, self._handler, done.output)
+            text = 'watch handler output: watch_handler=%s watch="%s" output=%s'
+            log.debug(text, self._handler, self._watch, done.output)
 
     def failed(self, error: ClientError, delay: float) -> None:
         """Log a failed watch query and its retry delay."""
@@ -102,9 +113,15 @@ class _ReportingTransport(LocalTransport):
 
 
 def new_watches(
-    group: TaskGroup, app: HttpApp, token_for: Callable[[WatchPlan], Awaitable[str]]
+    group: TaskGroup,
+    app: HttpApp,
+    token_for: Callable[[WatchPlan], Awaitable[str]],
+    label: Callable[[WatchPlan], str],
 ) -> Watches:
-    """Return an empty set of watches that run in ``group`` and query ``app``."""
+    """Return an empty set of watches that run in ``group`` and query ``app``.
+
+    ``label`` returns a watch's place in the configuration, for the log.
+    """
 
     async def watch(plan: WatchPlan, watcher: Watcher) -> None:
         async def check_token() -> None:
@@ -130,14 +147,14 @@ def new_watches(
         except Exception:  # One failing watch must not stop the others.
             log.exception("watch failed: type=%s", plan.type)
 
-    return Watches(group, _watcher, watch)
+    return Watches(group, lambda plan: _watcher(plan, label), watch)
 
 
-def _watcher(plan: WatchPlan) -> Watcher:
+def _watcher(plan: WatchPlan, label: Callable[[WatchPlan], str]) -> Watcher:
     # As in Consul, a command has no timeout, because a deployment can take long.
     handler = (
         CommandHandler(plan.argv, capture=True)
         if plan.http is None
         else RequestHandler(plan.http)
     )
-    return Watcher(plan, handler, WatchOptions(), WatchLogger(plan))
+    return Watcher(plan, handler, WatchOptions(), WatchLogger(plan, label))

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Iterable, Iterator
 
-from pyconsul.agent.secrets import hide_in_urls
+from pyconsul_support.secrecy import redact_urls_in
 
 _TIMESTAMP = re.compile(rb'(?:\{.*?"@timestamp":")?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)')
 
@@ -50,5 +50,5 @@ def redacted(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _hide(data: bytes) -> bytes:
-    text = hide_in_urls(data.decode(errors="surrogateescape"))
+    text = redact_urls_in(data.decode(errors="surrogateescape"))
     return text.encode(errors="surrogateescape")

@@ -126,7 +126,7 @@ class Child(Supervisor):
         while command is not None and (failures or self._must_reload.is_set()):
             self._must_reload.clear()
             if self.on_reload is not None and self.pid:
-                await self.on_reload(str(command), self.pid)
+                await self.on_reload(command.text, self.pid)
             try:
                 await run_command(command, {**self._consul, "CHILD_PID": str(self.pid)})
             except CommandError as error:

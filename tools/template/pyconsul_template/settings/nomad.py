@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.schema import (
     Block,
@@ -92,6 +93,7 @@ class NomadSettings(Block):
         "",
         f"Address of Nomad's HTTP API. The default is {DEFAULT_ADDRESS}.",
         flag="nomad-addr",
+        secrecy=Secrecy.URL,
     )
     enabled = field(boolean, True, "If false, a Nomad lookup is an error.", flag="")
     namespace = field(text, "", "Default Nomad namespace for lookups.")
@@ -100,6 +102,7 @@ class NomadSettings(Block):
         text,
         "",
         "Nomad ACL token. Use -nomad-token-file to keep it out of the process list.",
+        secrecy=Secrecy.SECRET,
     )
     token_file = field(
         text,
@@ -108,7 +111,13 @@ class NomadSettings(Block):
         offers="files",
     )
     auth_username = field(text, "", "User name for HTTP basic authentication.", flag="")
-    auth_password = field(text, "", "Password for HTTP basic authentication.", flag="")
+    auth_password = field(
+        text,
+        "",
+        "Password for HTTP basic authentication.",
+        flag="",
+        secrecy=Secrecy.SECRET,
+    )
     ssl = nested(NomadTls)
     retry = nested(NomadRetry)
     transport = nested(NomadTransport)

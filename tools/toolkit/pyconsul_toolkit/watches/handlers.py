@@ -7,6 +7,7 @@ from typing import Protocol
 import msgspec
 
 from pyconsul_client.process import Child, Runner, Tail
+from pyconsul_support.system.command_names import describe_command
 
 from .change_filter import Invocation
 
@@ -73,6 +74,8 @@ class CommandHandler:
             started=self._on_start,
         )
         reason = "" if outcome.ok else str(outcome)
+        if not outcome.started:  # A whole command line can be in the first item.
+            reason = reason.replace(self._argv[0], describe_command(self._argv[:1]))
         output = "" if tail is None else tail.text()
         return HandlerResult(reason, output, outcome.started)
 

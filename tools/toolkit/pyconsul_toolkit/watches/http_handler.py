@@ -51,9 +51,10 @@ class RequestHandler:
         self._strict_redirects = strict_redirects
         self._options = options
         parts = urlsplit(options.path)
-        # Omit the URL's credentials and query string from logs.
+        # A webhook has its secret in the path, so logs have only the host.
         self._host = parts.netloc.rpartition("@")[2]
-        self._safe_url = f"{parts.scheme}://{self._host}{parts.path}"
+        self._safe_url = f"{parts.scheme}://{self._host}"
+        self._path = parts.path
         if _has_stray_password(parts):
             self._host = self._safe_url = HIDDEN
         self._client: httpx.AsyncClient | None = None
@@ -92,7 +93,10 @@ class RequestHandler:
             return HandlerResult(f"{self._safe_url}: {self._reason(error)}")
         if response.is_success:
             return HandlerResult(output=tail.text())
-        reason = f"{self._safe_url}: status {response.status_code}: {tail.text()}"
+        body = tail.text()
+        if self._path.strip("/"):  # An error page often quotes the path.
+            body = body.replace(self._path, HIDDEN)
+        reason = f"{self._safe_url}: status {response.status_code}: {body}"
         return HandlerResult(reason.rstrip(": \n"))
 
     def _open(self) -> httpx.AsyncClient:

@@ -15,8 +15,10 @@ from pyconsul_client.errors import OptionsError
 from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
 from pyconsul_support.redaction import SecretStr, hide_secrets
+from pyconsul_support.secrecy import MASK, Declared, Secrecy, redact
 
-from .spec import AGENT_ONLY, PARAMETERS, make_spec
+from .secrecy import WATCH_SECRECY
+from .spec import AGENT_ONLY, make_spec
 
 _OWN_KEYS = frozenset(
     (
@@ -29,11 +31,6 @@ _OWN_KEYS = frozenset(
         "token",
     )
 )
-_QUOTED_KEYS = PARAMETERS | {
-    *("type", "datacenter", "service_id", "handler_type", "program"),
-    *("method", "timeout", "tls_skip_verify"),
-}
-"""The keys whose values errors show. An unknown key might be a misspelled token."""
 _MOST_WATCHES = Limit(1000, "watches")
 """Watches configured in one process; a configuration with more is rejected."""
 
@@ -242,22 +239,27 @@ def _text(raw: Mapping[str, Any], name: str) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _go_map(raw: Any, key: str = "") -> str:
-    """Format a watch, or the value of its ``key``, in Go syntax and without secrets."""
+def _go_map(raw: Any, declared: Declared = WATCH_SECRECY) -> str:
+    """Format a watch, or a part of it, in Go syntax and without secrets.
+
+    The value of an unknown key is hidden, because it might be a misspelled token.
+    """
     if isinstance(raw, bool):
         return "true" if raw else "false"
-    if isinstance(raw, Mapping) and key in ("", "http_handler_config"):
+    if isinstance(raw, Mapping) and isinstance(declared, Mapping):
         given = cast("Mapping[str, Any]", raw)
         inner = ", ".join(
-            f'"{name}":{_go_map(given[name], name or "?")}' for name in sorted(given)
+            f'"{name}":{_go_map(given[name], declared.get(name))}'
+            for name in sorted(given)
         )
         return f"map[string]interface {{}}{{{inner}}}"
-    if isinstance(raw, list) and key in ("args", "tag"):
-        inner = ", ".join(
-            _go_map(item, "program" if key == "args" and not at else key)
-            for at, item in enumerate(cast("list[Any]", raw))
-        )
-        return f"[]interface {{}}{{{inner}}}"
-    if key not in _QUOTED_KEYS or not isinstance(raw, str | int | float):
-        return '"hidden"'
-    return f'"{raw}"' if isinstance(raw, str) else str(raw)
+    if declared is Secrecy.COMMAND:
+        raw = redact(raw, declared)
+    elif declared is not Secrecy.PUBLIC:
+        return f'"{MASK}"'
+    if isinstance(raw, list):
+        items = (_go_map(item, Secrecy.PUBLIC) for item in cast("list[Any]", raw))
+        return f"[]interface {{}}{{{', '.join(items)}}}"
+    if isinstance(raw, int | float):
+        return str(raw)
+    return f'"{raw if isinstance(raw, str) else MASK}"'
