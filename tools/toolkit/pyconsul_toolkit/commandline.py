@@ -81,8 +81,10 @@ class SettingFlag(Flag):
         except click.BadParameter as error:
             if self._secrecy is Secrecy.PUBLIC:
                 raise
-            shown = quote_in_error(str(value), self._secrecy)
-            text = error.message.replace(quoted(str(value)), quoted(shown))
+            text = error.message
+            for given in value:  # Each flag can be repeated.
+                shown = quote_in_error(given, self._secrecy)
+                text = text.replace(quoted(given), quoted(shown))
             raise click.BadParameter(text, ctx, self) from None
 
 
