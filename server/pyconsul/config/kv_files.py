@@ -78,7 +78,7 @@ def _parse(text: str) -> object:
     except JsonTextError:
         if text.lstrip()[:1] in ("{", "["):
             raise
-        parsed = parse_yaml_map(text)
+        parsed = _parse_yaml(text)
         if parsed is None:
             return {}
         if not isinstance(parsed, (dict, list)):
@@ -86,6 +86,16 @@ def _parse(text: str) -> object:
         return cast("object", parsed)
     # An export is read as Consul reads it, but a map must not repeat a key.
     return parse_json_map(text) if isinstance(parsed, dict) else parsed
+
+
+def _parse_yaml(text: str) -> object:
+    try:
+        return parse_yaml_map(text)
+    except ValueError:
+        if not (rest := text.lstrip()).startswith(("//", "/*")):
+            raise
+        line = text.count("\n", 0, len(text) - len(rest)) + 1
+        raise ValueError(f"line {line}: JSON has no comments") from None
 
 
 def _entry(item: object) -> Entry:

@@ -292,6 +292,10 @@ def test_retries_used_up(start: Start) -> None:
     assert tool.err.read_text().count("retry in") == 2
 
 
+def test_a_retry_warning_names_the_datacenter(start: Start) -> None:
+    start("-prefix=app@far", "true").said("/v1/kv/app/ in datacenter far: ")
+
+
 @pytest.mark.parametrize(("number", "status"), [(2, 12), (15, 143)])
 def test_a_signal_before_there_is_a_child(
     start: Start, number: int, status: int

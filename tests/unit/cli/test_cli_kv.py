@@ -327,6 +327,8 @@ def test_a_plain_map_is_imported(
             'entry "a" has the unknown field "flag" and no "flags"',
         ),
         ("{}", "expected a list of entries or a map of keys"),
+        ('// The defaults\n{"a": 1}', "line 1: JSON has no comments"),
+        ('\n/* The defaults */\n{"a": 1}', "line 2: JSON has no comments"),
     ],
 )
 def test_nothing_is_imported_of_a_text_that_is_wrong(

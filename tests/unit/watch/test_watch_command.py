@@ -44,6 +44,13 @@ def test_watches_that_make_no_sense(refused, words, text):
     assert refused(watch_main, words).startswith(text)
 
 
+def test_a_proxy_that_denies_the_first_request(agent, capsys):
+    agent.put("/v1/status/leader", b"Forbidden", status=403)
+    code, _, err = run(capsys, "-type=key", "-key=a")
+    assert (code, "key:read" in err) == (1, False)
+    assert err.endswith("leader needs no ACL permission; let your proxy allow it\n")
+
+
 def test_an_agent_that_is_not_there(capsys):
     code, _, err = run(capsys, "-type=nodes", "-http-addr=127.0.0.1:1")
     assert code == 1

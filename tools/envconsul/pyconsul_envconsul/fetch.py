@@ -44,7 +44,7 @@ from pyconsul_support.timeouts import (
     relayed,
 )
 
-from .sources import KeyValues, datacenter_of
+from .sources import KeyValues, datacenter_of, describe
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -160,6 +160,7 @@ async def fetch_all(
                 results |= {query: fallbacks[query] for query in lost}
                 continue
             if delay is not None:
+                text = f"{describe(question)}: {explained(error, question[0])}"
                 config.logger.warn(f"{text} (retry in {delay:.3g}s)")
                 waits()
             await io.sleep(retries.pause())

@@ -175,6 +175,12 @@ def datacenter_of(query: SourceQuery) -> str:
     return dict(query[1]).get("dc", "")
 
 
+def describe(query: SourceQuery) -> str:
+    """Return a query's path, and its datacenter if it names one."""
+    name = datacenter_of(query)
+    return f"{query[0]} in datacenter {name}" if name else query[0]
+
+
 def _leaves(name: str, value: bytes, *, tree: bool) -> Pairs:
     if not tree:
         return [(name, value)]

@@ -20,7 +20,7 @@ from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Rules, Views
 
 from .fetch import TIMEOUT, Blocking
-from .sources import KeyValues
+from .sources import KeyValues, describe
 
 if TYPE_CHECKING:
     from pyconsul_client.blocking.trust import Reply
@@ -148,8 +148,8 @@ class Watch:
 
     def _failed(self, query: Query, error: ClientError, delay: float) -> None:
         self._state.counts["errors"] += 1
-        text = explained(error, query.path)
-        self._config.logger.warn(f"{query.path}: {text} (retry in {delay:.3g}s)")
+        text = f"{describe(self._queries[query])}: {explained(error, query.path)}"
+        self._config.logger.warn(f"{text} (retry in {delay:.3g}s)")
         if not isinstance(error, ApiError):
             return  # An unreachable agent says nothing about another datacenter.
         question, unread = self._queries[query], self._state.unread

@@ -19,7 +19,9 @@ from urllib.parse import quote, urlencode
 from pyconsul_client.advice import (
     ANONYMOUS,
     describe_omission,
+    is_denied,
     is_single_key,
+    is_unknown_token,
     omission,
     read_permission,
 )
@@ -111,6 +113,19 @@ def _run(flags: Flags) -> int:
     return _run_single(flags, spec, params)
 
 
+def _check_agent(options: Options) -> int:
+    """Return status 1 if the first request is denied; raise any other ClientError."""
+    path = "/v1/status/leader"
+    try:
+        _get(path, options)
+    except ClientError as error:
+        if not is_denied(error) or is_unknown_token(error):
+            raise
+        advice = f"{path} needs no ACL permission; let your proxy allow it"
+        return fail(f"Error querying Consul agent: {error}\nHint: {advice}")
+    return 0
+
+
 def _run_single(
     flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]
 ) -> int:
@@ -120,7 +135,8 @@ def _run_single(
         return fail_to_connect(error)
     handled = flags.operands or flags.text("http-handler")
     try:
-        _get("/v1/status/leader", options)
+        if status := _check_agent(options):
+            return status
         output = output_of(flags)
         if not handled and output != "jsonl":
             # Without -once, the command prints a hidden list as empty, as in Consul.
@@ -156,7 +172,8 @@ def _start_from_files(flags: Flags) -> int:
     plans = _from_files(flags)
     try:
         options = from_flags(flags)
-        _get("/v1/status/leader", options)
+        if status := _check_agent(options):
+            return status
     except OptionsError as error:
         return fail_to_connect(error)
     except ClientError as error:
