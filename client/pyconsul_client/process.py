@@ -14,13 +14,14 @@ import subprocess
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from typing import IO
 
 import anyio
 import msgspec
 
 from pyconsul_support.platform import child_io, processes, shell, signals
+from pyconsul_support.platform.watchdog import ChildTree
 
 GRACE = 2.0
 """Seconds between SIGTERM and SIGKILL."""
@@ -96,12 +97,16 @@ class Tail:
 
 
 class Child:
-    """A running child process and its process group.
+    """A running child process, its process group, and the groups of its commands.
 
     Leaving an ``async with`` block kills the child if it is still running. If the child
     has already exited, other processes in its group keep running unless ``stop`` is
     called.
     """
+
+    _other_groups: frozenset[int] = frozenset()
+    """The groups that its commands, such as ``timeout``, had at the last signal."""
+    _is_released = False
 
     def __init__(
         self,
@@ -193,11 +198,29 @@ class Child:
         return self.status is None
 
     def send_signal(self, number: int, *, whole: bool = True) -> None:
-        """Signal the child's group, or only the child if ``whole`` is false.
+        """Signal the child's groups, or only the child if ``whole`` is false.
 
         This does nothing once the child has been reaped.
         """
-        processes.signal_child(self._popen, number, group=whole and self._has_group)
+        whole = whole and self._has_group
+        others = self._find_other_groups() if whole and not self._is_released else ()
+        processes.signal_child(self._popen, number, group=whole)
+        for group in others:
+            processes.send_signal(group, number, group=True)
+
+    @cached_property
+    def _tree(self) -> ChildTree:
+        return ChildTree(self.pid)
+
+    def _find_other_groups(self) -> frozenset[int]:
+        # An exited child's commands are daemons, unless they have had its signal.
+        if self.running or self._other_groups:
+            self._other_groups = frozenset(self._tree.scan().values()) - {self.pid}
+        return self._other_groups
+
+    async def _wait_for_other_groups(self) -> None:
+        while self._find_other_groups():  # noqa: ASYNC110 - there is no event
+            await anyio.sleep(POLL_S)
 
     async def feed(self, data: bytes) -> None:
         """Write ``data`` to the child's stdin and close it, ignoring a broken pipe."""
@@ -270,8 +293,9 @@ class Child:
         """Stop the child's process group, and return the child's exit status.
 
         The group first gets the signal ``number``. It is killed once the child has
-        exited or ``grace`` seconds have passed. This method completes even if the task
-        is cancelled, so that no child is left running.
+        exited or ``grace`` seconds have passed. A command in another group, as under
+        ``timeout`` or ``su``, can use all of that time. This method completes even if
+        the task is cancelled, so that no child is left running.
         """
         status = -signals.SIGKILL
         try:
@@ -280,6 +304,10 @@ class Child:
                     self.send_signal(number)
                     with anyio.move_on_after(grace):
                         await self.wait()
+                        processes.signal_child(
+                            self._popen, signals.SIGKILL, group=self._has_group
+                        )
+                        await self._wait_for_other_groups()
                 # Other processes in the group might have outlived the child.
                 self.send_signal(signals.SIGKILL)
                 with anyio.move_on_after(KILL_WAIT_S):
@@ -288,6 +316,20 @@ class Child:
             self.send_signal(signals.SIGKILL)
             self._release()
         return status
+
+    async def wait_for_subprocesses(self) -> None:
+        """Wait for what a signalled child has left, and kill it if cancelled.
+
+        A shell exits at a stop signal, but its commands might still be cleaning up.
+        """
+        try:
+            while processes.has_group_members(self.pid):  # noqa: ASYNC110
+                await anyio.sleep(POLL_S)
+            await self._wait_for_other_groups()
+        except anyio.get_cancelled_exc_class():
+            for group in (*self._find_other_groups(), self.pid):
+                processes.send_signal(group, signals.SIGKILL, group=True)
+            raise
 
     async def close(self) -> None:
         """Close the pipes to an exited child and reap it."""
@@ -301,6 +343,7 @@ class Child:
         self._release()
 
     def _release(self) -> None:
+        self._is_released = True
         for pipe in self._pipes():
             pipe.close()
         if self._popen.poll() is None:

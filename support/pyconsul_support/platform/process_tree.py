@@ -193,12 +193,17 @@ def pipe_readers(members: list[Member]) -> set[Member]:
     return {each for each in members if each.pipe(0) in outputs}
 
 
+def own_group() -> int:
+    """Return the ID of this process's group, or 0 on a system without groups."""
+    if sys.platform == "win32":
+        return 0
+    else:
+        return os.getpgrp()
+
+
 def leads_group() -> bool:
     """Return whether this process leads its group, as a shell's job does."""
-    if sys.platform == "win32":
-        return False
-    else:
-        return os.getpgrp() == os.getpid()
+    return own_group() == os.getpid()
 
 
 def in_group(leader: int = 0) -> list[Member]:

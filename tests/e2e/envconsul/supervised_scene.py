@@ -63,7 +63,7 @@ class Scene:
     """Starts a tool in its own session, with or without a terminal."""
 
     def __init__(self, folder, agent, cleanup):
-        self.folder, self.agent, self._cleanup = folder, agent, cleanup
+        self.folder, self.agent, self.cleanup = folder, agent, cleanup
         self.environ = inherited() | {"HOME": str(folder)}
         self.environ["CONSUL_HTTP_ADDR"] = f"127.0.0.1:{agent.ports['http']}"
         self.environ["PATH"] = f"{BIN}:{self.environ['PATH']}"
@@ -82,10 +82,10 @@ class Scene:
             self.keyboard, stdin = pty.openpty()
             session.append("--ctty")
             for each in (self.keyboard, stdin):
-                self._cleanup.callback(os.close, each)
+                self.cleanup.callback(os.close, each)
         options = {"stdin": stdin, "cwd": self.folder, "env": self.environ} | options
         process = subprocess.Popen([*session, *argv], **options)
-        self._cleanup.callback(self._end, process)
+        self.cleanup.callback(self._end, process)
         return process
 
     def _end(self, process):

@@ -64,6 +64,15 @@ def test_ctrl_c_waits_for_the_application(scene):
     assert (process.wait(60), scene.events[-1]) == (12, "drained")
 
 
+@pytest.mark.parametrize("name", ["plain", "log-level"])
+def test_ctrl_backslash_has_one_status_with_and_without_a_shell(scene, name):
+    put(scene.agent, **{f"app/{name}": "1"})
+    scene.script("exec", {"exec": "#!/bin/sh\necho started > events; exec sleep 120"})
+    process = scene.tool("envconsul", command="./start.sh", has_terminal=True)
+    os.write(scene.keyboard, b"\x1c")
+    assert process.wait(60) == 255
+
+
 def test_a_slow_drain_behind_a_trap_gets_a_warning_and_one_signal(scene, capfd):
     scene.script("forwarding")
     (draining := scene.folder / "draining").touch()

@@ -15,14 +15,19 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from pyconsul_support.platform import processes, signals
-from pyconsul_support.platform.shell import system_argv, with_shell_traps
+from pyconsul_support.platform.shell import (
+    command_argv,
+    command_of,
+    system_argv,
+    with_shell_traps,
+)
 from pyconsul_support.platform.watchdog import clock
 from pyconsul_support.runtime.exits import FAILED, ToolError
 
 if TYPE_CHECKING:
     from asyncio import Task
 
-    from pyconsul_support.platform.process_tree import Handling
+    from pyconsul_support.platform.process_tree import Handling, Member
 
     from .signalling.final_stop import FinalStop
     from .signalling.process_group import ProcessGroup
@@ -55,6 +60,12 @@ class Program(NamedTuple):
                 return cls(command)
             command = command[0]
         return cls(system_argv(command), True, has_arguments=has_arguments(command))
+
+    @property
+    def is_word(self) -> bool:
+        """Whether the command is a string that only names a program or a script."""
+        command = (command_of(self.argv) or "").strip() if self.shell else ""
+        return bool(self.executable or (command and command_argv(command) == [command]))
 
     def target_for(self, *, group: bool) -> str:
         """Return the signal target for a start with or without a process group."""
@@ -156,9 +167,13 @@ class ChildProcess:
     def _as_from_shell(self, status: int) -> int:
         """Report the status of a program as its omitted shell would have done."""
         number = -status
-        is_ctrl_c = number == signal.SIGINT and not self._has_group
-        # Those two signals would also have ended the shell.
-        if number <= 0 or not self._program.executable or is_ctrl_c or self._is_killed:
+        if number <= 0 or not self._program.executable:
+            return status
+        # SIGKILL, Ctrl+C and Ctrl+\ would also have ended the shell.
+        keys = (
+            () if self._has_group else (signal.SIGINT, signals.parse_signal("SIGQUIT"))
+        )
+        if self._is_killed or number in keys:
             return status
         silent = self._last_signal, signal.SIGINT, signals.parse_signal("SIGPIPE")
         if number not in silent:
@@ -180,16 +195,31 @@ class ChildProcess:
         is_wrapped &= not self._program.executable
         return self._group.handling(number, is_wrapped=is_wrapped)
 
+    def _sole_program(self, number: int) -> list[Member]:
+        """Return what a one-word string runs, if its workers must get no signal.
+
+        Programs expect SIGINT to reach their whole group, as it does on a terminal.
+        """
+        is_default = self.signals_group and self._program.signal_target == "auto"
+        if is_default and number != signal.SIGINT and self._program.is_word:
+            return self._group.sole_program(number)
+        return []
+
     def send(self, number: int) -> None:
         """Send the application a signal that is not meant to stop it."""
         if self.poll() is not None:
             return
         self._last_signal = number
-        if self._target == "auto" and (found := self._group.recipients(number)):
-            for each in found:
-                each.send(number)
-        else:
-            self._send(number, to_all=self._target == "group")
+        roots = self._sole_program(number)
+        is_routed = roots or self._target == "auto"
+        recipients = self._group.recipients(number, roots) if is_routed else []
+        if not recipients:
+            # Under ``lock``, SIGTERM follows, which a step's trap might need.
+            if self.signals_group and not self._group.includes_descendants:
+                recipients = self._group.detached_steps(number)
+            self._send(number, to_all=self.signals_group)
+        for each in recipients:
+            each.send(number)
 
     def include_descendants(self) -> None:
         """Extend the coming stop to the descendants in other process groups.
@@ -207,8 +237,10 @@ class ChildProcess:
         is_ctrl_c = is_quit and number == signal.SIGINT and not self._has_group
         if self.poll() is not None:
             self._note_interrupt()
+        elif roots := self._sole_program(number):
+            self._group.stop(number, roots)
         elif self._target != "auto" or not self._group.stop(
-            number, follows_launchers=not is_ctrl_c
+            number, [], follows_launchers=not is_ctrl_c
         ):
             to_all = self._target == "group"
             self._group.note_signalled(number, to_all=to_all)
@@ -278,11 +310,13 @@ class ChildProcess:
     def kill(self) -> None:
         """Kill the child and the processes that it has started."""
         self._is_killed = True
+        detached = self._group.detached()  # An orphan cannot be traced to the child.
         self._send(signals.SIGKILL, to_all=True)
-        self._group.kill_detached()
+        for each in detached:
+            each.send(signals.SIGKILL)
 
     def _send(self, number: int, *, to_all: bool) -> None:
-        others = self._group.members() if to_all and not self._has_group else ()
+        others = self._group.attached() if to_all and not self._has_group else ()
         if self._has_group or self.poll() is None:
             processes.send_signal(self.pid, number, group=to_all and self._has_group)
         if to_all and self._group_id != self.pid:

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 
-import anyio
-
-from pyconsul_client.process import POLL_S, Child
-from pyconsul_support.platform import processes, signals
+from pyconsul_client.process import Child
+from pyconsul_support.platform import processes
 from pyconsul_toolkit.watches.change_filter import Invocation
 from pyconsul_toolkit.watches.handlers import CommandHandler, HandlerResult
 
@@ -31,7 +29,7 @@ class SupervisedHandler(CommandHandler):
         with self._cleanup:
             result = await super().call(call)
             if self._is_interrupted and self._child is not None:
-                await _end_group(self._child.pid)
+                await self._child.wait_for_subprocesses()
         if self._is_interrupted and not result.reason:
             # A script's trap often exits with status 0 without finishing the work.
             return HandlerResult("interrupted")
@@ -56,16 +54,3 @@ class SupervisedHandler(CommandHandler):
             watchdog.stdin.write(b"inf\n")
         except OSError as error:
             self._warn(f"Error starting the handler's watchdog: {error}")
-
-
-async def _end_group(pid: int) -> None:
-    """Wait for a command's subprocesses, and kill them when the watch stops waiting.
-
-    A shell exits at the stop signal, but its subprocesses might still be cleaning up.
-    """
-    try:
-        while processes.has_group_members(pid):  # noqa: ASYNC110 - there is no event
-            await anyio.sleep(POLL_S)
-    except anyio.get_cancelled_exc_class():
-        processes.send_signal(pid, signals.SIGKILL, group=True)
-        raise

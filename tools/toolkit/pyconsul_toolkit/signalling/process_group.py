@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from pyconsul_support.platform import process_tree
 from pyconsul_support.platform.process_tree import Handling, Member
-from pyconsul_support.platform.signals import SIGCONT, SIGKILL
-from pyconsul_support.platform.watchdog import descendants
+from pyconsul_support.platform.signals import SIGCONT
+from pyconsul_support.platform.watchdog import ChildTree
 
 from . import scripts
 from .launchers import launcher_of
@@ -38,7 +38,7 @@ class _Route(NamedTuple):
 
 
 class ProcessGroup:
-    """A child and its descendants, except daemons that have left its process group."""
+    """A child and the processes that belong to it, according to ``ChildTree``."""
 
     def __init__(
         self, pid: int, started_at: float, *, has_group: bool, group_id: int = 0
@@ -58,16 +58,20 @@ class ProcessGroup:
         self._asked: set[Member] = set()
         """The processes that have had a stop signal from the tool or a launcher."""
         self._detached: set[Member] = set()
-        """The processes that a launcher runs outside the group."""
-        self._groups: set[int] = set()
-        """The process groups of all descendants, after ``include_descendants``."""
+        """The members outside the child's process group."""
+        self._tree = ChildTree(self._id) if has_group else ChildTree()
         self._at_first_stop: set[Member] | None = None
         self._foreground: list[Member] = []
         self._follows_launchers = False
 
+    @property
+    def includes_descendants(self) -> bool:
+        """Whether ``include_descendants`` has been called."""
+        return self._tree.is_whole
+
     def include_descendants(self) -> None:
-        """From now on, count the descendants in other process groups as members."""
-        self._groups.add(self._id)
+        """From now on, count all descendants in other process groups as members."""
+        self._tree.is_whole = True
         self.members()
 
     def detached_steps(self, number: int) -> list[Member]:
@@ -80,19 +84,26 @@ class ProcessGroup:
         return [each for each in self._detached if each.parent_pid in shells]
 
     def members(self) -> list[Member]:
-        """Return the live processes.
+        """Return the live processes."""
+        attached = self.attached()
+        known = self._roots if self._has_group else (*self._roots, *attached)
+        tree = self._tree.scan(
+            {each.pid for each in known if each.is_alive},
+            is_stopping=self._at_first_stop is not None or self._tree.is_whole,
+        )
+        group = self._id if self._has_group else process_tree.own_group()
+        outside = (pid for pid, each in tree.items() if each != group)
+        self._detached = set(filter(None, map(process_tree.find, outside)))
+        return [m for m in attached if m not in self._detached] + [*self._detached]
+
+    def attached(self) -> list[Member]:
+        """Return the members in the process group in which the child was started.
 
         In a group that another program leads, an orphan might be that program's. It is
         found only if an earlier call has seen it.
         """
-        if self._groups:
-            tree = descendants(self._groups)
-            self._groups = set(tree.values())
-            outside = (pid for pid, group in tree.items() if group != self._id)
-            self._detached.update(filter(None, map(process_tree.find, outside)))
-        detached = [each for each in self._detached if each.is_alive]
         if self._has_group:
-            return process_tree.in_group(self._id) + detached
+            return process_tree.in_group(self._id)
         parents = {each: each.parent_pid for each in process_tree.in_group()}
         found = [each for each in parents if each in self._known]
         if process_tree.leads_group():
@@ -106,11 +117,28 @@ class ProcessGroup:
         for parent in found:
             found += [m for m in parents if parents[m] == parent.pid and m not in found]
         self._known = set(found)
-        return found + detached
+        return found
 
-    def recipients(self, number: int) -> list[Member]:
-        """Return the processes that are known to expect a signal for the child."""
-        programs = self._route(self._roots, number).programs
+    def sole_program(self, number: int) -> list[Member]:
+        """Return what the tool's shell runs, if a signal would reach only one program.
+
+        That program's subprocesses must all be workers that it has forked.
+        """
+        roots = self._roots
+        if roots and roots[0].pid == self._id and roots[0].is_shell:
+            roots = self._children(roots[0])
+        match self._route(roots, number).programs:
+            case [program] if not program.is_shell:
+                return roots if all(m.is_fork for m in self._children(program)) else []
+            case _:
+                return []
+
+    def recipients(self, number: int, roots: list[Member]) -> list[Member]:
+        """Return the processes that are known to expect a signal for the child.
+
+        The search starts at ``roots``, or else at the child.
+        """
+        programs = self._route(roots or self._roots, number).programs
         return [each for each in programs if any(each.handling(number) or ())]
 
     def handling(self, number: int, *, is_wrapped: bool) -> list[Handling]:
@@ -126,24 +154,19 @@ class ProcessGroup:
         ]
 
     def _children(self, parent: Member) -> list[Member]:
-        members = self.members()
-        launcher = launcher_of(parent.arguments) if self._follows_launchers else None
-        detaches = launcher is not None and launcher.detaches
-        if detaches or parent in self._detached:
-            found = map(process_tree.find, process_tree.children_of([parent]))
-            outside = [m for m in found if m and m.is_alive and m not in members]
-            if not detaches:  # A script uses setsid to let a process outlive it.
-                outside = [m for m in outside if m.session_id == parent.session_id]
-            self._detached.update(outside)
-            members += outside
-        return [each for each in members if each.parent_pid == parent.pid]
+        return [each for each in self.members() if each.parent_pid == parent.pid]
 
-    def stop(self, number: int, *, follows_launchers: bool = True) -> bool:
-        """Send a stop signal; return ``False`` if the processes cannot be examined."""
+    def stop(
+        self, number: int, roots: list[Member], *, follows_launchers: bool = True
+    ) -> bool:
+        """Send a stop signal; return ``False`` if the processes cannot be examined.
+
+        The search for its recipients starts at ``roots``, or else at the child.
+        """
         self._follows_launchers = follows_launchers
         members = self.members()
         self._readers = process_tree.pipe_readers(members) - set(self._roots)
-        route = self._route(self._roots, number, is_stop=True)
+        route = self._route(roots or self._roots, number, is_stop=True)
         if self._at_first_stop is None:
             self._at_first_stop = set(members)
             # Later, the foreground command could be the trap's own.
@@ -186,7 +209,7 @@ class ProcessGroup:
         members = set(self.members())
         if self._at_first_stop is None:
             self._at_first_stop = members
-        members = members - self._detached
+        members = members - self._detached.difference(self._roots)
         self._stopping |= {m for m in members if not ignores(m, number)}
         self._asked.update(members if to_all else self._roots)
 
@@ -226,10 +249,10 @@ class ProcessGroup:
             self._readers.discard(each)
             self._stop(each, _usable(each, number))
 
-    def kill_detached(self) -> None:
-        """Kill the processes that a signal to the group does not reach."""
-        for each in self._detached:
-            each.send(SIGKILL)
+    def detached(self) -> set[Member]:
+        """Return the members that a signal to the group does not reach."""
+        self.members()
+        return self._detached
 
     def _stop(self, member: Member, number: int, *, is_skipped: bool = False) -> None:
         if member in self._readers and not is_skipped:
@@ -257,8 +280,9 @@ class ProcessGroup:
                     route.skipped.update([each] if children else ())
                 elif number in launcher.forwards:
                     route.skipped.update(children)
-                else:
-                    route.skipped.update(self._detached.intersection(children))
+                elif launcher.detaches:
+                    session = each.session_id
+                    route.skipped.update(m for m in children if m.session_id != session)
             elif each.is_shell and not scripts.traps(each, number):
                 children = self._children(each)
                 if is_stop and scripts.might_stop_jobs(each, children, number):
