@@ -101,5 +101,7 @@ def shared_commands(
         return []
     plans = {i: p for i, p in enumerate(loop.settings.templates) if not p.atomic_dir}
     commands = dict.fromkeys(plans[i].command for i in keepers if plans[i].rolls_back)
-    groups = ({i for i in plans if plans[i].command == c} for c in commands if c)
-    return [SharedCommand(loop, keepers, files) for files in groups if len(files) > 1]
+    groups = {c: {i for i in plans if plans[i].command == c} for c in commands if c}
+    shared = {command: files for command, files in groups.items() if len(files) > 1}
+    loop.delivery.commands.shared = set(shared)
+    return [SharedCommand(loop, keepers, files) for files in shared.values()]
