@@ -50,9 +50,11 @@ def descendants(process):
 
 
 def kill_all(processes):
-    for each in processes:
-        with contextlib.suppress(psutil.Error):
-            each.kill()
+    # A running master would replace a killed worker.
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for each in processes:
+            with contextlib.suppress(psutil.Error):
+                each.send_signal(number)
 
 
 def assert_gone(processes):
