@@ -196,7 +196,7 @@ def test_a_template_of_a_set_shows_its_command() -> None:
         atomic_dir={"s": {"path": "l", "command": "reload it"}},
         template=[template(), {"contents": "x", "destination": "g"}],
     )
-    assert [str(plan.command) for plan in found.templates] == ["reload it", "None"]
+    assert [str(plan.command) for plan in found.templates] == ["reload ...", "None"]
     assert found.templates[0].destination == str(Path("l/f").absolute())
 
 
