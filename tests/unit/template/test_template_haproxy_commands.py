@@ -71,7 +71,7 @@ CORRECTED = {
 def test_the_purpose_of_a_command(text, recorded, proxy):
     command = parse_command(text)
     assert purpose(command) == CORRECTED.get(str(text), recorded)
-    assert proxy_of(str(command)) == proxy
+    assert proxy_of(command.text) == proxy
     assert purpose(command, only_reloads=True) == "reload"
     assert purpose(command, only_reloads=False) == "more"
 
