@@ -143,7 +143,7 @@ class Pause:
             "a write to the catalog": agent.sync.is_writing,
             "a write to data_dir": not self._parts.pools.lan.flush_snapshot()
             or agent.is_saving,
-            "a write to the audit log": any(sink.queued_bytes for sink in sinks),
+            "a write to the audit log": any(sink.must_drain for sink in sinks),
         }
         return next(filter(work.get, work), self._running_handler())
 

@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
+from pyconsul.agent.restart.bridge_errors import LINE_CHARS
 from pyconsul.agent.restart.channel import Channel, HandoverError, PeerEndedError
 from pyconsul.agent.restart.held_signals import HeldSignals
 from pyconsul.agent.restart.messages import FORMAT, Failed, Stopped
@@ -21,7 +22,9 @@ from pyconsul_support.platform import child_io, processes, signals
 FLAG = "handover-format"
 """The flag of a bridge. An older release rejects it, but would ignore a variable."""
 VARIABLE = "PYCONSUL_HANDOVER"
-"""The channel's descriptor. The main process also gets its signals and the bridge."""
+"""The channel's descriptor. The bridge also gets the agent's standard error, and the
+main process its signals and the bridge.
+"""
 RETRY_S = 5.0
 """Seconds after which a main process that could not start tries again."""
 _ERRORS_BYTES = 1 << 16
@@ -38,16 +41,17 @@ class Program:
     def start_bridge(self) -> Bridge:
         """Start the installed program as a child; raises ``HandoverError``."""
         own, other = socket.socketpair()
-        environ = {**self._environ, VARIABLE.encode(): b"%d" % other.fileno()}
-        environ.pop(b"NOTIFY_SOCKET", None)
         try:
-            with other:
+            with other, open(os.dup(2 if sys.stderr else 1), "wb") as stderr:
+                passed = other.fileno(), stderr.fileno()
+                environ = {**self._environ, VARIABLE.encode(): b"%d,%d" % passed}
+                environ.pop(b"NOTIFY_SOCKET", None)
                 process = processes.popen(
                     [*self._command, f"-{FLAG}={FORMAT}"],
                     env=environ,
                     stdin=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
-                    pass_fds=[other.fileno()],
+                    pass_fds=[*passed],
                 )
         except OSError as error:
             own.close()
@@ -113,23 +117,35 @@ class Bridge:
             await asyncio.sleep(0.01)
         else:
             return "the new program has closed the handover's connection"
-        assert self._process.stderr is not None
-        child_io.prepare(self._process.stderr)
-        errors = self._process.stderr.fileno()
-        text = ""
-        with contextlib.suppress(OSError):
-            text = os.read(errors, _ERRORS_BYTES).decode(errors="replace").strip()
+        text = self._read_errors()
         if f"not defined: -{FLAG}" in text:
             return "the installed release is older than 0.10; stop and start the agent"
         how = f"status {status}" if status >= 0 else signals.name_of(-status)
         # The last line of a traceback has the error.
-        last = text.rpartition("\n")[2][:500]
+        last = _last_line(text)
         return f"the new program has exited with {how}" + (last and f": {last}")
+
+    def last_error(self) -> str:
+        """Return the latest error of a bridge that is still starting, or ``""``."""
+        return _last_line(self._read_errors())
+
+    def _read_errors(self) -> str:
+        assert self._process.stderr is not None
+        child_io.prepare(self._process.stderr)
+        try:
+            data = os.read(self._process.stderr.fileno(), _ERRORS_BYTES)
+        except OSError:
+            return ""
+        return data.decode(errors="replace").strip()
 
     def kill(self) -> None:
         """End a bridge that has not taken over."""
         with self._process, self.channel.socket:
             processes.signal_child(self._process, signals.SIGKILL, group=True)
+
+
+def _last_line(text: str) -> str:
+    return text.rpartition("\n")[2][:LINE_CHARS]
 
 
 def _installed_command() -> list[str]:

@@ -149,7 +149,9 @@ class Restarter:
                 lambda held: self._program.execute(channel, pid, held),
             )
         except TimeoutError:
-            self._fail(f"the new program was not ready after {PREPARE_S:g}s")
+            assert bridge is not None
+            last = (text := bridge.last_error()) and f" (its last error: {text})"
+            self._fail(f"the new program was not ready after {PREPARE_S:g}s{last}")
         except PeerEndedError:
             assert bridge is not None
             self._fail(await bridge.explain_exit())
@@ -253,4 +255,6 @@ class Restarter:
         channel.send(parts.state(self.status, must_reload, prepared), limit_s)
         channel.read(Started, limit_s)
         channel.send(Commit())
+        for sink in audit.sinks if (audit := parts.listeners.http.audit) else ():
+            sink.report_unwritten()
         self._close_log()

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from pyconsul import __version__
+from pyconsul.agent.restart.bridge_errors import reporting_errors, use_agent_stderr
 from pyconsul.agent.restart.channel import Channel, HandoverError
 from pyconsul.agent.restart.held_signals import HeldSignals
 from pyconsul.agent.restart.messages import (
@@ -60,6 +61,7 @@ class Successor:
         self.channel = Channel(socket.socket(fileno=channel))
         self.held = HeldSignals(None if self.is_bridge else others[0])
         self.main_pid = os.getppid() if self.is_bridge else os.getpid()
+        self._stderr = others[0] if self.is_bridge and others else None
         self._bridge_pid = 0 if self.is_bridge else others[1]
         self._children = {*processes.own_children(), self._bridge_pid} - {0}
         self._has_taken_over = False
@@ -90,7 +92,10 @@ class Successor:
         working = asyncio.ensure_future(work)
         waiting = asyncio.ensure_future(self.channel.wait())
         try:
-            await asyncio.wait([working, waiting], return_when=asyncio.FIRST_COMPLETED)
+            with reporting_errors() if self.is_bridge else contextlib.nullcontext():
+                await asyncio.wait(
+                    [working, waiting], return_when=asyncio.FIRST_COMPLETED
+                )
             if not working.done():
                 self.channel.read(Commit)  # No message is due, so this raises.
             return await working
@@ -102,7 +107,10 @@ class Successor:
     async def receive_state(self) -> State:
         """Let the other process stop serving, and return its state."""
         self.channel.send(Ready(has_members=self.offer.members is not None))
-        return await self.channel.receive(State)
+        state = await self.channel.receive(State)
+        if self.is_bridge:  # An audit sink is about to copy the descriptor.
+            use_agent_stderr(self._stderr, self.main_pid)
+        return state
 
     def commit(self, state: State) -> None:
         """Make sure that the other process will not serve again."""
@@ -110,7 +118,6 @@ class Successor:
         self.channel.read(Commit)
         self._has_taken_over = True
         if self.is_bridge:
-            os.dup2(1, 2)  # The main process no longer reads the errors.
             return
         self.channel.socket.close()
         for child in self._children - {job.pid for job in state.jobs}:

@@ -86,6 +86,12 @@ class Sink:
         """Whether the sink's writes succeed and its queue has space for more events."""
         return not self.is_failing and self.queued_bytes < QUEUE_BYTES
 
+    @property
+    def must_drain(self) -> bool:
+        """Whether a restart waits for events. A failing best-effort sink drops them."""
+        can_drop = self.is_failing and not self.settings.is_enforced
+        return self.queued_bytes > 0 and not can_drop
+
     def add(self, lines: bytes, is_required: bool = False) -> None:
         """Queue complete lines for writing to the audit log.
 
@@ -118,14 +124,18 @@ class Sink:
         with suppress(TimeoutError):
             async with asyncio.timeout(STALL_S):
                 await self.written()
-        if self.queued_bytes:
-            self._report("Audit events were lost at shutdown", "sink unavailable")
+        self.report_unwritten()
         if self._timer is not None:
             self._timer.cancel()
         self._queue.clear()
         self._batches.put(None)
         if not self._is_writing:
             await asyncio.to_thread(self._thread.join, STALL_S)
+
+    def report_unwritten(self) -> None:
+        """Log an error if events are still queued, because the process ends."""
+        if self.queued_bytes:
+            self._report("Audit events were lost at shutdown", "sink unavailable")
 
     def _drop(self, lines: bytes) -> None:
         QUEUE_BYTES.reached()
