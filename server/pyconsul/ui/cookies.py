@@ -1,10 +1,13 @@
 """The UI's cookies: the ACL token, the CSRF token and the colour theme.
 
 The ACL token cookie has no ``Path``, so the browser scopes it to the directory of the
-URL that set it. The browser therefore sends the token only to the UI and not to other
-applications on the host, even behind a reverse proxy. The CSRF cookie has ``Path=/``
-because forms can post outside their directory. All cookies are ``HttpOnly`` and
-``SameSite=Strict``.
+URL that set it, even behind a reverse proxy. Browsers ignore the port, so any program
+that serves that directory under the same host name also receives the token. Only a
+separate host name prevents that. An opaque cookie could be replayed just as well, and
+would break logins behind a load balancer.
+
+The CSRF cookie has ``Path=/`` because forms can post outside their directory. All
+cookies are ``HttpOnly`` and ``SameSite=Strict``.
 """
 
 from __future__ import annotations
