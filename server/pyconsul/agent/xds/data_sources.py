@@ -223,7 +223,8 @@ class DataSources:
                 self._withdraw_invalid_leaves()
                 watch = watch_permission(publish, key, self._agent.get_authorizer)
             case _:
-                own = self._service_of(key.token) if key.what == "peers" else ""
+                is_all_peers = key.what == "peers" and not key.name
+                own = self._service_of(key.token) if is_all_peers else ""
                 query = input_query(key, self._datacenter, own)
                 report = partial(self.report_failure, key)
                 watch = watch_query(publish, report, query, self._caller, self._random)

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, cast
 
 from pyconsul.lib import protobuf
 from pyconsul.lib.private_keys import hide_private_keys
+from pyconsul.mesh.envoy.clusters import CLUSTER
 from pyconsul.mesh.envoy.delta import Request, Response
 from pyconsul.mesh.envoy.inputs import Plain
 from pyconsul.mesh.envoy.tls import SECRET
@@ -162,7 +163,12 @@ def _parsed(content: Plain) -> Any:
 
 
 def _encoded(content: Plain) -> bytes:
-    """Encode a message. Concatenation appends the items of a repeated field."""
+    """Encode a message. Concatenation adds fields, and the items of a repeated one."""
+    if content["@type"] == CLUSTER and "transport_socket" in content:
+        # The callers of an upstream differ only in their certificates.
+        shared = dict(content)
+        own = {"@type": CLUSTER, "transport_socket": shared.pop("transport_socket")}
+        return _cached(shared) + _parsed(own).SerializeToString()
     chains: Any = content.get("filter_chains")
     if not isinstance(chains, list):
         return _parsed(content).SerializeToString()

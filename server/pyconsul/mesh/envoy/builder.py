@@ -233,7 +233,10 @@ class ConfigBuilder:
                 resources = latest.resources
             else:
                 made = [*part.make(inputs, *part.args), *inputs.attached.values()]
-                resources = tuple(map(partial(self._with_fallbacks, inputs), made))
+                # Most changes of an input, such as an instance, alter few resources.
+                before = latest or built
+                old = {one.version: one for one in (before.resources if before else ())}
+                resources = tuple(map(partial(self._with_fallbacks, inputs, old), made))
         except (MissingError, InputUnavailableError):
             is_complete = False
         except ValueError as error:
@@ -250,13 +253,15 @@ class ConfigBuilder:
             self._readers[key].add(built)
         return built
 
-    def _with_fallbacks(self, inputs: Inputs, content: Plain) -> Resource:
+    def _with_fallbacks(
+        self, inputs: Inputs, old: Mapping[str, Resource], content: Plain
+    ) -> Resource:
         """Encode a resource, or else the first of its fallbacks that is valid."""
         if (other := content.pop(FALLBACK, None)) is None:
-            return self._resource(content)
-        fallback = self._with_fallbacks(inputs, dict(other))
+            return self._resource(old, content)
+        fallback = self._with_fallbacks(inputs, old, dict(other))
         try:
-            resource = self._resource(content)
+            resource = self._resource(old, content)
         except ValueError as error:
             inputs.report(f"a setting cannot be applied: {error}")
             return fallback
@@ -268,7 +273,8 @@ class ConfigBuilder:
             version=version, data=data, fallback=_with_version(fallback, version)
         )
 
-    def _resource(self, content: Plain) -> Resource:
+    def _resource(self, old: Mapping[str, Resource], content: Plain) -> Resource:
+        """Encode a resource, unless ``old`` has the encoding of its version."""
         kind: str = content["@type"]
         name: str = content.get("name") or content.get("cluster_name") or ""
         completeness = content.pop(COMPLETENESS, Completeness.COMPLETE)
@@ -280,7 +286,11 @@ class ConfigBuilder:
             needs = frozenset((*routed_to, *_cluster_names(content)))
         elif kind == CLUSTER and content.get("type") == "EDS":
             needs = frozenset((name,))
-        data = self._encode(name, version, content)
+        data = (
+            same.data
+            if (same := old.get(version))
+            else self._encode(name, version, content)
+        )
         return Resource(kind, name, version, data, needs, completeness)
 
 
