@@ -76,7 +76,7 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 .DEFAULT_GOAL := test
 .PHONY: help demo $(DEMOS) screenshots test test-full test-all test-busy unit long deployment newest conformance conformance-cluster \
 	conformance-security e2e test-operations test-posix test-windows test-image test-hosts test-pods dist dist-pins test-dist test-dist-full test-dist-arm64 release packages differential compare lowest mutate lint format docs docs-site \
-	bench $(BENCHMARKS) bench-client bench-client-restart bench-restart-pauses bench-cluster bench-mesh bench-startup soak clean
+	bench $(BENCHMARKS) bench-client bench-client-restart bench-restart-pauses bench-cluster bench-large-mesh bench-mesh bench-startup soak clean
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
@@ -310,6 +310,9 @@ bench-cluster: $(VENV)/.dev
 # PYTHONPATH would slow down the imports that this benchmark measures.
 bench-startup: $(VENV)/.dev
 	$(BIN)/python tests/bench/startup.py $(ARGS)
+
+bench-large-mesh: $(VENV)/.dev
+	$(SCRIPT) tests/bench/large_mesh.py $(ARGS)
 
 bench-mesh: $(VENV)/.dev
 	$(SCRIPT) tests/bench/mesh.py $(ARGS)

@@ -227,14 +227,17 @@ class SecuredAgent:
         return self.request_each([(method, path, body)], timeout_s)
 
     def request_each(
-        self, requests: Iterable[Request], timeout_s: float = 120
+        self,
+        requests: Iterable[Request],
+        timeout_s: float = 120,
+        token: str = ROOT_TOKEN,
     ) -> bytes:
         """Send requests on one connection and return the last response body."""
         content = b""
         connection = http.client.HTTPConnection(self.address, self.http_port, timeout_s)
         with contextlib.closing(connection):
             for method, path, body in requests:
-                connection.request(method, path, body, {"X-Consul-Token": ROOT_TOKEN})
+                connection.request(method, path, body, {"X-Consul-Token": token})
                 response = connection.getresponse()
                 content = response.read()
                 if response.status >= 400:

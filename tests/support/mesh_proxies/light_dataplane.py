@@ -64,13 +64,13 @@ class _Connection(LightEnvoy):
 class LightDataplane:
     """Connects to ``address``, and to another server whenever its stream ends."""
 
-    def __init__(self, proxy, token, address, node="pods"):
+    def __init__(self, proxy, token, address, node="pods", **options):
         self.address = address
         self.envoy = None
         self.outcomes = []
         """The gRPC status of each stream that a server has ended."""
         self.removals = 0
-        self._make = partial(_Connection, proxy, token, node=node)
+        self._make = partial(_Connection, proxy, token, node=node, **options)
 
     async def run(self, addresses, port, tls, handshakes=_UNLIMITED):
         """Keep a stream open until cancelled.
@@ -85,7 +85,7 @@ class LightDataplane:
                         partial(self._make, previous=self.envoy),
                         *(self.address, port),
                         ssl=tls,
-                        server_hostname="server.dc1.consul",
+                        server_hostname=tls and "server.dc1.consul",
                     )
             except OSError:
                 pass
@@ -97,7 +97,9 @@ class LightDataplane:
                     envoy.close()
                 self.removals += sum(len(gone) for _, _, gone in envoy.responses)
                 self.outcomes += envoy.outcome[:1] if envoy.outcome else ()
-            self.address = random.choice([*set(addresses) - {self.address}])
+            self.address = random.choice(
+                [*set(addresses) - {self.address}] or addresses
+            )
             await asyncio.sleep(random.uniform(0.25, 0.75))  # The real one's backoff.
 
     @property

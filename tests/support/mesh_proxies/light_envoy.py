@@ -122,6 +122,12 @@ class LightEnvoy(asyncio.Protocol):
             self._take(discovery.DeltaDiscoveryResponse.FromString(message))
         self._flush()
 
+    @property
+    def has_all_subscribed(self) -> bool:
+        """Whether each resource that a cluster or listener names has arrived."""
+        subscribed = self._subscribed.items()
+        return all(names <= self.resources[kind].keys() for kind, names in subscribed)
+
     def close(self) -> None:
         self.transport.abort()
 
