@@ -1,7 +1,10 @@
-"""``keyring`` with a datacenter behind a network area."""
+"""``keyring`` with members and datacenters that a change cannot reach."""
+
+import polling
 
 from pyconsul.cli.main import main
-from pyconsul.testing import run_agent
+from pyconsul.serf.member import Status
+from pyconsul.testing import run_agent, run_cluster
 
 AREA = "/v1/operator/area"
 KEYRING = "/v1/operator/keyring"
@@ -33,3 +36,26 @@ def test_a_key_is_removed_without_a_dead_peer_that_is_no_longer_a_member(
         assert main([*remove, "-without=dc2,dc3"]) == 0
         assert "dc3 was left out: it is unreachable" in capsys.readouterr().err
         assert spare not in str(hub.request("GET", KEYRING))
+
+
+def test_a_change_warns_about_the_failed_members_that_the_token_can_see(capsys) -> None:
+    settings, spare = {"encrypt": "A" * 22 + "=="}, "B" * 21 + "A=="
+    with run_cluster(1, 1, settings=settings, token="root") as cluster:
+        (server,), (client,) = cluster.servers, cluster.clients
+
+        def keyring(action, rules):
+            token = server.create_token(f'keyring = "write"\n{rules}')
+            flags = f"-http-addr={server.address}", f"-token={token}"
+            assert main(["keyring", *flags, f"-{action}={spare}"]) == 0
+            return capsys.readouterr().err
+
+        def statuses():
+            return [m["Status"] for m in server.request("GET", "/v1/agent/members")]
+
+        nodes = 'node_prefix "" { policy = "read" }'
+        assert keyring("install", nodes) == ""
+        client.kill()
+        polling.until(lambda: Status.FAILED in statuses(), statuses)
+        for action in ("remove", "install", "use"):
+            assert f"have missed the change: {client.name}." in keyring(action, nodes)
+        assert keyring("use", "") == ""

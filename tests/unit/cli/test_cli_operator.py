@@ -75,7 +75,7 @@ def test_keys_are_changed(
 ) -> None:
     agent.answer(f"{method} {KEYRING}")
     assert run("keyring", f"-{flag}=abc") == (0, f"==> {text}\n", "")
-    assert json.loads(agent.asked[-1][1]) == {"Key": "abc"}
+    assert json.loads(agent.asked[0][1]) == {"Key": "abc"}
     agent.answer(f"{method} {KEYRING}", b"1 error occurred:\n\t* no\n\n", 500)
     status, _, problem = run("keyring", f"-{flag}=abc")
     assert status == 1

@@ -11,9 +11,17 @@ from pyconsul.cli.base import command, wants_json
 from pyconsul.cli.errors import CommandError, WrongUsageError
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import BOOL, INT, Flag, Flags
+from pyconsul_support.system.terminal import printable
 
 _PATH = "/v1/operator/keyring"
 _RELAYS_MAX = 5
+_FAILED = 4
+"""The status of a failed member."""
+_NAMES_SHOWN = 20
+_MISSED = (
+    "Warning: these failed members have missed the change: {}. A member that lacks "
+    "the primary key cannot rejoin until you give it that key."
+)
 _LISTS = {
     "list": ("Gathering installed encryption keys...", "Keys"),
     "list-primary": ("Gathering installed primary encryption keys...", "PrimaryKeys"),
@@ -28,7 +36,9 @@ _CHANGES = {
 @command(
     "Usage: pyconsul keyring [options]\n\n"
     "  Lists the gossip encryption keys, or installs, activates or removes a key on\n"
-    "  every member. Specify exactly one action.",
+    "  every member. Specify exactly one action.\n\n"
+    "  A failed member misses a change. The command warns about the failed members\n"
+    "  that the agent knows and on which the token has node:read.",
     Flag("install", "Install this key on every member."),
     Flag("list", "List the keys and the number of members that have each key.", BOOL),
     Flag("list-primary", "List the primary keys, which members use to encrypt.", BOOL),
@@ -91,7 +101,23 @@ def _keyring(flags: Flags) -> int:
     for pool in response.records() if response.body else ():
         name, reason = pool.get("Datacenter"), pool.get("Skipped")
         print(f"Warning: {name} was left out: {reason}", file=sys.stderr)
+    if failed := _failed_members(client):
+        print(printable(_MISSED.format(_some(failed))), file=sys.stderr)
     return 0
+
+
+def _failed_members(client: AgentClient) -> list[str]:
+    """Return the failed members of the agent's pools that the token can see."""
+    names: set[str] = set()
+    for query in ({"segment": "_all"}, {"wan": "1"}):
+        members = client.optional_records("/v1/agent/members", query)
+        names.update(str(m.get("Name")) for m in members if m.get("Status") == _FAILED)
+    return sorted(names)
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - _NAMES_SHOWN} more" if names[_NAMES_SHOWN:] else ""
+    return ", ".join(names[:_NAMES_SHOWN]) + more
 
 
 def _show(pool: Record, field: str, own: object) -> None:
