@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -119,17 +120,24 @@ def test_a_start_during_a_halt_reads_the_released_version_of_the_secret(
         top["env_template"] = {"password": {"contents": text % path}}
     environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
     argv = (BIN / tool, configure(top=top))
+
+    def wait():
+        words = BIN / "pyconsul", "rollout", "wait", f"rollouts/{tool}"
+        return subprocess.run(words, env=os.environ | environ, timeout=300).returncode
+
     process = Process(tmp_path, argv, environ)
     try:
         process.said("start first")
         vault.ask("PUT", path, data={"password": "bad"})
         process.said("rolled back")
+        assert wait() == 2
         process.end()
         process = Process(tmp_path, argv, environ)
         process.said("the released versions of the secrets")
         process.said("start first")
         vault.ask("PUT", path, data={"password": "second"})
         process.said("start second")
+        assert wait() == 0
         assert "start bad" not in process.text()
     finally:
         process.end()
