@@ -10,10 +10,11 @@ import sys
 import threading
 import time
 import urllib.request
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import jwt
+import psutil
 import pytest
 from certificates import server_files
 from cryptography.hazmat.primitives import serialization
@@ -342,3 +343,9 @@ def test_a_registered_child_follows_the_token(tmp_path, start, cluster):
     process.said("registered service shop", 2)
     (tmp_path / "ready").unlink()
     until("the failure in the catalog", lambda: statuses() == ["critical"])
+    # Without the token, the agent could never remove a crashed instance.
+    for child in psutil.Process(process.process.pid).children():
+        with suppress(psutil.NoSuchProcess):
+            child.kill()
+    process.process.wait(60)
+    until("the deregistration", lambda: statuses() == [])

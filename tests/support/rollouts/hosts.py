@@ -71,7 +71,9 @@ def rollout(port, name, **keys):
 def records(pairs):
     """Return the state and the hosts' records, by name, from the rollout's keys."""
     values = {
-        pair["Key"]: json.loads(base64.b64decode(pair["Value"])) for pair in pairs or ()
+        pair["Key"]: json.loads(base64.b64decode(pair["Value"]))
+        for pair in pairs or ()
+        if "/.crashed/" not in pair["Key"]
     }
     values.pop(f"{PREFIX}/.ledger", None)
     values.pop(f"{PREFIX}/.last-release", None)

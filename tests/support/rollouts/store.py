@@ -40,6 +40,8 @@ class Api:
         self.sessions = {}
         """When each live session expires."""
         self.watchers = []
+        self.crashes = {}
+        """The keys of the crash records, on which no host's decisions depend."""
         self.index = 1
         """The index of the last change to the rollout's shared keys."""
         self.hides_nodes = False
@@ -70,6 +72,8 @@ class Api:
             return _response(host.agent_state(rest, body))
         if not (fleet.has_leader or "stale" in query):
             return Response(500, {}, b"No cluster leader")
+        if area == "kv" and "/.crashed/" in rest:
+            return self._crash_record(method, rest, query, body)
         if area == "kv" and method == "GET":
             return self._read(rest, query)
         if area == "kv":
@@ -132,6 +136,15 @@ class Api:
         index = self.index if is_own else fleet.keys_index
         return _response(pairs, index, 200 if pairs else 404)
 
+    def _crash_record(self, method, key, query, body):
+        if method == "GET":
+            pairs = _selected(self.crashes, key, query)
+            return _response(pairs, status=200 if pairs else 404)
+        self.crashes.pop(key, None)
+        if method == "PUT":
+            self.crashes[key] = KVPair(key=key, value=body)
+        return _response(True)
+
     def _publish(self, session, body):
         if session not in self.sessions:
             return Response(500, {}, b"invalid session")
@@ -193,7 +206,7 @@ class Transport:
         process, host, fleet = self._process, self._host, self._host.fleet
         if process.is_dead:
             raise TransportError("the process is dead")
-        if target.startswith("/v1/agent/"):
+        if target.startswith("/v1/agent/") or "/.crashed/" in target:
             return fleet.api.serve(host, method, target, body)
         future = asyncio.get_running_loop().create_future()
         is_write, index = target == "/v1/txn", _parse(target)[1].get("index")

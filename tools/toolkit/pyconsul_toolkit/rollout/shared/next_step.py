@@ -98,7 +98,7 @@ def next_step(overview: Overview) -> NextStep:
         return step("If you know that the version is good, release it", "release")
     if overview.phase == "running":
         return step("To follow the rollout", "status -watch", "")
-    is_unhealthy = bool(overview.unavailable)
+    is_unhealthy = bool(overview.unavailable or overview.crashes)
     if is_unhealthy and can_undo:
         return undo("Repair the unhealthy hosts. If this version is the cause, undo it")
     if ledger.rotated:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from operator import attrgetter
 
 from msgspec import Struct
 
 from pyconsul_client.errors import LockConflictError
 from pyconsul_client.records import KVPair
 
+from .crashes import Crash, recent_crash
 from .ledger import Failure, Shared, Trial, is_part, text_of
 from .records import HostRecord, State, decode_host
 from .releases import tag_of
@@ -18,6 +20,7 @@ from .stamps import TEMPLATES, Mark, Marks, key_source, secrets_among
 
 _ORDER = ("failed", "canary", "applying", "waiting", "held", "current")
 _NAMES_SHOWN = 5
+_BY_HOST = attrgetter("host")
 _HEALTH = {
     "failing": "unhealthy",
     "unknown": "health unknown",
@@ -45,6 +48,8 @@ class Overview(Struct, frozen=True):
     """The record of each live session, with the least advanced first."""
     is_busy: bool = False
     """Whether a live host holds a slot."""
+    crashes: list[Crash] = []
+    """The hosts whose tool has recently exited with its child, until they recover."""
 
     @classmethod
     def of(cls, prefix: str, pairs: Iterable[KVPair]) -> Overview:
@@ -57,7 +62,10 @@ class Overview(Struct, frozen=True):
         hosts = [host for pair in pairs if (host := decode_host(prefix, pair))]
         hosts.sort(key=lambda record: (_ORDER.index(record.status), record.host))
         is_busy = any(pair.session in shared.state.holders for pair in pairs)
-        return cls(prefix, shared, hosts, is_busy)
+        serving = {host.host for host in hosts if host.is_serving}
+        found = filter(None, (recent_crash(prefix, pair) for pair in pairs))
+        crashes = sorted((c for c in found if c.host not in serving), key=_BY_HOST)
+        return cls(prefix, shared, hosts, is_busy, crashes)
 
     @classmethod
     def find(cls, prefix: str, pairs: Iterable[KVPair]) -> Overview | None:
@@ -214,11 +222,23 @@ class Overview(Struct, frozen=True):
 
     @property
     def alarm(self) -> str:
-        """A sentence that names the unavailable hosts, or ``""``."""
+        """The sentences that name the unavailable and the crashed hosts, or ``""``."""
         if not (names := self.unavailable):
-            return ""
+            return self.crash_alarm
         count = f"{len(names)} of {self.total} hosts {'are' if names[1:] else 'is'}"
-        return f"{count} unhealthy or cannot start: {name_list(names)}."
+        text = f"{count} unhealthy or cannot start: {name_list(names)}."
+        return f"{text} {self.crash_alarm}".rstrip()
+
+    @property
+    def crash_alarm(self) -> str:
+        """A sentence that names the crashed hosts, or ``""``."""
+        names = name_list(crash.host for crash in self.crashes)
+        return names and f"The tool has exited because its child failed on {names}."
+
+    @property
+    def crash_loops(self) -> list[str]:
+        """The hosts that have crashed again after a restart."""
+        return [crash.host for crash in self.crashes if crash.is_repeated]
 
     @property
     def blocked_starts(self) -> list[str]:
@@ -254,6 +274,8 @@ class Overview(Struct, frozen=True):
             return "some hosts cannot run the released version"
         if self.unavailable and self.phase == "complete":
             return "some hosts are unhealthy"
+        if self.crash_loops and self.phase == "complete":
+            return f"the child keeps crashing on {name_list(self.crash_loops)}"
         if (held := self.last_serving) and self.trial is None:
             waits = f"waits for a drained peer{held.peers}"
             return f"the last serving host, {held.host}, {waits}"

@@ -191,6 +191,11 @@ class HostRecord(Struct, frozen=True, rename="pascal"):
         return not (self.health or self.is_unavailable)
 
     @property
+    def is_serving(self) -> bool:
+        """Whether the host has completed its start, and is healthy."""
+        return self.is_healthy and not self.is_starting
+
+    @property
     def is_older(self) -> bool:
         """Whether the host is of a release that runs changes before they are proven."""
         return self.protocol < PROTOCOL
