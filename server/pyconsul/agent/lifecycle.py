@@ -245,23 +245,29 @@ class Lifecycle:
 
     async def _create_parts(self) -> Components:
         config = self._config
-        auto_config: Mapping[str, Any] = {}
-        if config.raw.get("auto_config", {}).get("enabled"):
-            from pyconsul.agent.cluster.auto_config import fetch_auto_config
+        auto_config = None
 
-            auto_config = await fetch_auto_config(config)
-            config = replace(self._load_config(auto_config), node_id=config.node_id)
+        def load_config() -> AgentConfig:
+            received = auto_config.saved.settings() if auto_config else {}
+            return self._load_config(received)
+
+        if config.raw.get("auto_config", {}).get("enabled"):
+            from pyconsul.agent.cluster.auto_config_client import AutoConfig
+
+            auto_config = await AutoConfig.load(config)
+            config = replace(load_config(), node_id=config.node_id)
         with collection_paused():
             parts = self._parts = Components(
                 config,
                 self._output,
-                lambda: self._load_config(auto_config),
+                load_config,
                 self._systemd,
                 self._shutdown,
                 self._clock,
                 self._crashes.recent,
                 self._program,
                 self._successor and self._successor.offer,
+                auto_config,
             )
         if parts.restarter is not None:
             parts.restarter.lock = self._lock

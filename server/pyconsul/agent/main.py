@@ -8,9 +8,9 @@ import gc
 import logging
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pyconsul import __version__
 from pyconsul.agent.default_data_dir import must_stay, record_choice
@@ -262,12 +262,14 @@ def validate_main(flags: ParsedFlags) -> int:
     return 0
 
 
-def validated_config(flags: ParsedFlags) -> tuple[AgentConfig, list[str]]:
+def validated_config(
+    flags: ParsedFlags, auto_config: Mapping[str, Any] | None = None
+) -> tuple[AgentConfig, list[str]]:
     """Return a configuration and its warnings; raises ``ConsulError`` if invalid."""
     from pyconsul.agent.preflight import validate_config, validate_join_entries
 
     # Flags of the real agent might enable scripts, so be lenient.
-    config = build(flags, lenient_host_facts())
+    config = build(flags, lenient_host_facts(), auto_config)
     warning_texts = list(config.warnings)
     validate_config(replace(config, enable_local_script_checks=True), warning_texts)
     return config, warning_texts + validate_join_entries(config)

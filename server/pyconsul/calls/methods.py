@@ -113,7 +113,7 @@ from pyconsul.types.areas import (
     AreaQuery,
     AreaRequest,
 )
-from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
+from pyconsul.types.auto_config import AutoConfigRequest
 from pyconsul.types.config_entries import (
     ConfigEntryQuery,
     ConfigEntryRequest,
@@ -492,7 +492,7 @@ _TABLE = (
     _write(
         "AutoConfig.InitialConfiguration",
         AutoConfigRequest,
-        AutoConfigResponse,
+        Custom("AutoConfigResponse"),
         authenticated("a JWT that `auto_config.authorization` accepts"),
         NO_CLIENT_CERT,
     ),

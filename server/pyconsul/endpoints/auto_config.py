@@ -13,6 +13,8 @@ import time
 import uuid
 from asyncio import Future
 
+from msgspec.structs import replace
+
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.bindings import IdentityAttributes, compile_selector, interpolate
 from pyconsul.acl.templates import NODE_TEMPLATE, TEMPLATES
@@ -25,7 +27,11 @@ from pyconsul.endpoints.connect.ca import (
 )
 from pyconsul.endpoints.context import AutoConfigOptions
 from pyconsul.types.acl import ACLAuthMethod, ACLNodeIdentity, ACLToken
-from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
+from pyconsul.types.auto_config import (
+    AutoConfigRequest,
+    AutoConfigResponse,
+    TokensConfig,
+)
 from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import Reply
@@ -42,20 +48,19 @@ def check(options: AutoConfigOptions) -> None:
     """Validate the auto-config authorization settings; raises ``ConsulError``."""
     if not options.enabled:
         return
+    sample = AutoConfigRequest(node="node", segment="segment", partition="default")
     try:
         sample_identity(ACLAuthMethod(type="jwt", config=dict(options.method)))
         for text in options.assertions:
-            compile_selector(
-                interpolate(text, _assertion_variables("node", "segment")), "jwt"
-            )
+            compile_selector(interpolate(text, _assertion_variables(sample)), "jwt")
     except ConsulError as error:
         where = "auto_config.authorization.static"
         raise ConsulError(f"{where} has invalid configuration: {error}") from None
 
 
-def _assertion_variables(node: str, segment: str) -> IdentityAttributes:
-    """Return the ``${node}`` and ``${segment}`` variables for claim assertions."""
-    return {"node": node, "segment": segment}
+def _assertion_variables(args: AutoConfigRequest) -> IdentityAttributes:
+    """Return the variables for claim assertions, such as ``${node}``."""
+    return {"node": args.node, "segment": args.segment, "partition": args.partition}
 
 
 def initial_configuration(
@@ -78,6 +83,8 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
         raise BadRequestError(f"invalid node name {args.node!r}")
     if args.segment and not _NAME.fullmatch(args.segment):
         raise BadRequestError(f"invalid segment name {args.segment!r}")
+    if args.partition not in ("", "default"):
+        raise BadRequestError(f"invalid partition {args.partition!r}")
     try:
         await _authorize(server, args)
     except ConsulError as error:
@@ -86,17 +93,17 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
         )
         raise
     identity = ACLNodeIdentity(node_name=args.node, datacenter=datacenter)
-    config = options.settings()
-    config |= {"NodeName": args.node, "SegmentName": args.segment}
+    config = replace(options.settings(), node_name=args.node, segment_name=args.segment)
     certificate = None
     if args.csr:  # This comes first, so that a rejected CSR leaves no token behind.
         by = _node_authorizer(identity)
         certificate = await server.leaf_signer.sign(args.csr, by, agents_only=True)
-    if server.options.acl.enabled:
+    if config.acl is not None and config.acl.enabled:
         token = await _new_token(
             server, args.node, identity, authz=_node_authorizer(identity)
         )
-        config["ACL"]["Tokens"] = {"Agent": token}
+        acl = replace(config.acl, tokens=TokensConfig(agent=token))
+        config = replace(config, acl=acl)
     response = AutoConfigResponse(
         config=config,
         ca_roots=public_roots(server.ca),
@@ -110,9 +117,13 @@ async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
     """Validate the request's JWT and check the claim assertions for its node."""
     options = server.options.auto_config
     method = ACLAuthMethod(name="auto_config", type="jwt", config=dict(options.method))
-    identity = identify(method, args.jwt, server.jwks_cache)
-    facts = await identity if isinstance(identity, Future) else identity
-    variables = _assertion_variables(args.node, args.segment)
+    try:
+        identity = identify(method, args.jwt, server.jwks_cache)
+        facts = await identity if isinstance(identity, Future) else identity
+    except ConsulError as error:
+        text = f"Permission denied: Failed JWT authorization: {error}"
+        raise PermissionDeniedError(text) from None
+    variables = _assertion_variables(args)
     for text in options.assertions:
         if not compile_selector(interpolate(text, variables), "jwt")(facts):
             raise PermissionDeniedError("Permission denied: Failed JWT claim assertion")

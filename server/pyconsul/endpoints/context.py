@@ -27,6 +27,7 @@ from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.timeline.history import ChangeHistory
 from pyconsul.timeline.samples import Samples
+from pyconsul.types.auto_config import InitialConfig
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 from pyconsul.types.records import NodeService
@@ -221,9 +222,10 @@ class AutoConfigOptions:
     assertions: tuple[str, ...] = ()
     """The claim assertions, which are filter expressions that a JWT must satisfy.
 
-    An expression can use the variables ``${node}`` and ``${segment}``.
+    An expression can use the variables ``${node}``, ``${segment}`` and
+    ``${partition}``.
     """
-    settings: Callable[[], dict[str, Any]] = dict
+    settings: Callable[[], InitialConfig] = InitialConfig
     """A function that returns the settings that every new agent receives.
 
     The server adds the node-specific settings to form ``AutoConfigResponse.config``.

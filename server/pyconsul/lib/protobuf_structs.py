@@ -1,8 +1,8 @@
 """Convert structs to and from protobuf messages.
 
 A field declares its number as ``Annotated[TYPE, NUMBER]``. The type is ``str``,
-``bytes``, an unsigned ``int``, ``Time``, ``dict[str, str]``, a struct, or a list of
-strings or structs. Unknown fields are skipped, and a field without a number is
+``bytes``, an unsigned ``int``, ``bool``, ``Time``, ``dict[str, str]``, a struct, or a
+list of strings or structs. Unknown fields are skipped, and a field without a number is
 not part of the message.
 """
 
@@ -62,7 +62,7 @@ def encode_struct(record: msgspec.Struct) -> bytes:
             ]
         elif field.container is list:
             bodies = map(_body, value)
-        elif field.kind is int:
+        elif field.kind is int or field.kind is bool:
             parts.append(protobuf.number(number, value))
             continue
         else:
@@ -103,7 +103,7 @@ def unknown_fields(data: bytes, struct: type[msgspec.Struct]) -> Iterator[str]:
         if field is None:
             if value:
                 yield str(number)
-        elif isinstance(value, bytes) and issubclass(field.kind, msgspec.Struct):
+        elif isinstance(value, bytes) and hasattr(field.kind, "__struct_fields__"):
             yield from (f"{number}.{at}" for at in unknown_fields(value, field.kind))
 
 
@@ -129,7 +129,7 @@ class _Decoder:
             if (field := known.get(number)) is None:
                 continue
             attribute, container, kind = field
-            if (type(value) is int) is not (kind is int):
+            if (type(value) is int) is not (kind is int or kind is bool):
                 raise DecodeError(f"the field {attribute} has another wire type")
             if container is dict:
                 key, text = self._pair(value, b"") if value else (b"", b"")
@@ -145,8 +145,10 @@ class _Decoder:
                 seconds, nanoseconds = self._pair(value, 0)
                 # Go's zero time has a negative number of seconds.
                 value = 0 if seconds >> 63 else seconds * _SECOND + nanoseconds
+            elif kind is bool:
+                value = bool(value)
             elif kind is not int and kind is not bytes:
-                value = self.struct(value, kind)
+                value = self.struct(value, field.kind)
             if container is None:
                 values[attribute] = value
             elif attribute in values:

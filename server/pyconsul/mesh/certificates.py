@@ -431,15 +431,27 @@ def read_request(pem: str) -> SigningRequest:
         raise CertificateError(
             "the certificate signing request has an invalid signature"
         )
-    names: list[x509.GeneralName] = []
-    for extension in request.extensions:
-        if isinstance(extension.value, x509.SubjectAlternativeName):
-            names += extension.value
+    uris, dns_names, addresses = alternative_names_of(request.extensions)
     return SigningRequest(
         public_key=_public(request.public_key()),
-        uris=_of_kind(names, x509.UniformResourceIdentifier),
-        dns_names=_of_kind(names, x509.DNSName),
-        addresses=_of_kind(names, x509.IPAddress),
+        uris=uris,
+        dns_names=dns_names,
+        addresses=addresses,
+    )
+
+
+def alternative_names_of(
+    extensions: x509.Extensions,
+) -> tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...]]:
+    """Return the URIs, DNS names and IP addresses of a certificate or CSR."""
+    names: list[x509.GeneralName] = []
+    for extension in extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            names += extension.value
+    return (
+        _of_kind(names, x509.UniformResourceIdentifier),
+        _of_kind(names, x509.DNSName),
+        _of_kind(names, x509.IPAddress),
     )
 
 

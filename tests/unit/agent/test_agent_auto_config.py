@@ -1,120 +1,294 @@
-"""A new client agent that is told everything by servers, for a signed token."""
-
-from __future__ import annotations
+"""How an agent with ``auto_config`` gets its settings, token and certificates."""
 
 import asyncio
+import contextlib
 import json
-from pathlib import Path
-from typing import Any
+import socket
+import time
+from types import SimpleNamespace
 
-import jwt
+import idle_time
 import pytest
 from certificates import server_files
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from intro_tokens import authorization, intro_token
+from polling import until_async
 
-from pyconsul.agent.cluster.auto_config import FILE, auto_config_options
-from pyconsul.agent.cluster.auto_config import fetch_auto_config as told_by
-from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
-from pyconsul.agent.cluster.pools import Pools
+from pyconsul.agent.cluster import auto_config_client, auto_encrypt
+from pyconsul.agent.cluster.auto_config import authorization_options
+from pyconsul.agent.cluster.auto_config_client import AutoConfig, AutoConfigClient
+from pyconsul.agent.cluster.auto_config_file import FILE, read_file
+from pyconsul.agent.cluster.join_addresses import rpc_addresses
+from pyconsul.agent.local.identities import Identity
+from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
-from pyconsul.config.model import AgentConfig
-from pyconsul.mesh.certificates import certificate_info
+from pyconsul.mesh.certificates import alternative_names_of, read_certificate
+from pyconsul.net.rpc.client_caller import ClientCaller
+from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.net.rpc.insecure_client import call_without_certificate
+from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.testing import run_agent
-from pyconsul.types.auto_config import AutoConfigRequest
-from pyconsul.types.errors import ConfigError, PermissionDeniedError, StartError
+from pyconsul.types.auto_config import (
+    INITIAL_CONFIGURATION,
+    AutoConfigMapRequest,
+    AutoConfigRequest,
+)
+from pyconsul.types.durations import HOUR
+from pyconsul.types.errors import ConfigError, ConsulError, StartError
 
-KEY = ec.generate_private_key(ec.SECP256R1())
-PUBLIC = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 ROOT = "11111111-2222-3333-4444-555555555555"
+GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvyDwy7Cu0="
+NO_ALLOW_TLS = "AutoEncrypt.AllowTLS must be enabled in order to use this endpoint"
+"""The error of Consul 1.22 for ``AutoEncrypt.Sign`` without ``allow_tls``."""
 
 
-def made(settings: dict[str, Any], told: dict[str, Any] | None = None) -> AgentConfig:
+def config_of(settings, received=None):
     flags = parse_flags(["-hcl", json.dumps(settings)], AGENT_FLAGS)
-    return build(flags, HostFacts("box", lambda: ["127.0.0.1"]), told)
+    return build(flags, HostFacts("box", lambda: ["127.0.0.1"]), received)
 
 
-def authorization(**static: Any) -> dict[str, Any]:
-    keys = {
-        "jwt_validation_pub_keys": [PUBLIC.decode()],
-        "jwt_supported_algs": ["ES256"],
-    }
-    return {"authorization": {"enabled": True, "static": keys | static}}
-
-
-def test_it_gets_settings_token_and_certificate(tmp_path: Path) -> None:
-    [files] = server_files(tmp_path, "dc1")
-    trust = {"ca_file": files.ca_file, "verify_server_hostname": True}
-    locked = trust | {
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    [files] = server_files(tmp_path_factory.mktemp("tls"), "dc1")
+    settings = {
+        "ca_file": files.ca_file,
         "cert_file": files.cert_file,
         "key_file": files.key_file,
         "verify_incoming": True,
-        "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvyDwy7Cu0=",
-        "acl": {
-            "enabled": True,
-            "default_policy": "deny",
-            "tokens": {"initial_management": ROOT, "default": ROOT},
-        },
+        "verify_server_hostname": True,
+        "encrypt": GOSSIP_KEY,
+        "acl": {"enable_token_persistence": True},
         "auto_config": authorization(
-            claim_mappings={"node": "node"},
-            claim_assertions=['value.node == "${node}"'],
+            claim_assertions=['value.node == "${node}${partition}"']
         ),
     }
-    with run_agent(settings=locked) as server:
-        port = server.ports["server"]
-        settings = trust | {
-            "node_name": "new",
-            "data_dir": str(tmp_path),
-            "ports": {"server": port},
-            "auto_config": {
-                "enabled": True,
-                "intro_token": token(node="new"),
-                "server_addresses": [f"127.0.0.1:{port}"],
+    with run_agent(settings=settings, token=ROOT) as agent:
+        yield SimpleNamespace(
+            agent=agent,
+            ca_file=files.ca_file,
+            address=f"127.0.0.1:{agent.ports['server']}",
+            accessors=lambda: {
+                token["AccessorID"] for token in agent.request("GET", "/v1/acl/tokens")
             },
+        )
+
+
+class Client:
+    """The parts of a client agent that take part in ``auto_config``."""
+
+    def __init__(self, server, directory):
+        self.address, self.path = server.address, directory / FILE
+        self.block = {
+            "enabled": True,
+            "intro_token": intro_token("new"),
+            "server_addresses": [server.address],
+        }
+        self.settings = {
+            "node_name": "new",
+            "data_dir": str(directory),
+            "ca_file": server.ca_file,
+            "verify_server_hostname": True,
+            "auto_config": self.block,
         }
 
-        async def act() -> AgentConfig:
-            told = await told_by(made(settings))
-            config = made(settings, told)
-            # Once introduced it needs the servers for that no more.
-            assert await told_by(config) == told
-            tls = AgentTls(config)
-            secret = config.acl_tokens["agent"]
-            await AutoEncryptClient(config, tls, lambda: secret, tuple).fetch_initial()
-            assert tls.given.certificate is not None
-            assert certificate_info(tls.given.certificate.certificate)
-            return config
+    async def start(self):
+        async with asyncio.timeout(30):
+            self.received = await AutoConfig.load(config_of(self.settings))
+            self.config = config_of(self.settings, self.received.saved.settings())
+            self.tls, self.tokens = AgentTls(self.config), AgentTokens(self.config)
+            self.certificate = AutoConfigClient(
+                self.config, self.tls, self.tokens, list, self.received
+            )
+            await self.certificate.fetch_initial()
 
-        config = asyncio.run(asyncio.wait_for(act(), 30))
-        assert config.encrypt == locked["encrypt"]
-        assert (config.acl_enabled, config.acl_default_policy) == (True, "deny")
-        assert config.retry_join == (f"127.0.0.1:{server.ports['serf_lan']}",)
-        assert (tmp_path / FILE).stat().st_mode & 0o77 == 0
+    def restart(self):
+        asyncio.run(self.start())
+        return self.pem, self.tokens.secret(Identity.NODE)
 
-        other = AutoConfigRequest(node="other", jwt=token(node="new"))
-        asked = call_without_certificate(
-            f"127.0.0.1:{port}",
-            AgentTls(config).outgoing(),
-            "AutoConfig.InitialConfiguration",
-            other,
-        )
-        with pytest.raises(PermissionDeniedError, match="Failed JWT claim assertion"):
-            asyncio.run(asked)
+    @property
+    def pem(self):
+        return self.tls.given.certificate.certificate
+
+    @property
+    def saved_pem(self):
+        return read_file(self.path).signed.issued_cert.cert_pem
+
+    async def run_until(self, condition):
+        await self.start()
+        pool = RpcPool(datacenter="dc1", tls=self.tls.outgoing())
+        caller = ClientCaller(pool)
+        caller.add_server("server", self.address)
+        running = asyncio.create_task(self.certificate.run(caller))
+        try:
+            await until_async(condition)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+            caller.stop()
+            await pool.close()
 
 
-def token(**claims: Any) -> str:
-    return jwt.encode(claims | {"iat": 1_600_000_000, "exp": 4e9}, KEY, "ES256")
+@pytest.fixture
+def client(server, tmp_path):
+    return Client(server, tmp_path)
 
 
-def test_what_cannot_work_is_refused(tmp_path) -> None:
+def fail_auto_encrypt(monkeypatch, text):
+    async def call(*_):
+        raise error_from_text(text)
+
+    monkeypatch.setattr(auto_encrypt, "call_without_certificate", call)
+
+
+def expire_certificates(monkeypatch):
+    clock = SimpleNamespace(time_ns=lambda: time.time_ns() + 73 * HOUR)
+    monkeypatch.setattr(auto_config_client, "time", clock)
+
+
+def test_one_request_gives_the_settings_a_token_and_a_certificate(
+    server, client, monkeypatch
+):
+    fail_auto_encrypt(monkeypatch, NO_ALLOW_TLS)
+    client.settings["segment"] = "alpha"
+    before = server.accessors()
+    first = client.restart()
+    config = client.config
+    assert (config.encrypt, config.acl_default_policy) == (GOSSIP_KEY, "deny")
+    assert config.acl_keeps_tokens
+    assert client.received.saved.config.segment_name == "alpha"
+    assert config.retry_join == (f"127.0.0.1:{server.agent.ports['serf_lan']}",)
+    client.block["intro_token"] = "expired"
+    assert client.restart() == first
+    assert len(server.accessors() - before) == 1
+
+
+@pytest.mark.parametrize("kind", [AutoConfigRequest, AutoConfigMapRequest])
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"node": "other"}, "Permission denied: Failed JWT claim assertion"),
+        ({"jwt": "x"}, "Permission denied"),
+        ({"csr": "x"}, "PEM"),
+        ({"partition": "east"}, "invalid partition"),
+        ({"datacenter": "dc2"}, "datacenter"),
+    ],
+)
+def test_a_rejected_request_leaves_no_token(server, client, kind, fields, error):
+    before, tls = server.accessors(), AgentTls(config_of(client.settings)).outgoing()
+    args = kind(**{"node": "new", "jwt": intro_token("new")} | fields)
+    call = call_without_certificate(server.address, tls, INITIAL_CONFIGURATION, args)
+    with pytest.raises(ConsulError, match=error):
+        asyncio.run(call)
+    assert server.accessors() == before
+
+
+@pytest.mark.parametrize("has_allow_tls", [True, False])
+def test_a_renewal_needs_no_intro_token_and_is_saved(
+    client, monkeypatch, has_allow_tls
+):
+    first, _ = client.restart()
+    if not has_allow_tls:
+        fail_auto_encrypt(monkeypatch, NO_ALLOW_TLS)
+    client.block |= {"intro_token": "expired", "dns_sans": ["app.test"]}
+    asyncio.run(client.run_until(lambda: client.saved_pem != first))
+    assert client.saved_pem == client.pem
+    names = alternative_names_of(read_certificate(client.pem).extensions)[1]
+    assert "app.test" in names
+    assert read_file(client.path).signed.manual_ca_roots
+
+
+def test_the_saved_cas_of_the_servers_do_not_outlast_ca_file(client, tmp_path, caplog):
+    first, _ = client.restart()
+    (other := tmp_path / "other").mkdir()
+    client.settings["ca_file"] = server_files(other, "dc1")[0].ca_file
+    asyncio.run(client.run_until(lambda: "unknown authority" in caplog.text))
+    assert client.saved_pem == first
+
+
+def test_after_the_expiry_the_intro_token_is_the_last_resort(client, monkeypatch):
+    first, token = client.restart()
+    expire_certificates(monkeypatch)
+    second, same_token = client.restart()
+    assert (second != first, same_token, client.saved_pem) == (True, token, second)
+    fail_auto_encrypt(monkeypatch, NO_ALLOW_TLS)
+    third, new_token = client.restart()
+    assert (third != second, new_token != token) == (True, True)
+    assert (client.saved_pem, read_file(client.path).agent_token) == (third, new_token)
+
+
+def test_an_outage_does_not_create_tokens(server, client, monkeypatch, caplog):
+    client.restart()
+    before = server.accessors()
+    expire_certificates(monkeypatch)
+    fail_auto_encrypt(monkeypatch, "No cluster leader")
+    asyncio.run(start_until(client, lambda: "no agent certificate yet" in caplog.text))
+    assert server.accessors() == before
+
+
+async def start_until(client, condition):
+    starting = asyncio.create_task(client.start())
+    await until_async(condition)
+    assert starting.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await starting
+
+
+def test_the_form_of_0_11_is_kept_even_if_its_token_is_replaced(server, client, caplog):
+    before = server.accessors()
+    _, token = client.restart()
+    old_form = json.dumps(json.loads(client.path.read_text())["Config"])
+    client.path.write_text(old_form)
+    assert client.restart()[1] == token
+    assert client.path.read_text() == old_form
+
+    [accessor] = server.accessors() - before
+    server.agent.request("DELETE", f"/v1/acl/token/{accessor}")
+    client.block["intro_token"] = "expired"
+    asyncio.run(start_until(client, lambda: "no agent certificate yet" in caplog.text))
+    assert f"the agent token in {client.path} does not exist" in caplog.text
+    assert token not in caplog.text
+    client.block["intro_token"] = intro_token("new")
+    _, new_token = client.restart()
+    assert json.loads(client.path.read_text())["ACL"]["Tokens"] == {"Agent": new_token}
+
+
+def test_a_name_stands_for_all_of_its_addresses():
+    async def getaddrinfo(host, port, **_):
+        if host == "slow.test":
+            await asyncio.Event().wait()
+        if host == "missing.test":
+            raise socket.gaierror
+        count = 2 if host == "two.test" else 1
+        return [(0, 0, 0, "", (f"127.0.0.{2 + at}", port)) for at in range(count)]
+
+    async def act():
+        asyncio.get_running_loop().getaddrinfo = getaddrinfo
+        entries = ["slow.test", "two.test:9", "one.test", "missing.test", "s/127.0.0.2"]
+        assert await rpc_addresses(entries, 8300, has_gossip_ports=True) == [
+            f"{host}:8300"
+            for host in (
+                "127.0.0.2",
+                "127.0.0.3",
+                "slow.test",
+                "two.test",
+                *entries[2:4],
+            )
+        ]
+        assert await rpc_addresses(["two.test:9"], 8300, has_gossip_ports=False) == [
+            *("127.0.0.2:9", "127.0.0.3:9", "two.test:9")
+        ]
+
+    idle_time.run(act())
+
+
+def test_invalid_settings_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match="without configuring TLS"):
-        made({"data_dir": str(tmp_path), "auto_config": {"enabled": True}})
+        config_of({"data_dir": str(tmp_path), "auto_config": {"enabled": True}})
     wrong = authorization(claim_assertions=["value.node =="])
-    config = made({"data_dir": str(tmp_path), "server": True, "auto_config": wrong})
-    pools = Pools(config, lambda event: None, lambda event: None)
+    config = config_of(
+        {"data_dir": str(tmp_path), "server": True, "auto_config": wrong}
+    )
     with pytest.raises(StartError, match=r"authorization\.static has invalid"):
-        auto_config_options(config, pools)
+        authorization_options(config)

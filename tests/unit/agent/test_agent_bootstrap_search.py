@@ -45,3 +45,21 @@ def test_waiting_clients_do_not_crowd_out_an_added_server(monkeypatch):
         assert await search == ["127.0.0.9"]
 
     asyncio.run(act())
+
+
+def test_each_address_of_a_name_is_searched(monkeypatch):
+    async def peers(_pool, address, _timeout_s):
+        return ["a peer"] if address.startswith("127.0.0.3:") else []
+
+    async def getaddrinfo(_host, port, **_):
+        return [(0, 0, 0, "", (host, port)) for host in ("127.0.0.2", "127.0.0.3")]
+
+    monkeypatch.setattr(bootstrap_guard, "_peers", peers)
+    monkeypatch.setattr(bootstrap_guard, "listen_time_s", lambda _: 20)
+    config = SimpleNamespace(bind_addr="127.0.0.1", ports=SimpleNamespace(server=0))
+
+    async def act():
+        asyncio.get_running_loop().getaddrinfo = getaddrinfo
+        return await bootstrap_guard._search(config, None, ["servers.test"])
+
+    assert asyncio.run(act()) == ["127.0.0.3"]

@@ -42,6 +42,9 @@ def debug_config(config: AgentConfig) -> dict[str, Any]:
 
 def _node(config: AgentConfig) -> dict[str, Any]:
     return {
+        "AutoConfig": {
+            "Enabled": bool(config.raw.get("auto_config", {}).get("enabled"))
+        },
         "BuildDate": BUILD_DATE,
         "ConnectMeshGatewayWANFederationEnabled": config.wan_through_gateways,
         "DataDir": config.data_dir,

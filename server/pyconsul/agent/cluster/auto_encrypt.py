@@ -3,7 +3,7 @@
 An agent holds its certificate only in memory and obtains the first one before it joins
 the cluster. The ``AutoEncrypt.Sign`` RPC needs no client certificate, so an agent can
 also renew a certificate that has expired or that the servers reject. The agent verifies
-the server in the same way for every request.
+the server in the same way for every request. ``auto_config_client.py`` extends this.
 """
 
 from __future__ import annotations
@@ -23,12 +23,11 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.agent.cluster.first_certificate import (
-    NO_SERVER,
+    SIGN,
     FirstCertificate,
     Steps,
-    log_failure,
 )
-from pyconsul.agent.cluster.join_addresses import discover_addresses
+from pyconsul.agent.cluster.join_addresses import rpc_addresses
 from pyconsul.agent.cluster.pools import retry_delay_s
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.agent.tls_files import AgentTls, CertificateState, ReceivedTls
@@ -49,7 +48,7 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError, StartError
 from pyconsul.types.mesh import CARoots, CASignRequest, SignedResponse
 from pyconsul.types.messages import Caller
 from pyconsul_client.mesh.names import AgentName
-from pyconsul_support.formats.host_port import join_host_port, split_host_port
+from pyconsul_support.formats.host_port import split_host_port
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 log = logging.getLogger("agent.auto_config")
@@ -85,11 +84,11 @@ class KeyAndCsr(msgspec.Struct, frozen=True):
     csr: str
 
 
-async def make_request(config: AgentConfig) -> KeyAndCsr:
+async def make_request(config: AgentConfig, trust_domain: str = DOMAIN) -> KeyAndCsr:
     """Generate a private key and a CSR for this agent; raises ``ConsulError``."""
     names, addresses = alternative_names(config.raw)
     agent = AgentName(
-        trust_domain=DOMAIN, datacenter=config.datacenter, node=config.node_name
+        trust_domain=trust_domain, datacenter=config.datacenter, node=config.node_name
     )
 
     def make() -> KeyAndCsr:  # runs in a thread because the first import is slow
@@ -113,10 +112,17 @@ def pem_of(roots: CARoots) -> str:
     return "".join(f"{root.root_cert.strip()}\n" for root in roots.roots or ())
 
 
-def tls_from_response(response: SignedResponse, private_key: str) -> ReceivedTls:
-    """Extract the agent's certificate and CAs from an ``AutoEncrypt.Sign`` response."""
+def with_key(response: SignedResponse, request: KeyAndCsr) -> SignedResponse:
+    """Add the private key of a request to the certificate in its response."""
+    issued = replace(response.issued_cert, private_key_pem=request.private_key)
+    return replace(response, issued_cert=issued)
+
+
+def tls_from_response(response: SignedResponse) -> ReceivedTls:
+    """Extract the agent's certificate, its key and the CAs from a response."""
+    issued = response.issued_cert
     return ReceivedTls(
-        IssuedCertificate(response.issued_cert.cert_pem, private_key),
+        IssuedCertificate(issued.cert_pem, issued.private_key_pem),
         servers="".join(f"{pem.strip()}\n" for pem in response.manual_ca_roots or ()),
         agents=pem_of(response.connect_ca_roots),
         verify_server_hostname=response.verify_server_hostname,
@@ -177,10 +183,8 @@ class AutoEncryptClient:
         """Use another process's certificate, unless its settings have changed."""
         if state.settings == self._settings():
             self._tls.apply_received(state.received)
-            self.due, self.expires_at = state.due, state.expires_at
-            self._root = state.root
-            left_s = (self.due - time.time_ns()) / SECOND
-            self._due_on_loop = asyncio.get_running_loop().time() + left_s
+            self.expires_at, self._root = state.expires_at, state.root
+            self._schedule(state.due)
 
     async def verify_settings(self, servers: Sequence[str]) -> None:
         """Raise ``StartError`` if the CA files or the token cannot get a certificate.
@@ -207,6 +211,8 @@ class AutoEncryptClient:
                     except TimeoutError:
                         continue
                     except ConsulError as error:
+                        if lacks_auto_encrypt(error):
+                            return  # The CA files have verified the server.
                         failure = str(error)
                         if reason := _rejection(error):
                             rejections[address] = reason
@@ -247,7 +253,7 @@ class AutoEncryptClient:
         depends neither on the token nor on the CA's queue.
         """
         tls = self._tls.outgoing()
-        if not await _tls_alert(address, tls):
+        if not await tls_alert(address, tls):
             return False
         args = CASignRequest(datacenter=self._config.datacenter, token=self._token())
         try:
@@ -326,7 +332,7 @@ class AutoEncryptClient:
             if self._renew_now.is_set():
                 continue
             address, tested = self._dropped_by, self._tls.given.certificate
-            alert = await _tls_alert(address, self._tls.outgoing())
+            alert = await tls_alert(address, self._tls.outgoing())
             if alert and tested is self._tls.given.certificate:
                 log.warning(
                     "a server rejected the agent certificate, requesting a new one: "
@@ -338,24 +344,9 @@ class AutoEncryptClient:
 
     async def _first_servers(self) -> list[str]:
         """Return the configured server addresses, for use until gossip is available."""
-        config = self._config
-        named: Iterable[str] = config.raw.get("auto_config", {}).get(
-            "server_addresses", ()
-        )
-        if named:
-            port = config.ports.server
-            return [
-                join_host_port(*split_host_port(address, port)) for address in named
-            ]
-        discovered = await discover_addresses(
-            (*config.start_join, *config.retry_join), "LAN"
-        )
-        # Join addresses carry the gossip port, so replace it with the RPC port.
-        port = config.ports.server
-        return [
-            join_host_port(split_host_port(address, port)[0], port)
-            for address in discovered
-        ]
+        entries = (*self._config.start_join, *self._config.retry_join)
+        port = self._config.ports.server
+        return await rpc_addresses(entries, port, has_gossip_ports=True)
 
     async def _get(self, servers: Iterable[str]) -> None:
         """Request a certificate from each server in turn; install the first received.
@@ -366,8 +357,8 @@ class AutoEncryptClient:
             try:
                 return await self._request(address)
             except ConsulError as error:
-                log_failure(address, error)
-        raise ConsulError(NO_SERVER)
+                SIGN.log_failure(address, error)
+        raise ConsulError(SIGN.no_server)
 
     async def _request(self, address: str, timeout_s: float = TIMEOUT_S) -> None:
         """Install a new certificate from one server; raises ``ConsulError``."""
@@ -376,19 +367,34 @@ class AutoEncryptClient:
             csr=request.csr, datacenter=self._config.datacenter, token=self._token()
         )
         reply = await call_without_certificate(
-            address, self._tls.outgoing(), "AutoEncrypt.Sign", args, timeout_s
+            address, self._tls.outgoing(), SIGN.method, args, timeout_s
         )
-        response: SignedResponse = reply.value
-        self._tls.apply_received(tls_from_response(response, request.private_key))
+        await self._accept(with_key(reply.value, request))
+
+    async def _accept(self, response: SignedResponse) -> None:
+        """Use a certificate that a server has just issued."""
+        # Count from now, because this clock can be days ahead of the server's.
+        self._install(response, time.time_ns())
+
+    def _install(self, response: SignedResponse, issued_at: int) -> None:
+        """Use a certificate, which includes its key, and schedule its renewal."""
+        self._tls.apply_received(tls_from_response(response))
         issued = response.issued_cert
         life = issued.valid_before - issued.valid_after
-        part = self._random.uniform(*_RENEW_FRACTION)
-        # Count from now, because this clock can be days ahead of the server's.
-        self.due = time.time_ns() + int(life * part)
-        self._due_on_loop = asyncio.get_running_loop().time() + life * part / SECOND
+        self._schedule(issued_at + int(life * self._random.uniform(*_RENEW_FRACTION)))
         self._renew_now.clear()
         self.expires_at = issued.valid_before
         self._root = response.connect_ca_roots.active_root_id
+
+    def _schedule(self, due: int) -> None:
+        self.due = due
+        left_s = (due - time.time_ns()) / SECOND
+        self._due_on_loop = asyncio.get_running_loop().time() + left_s
+
+
+def lacks_auto_encrypt(error: ConsulError) -> bool:
+    """Return whether a server of Consul or pyconsul lacks ``allow_tls``."""
+    return any(text in str(error) for text in ("AllowTLS", "allow_tls"))
 
 
 def _rejection(error: ConsulError) -> str:
@@ -399,7 +405,7 @@ def _rejection(error: ConsulError) -> str:
     return f"{error}; check the CA file" if "x509: " in str(error) else ""
 
 
-async def _tls_alert(address: str, tls: OutgoingTls) -> str:
+async def tls_alert(address: str, tls: OutgoingTls) -> str:
     """Return the TLS alert with which a server ends a new connection, or ``""``.
 
     In TLS 1.3, the alert follows the handshake. An RPC connection has sent data by

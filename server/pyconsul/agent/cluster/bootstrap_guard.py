@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from pyconsul.agent.cluster.join_addresses import several_addresses
 from pyconsul.agent.join_providers import is_provider
 from pyconsul.agent.tls_files import server_names, tls_files
 from pyconsul.config.model import AgentConfig
@@ -140,6 +141,10 @@ async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[
         if len(queried) < _MAX_HOSTS:
             queried[host] = group.create_task(poll(host))
 
+    async def query_addresses(name: str) -> None:
+        for target in await several_addresses(name, port):
+            query(target.host)
+
     class Listener(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             self._transport = transport
@@ -163,8 +168,11 @@ async def _search(config: AgentConfig, pool: RpcPool, hosts: list[str]) -> list[
             await server.start_serving()
             for host in hosts:
                 query(host)
+            lookups = [group.create_task(query_addresses(host)) for host in hosts]
             await wait_for_event(ended, wait_s)
             ended.set()
+            for lookup in lookups:
+                lookup.cancel()
     return found
 
 

@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from random import Random
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +34,22 @@ RETRY_TIMEOUT_S = 20.0
 Otherwise, the CA would spend its whole rate on agents that have given up. The first
 request has the usual timeout, because a follower can forward it to a frozen leader.
 """
-NO_SERVER = "No servers successfully responded to the auto-encrypt request"
+
+
+class RequestKind(NamedTuple):
+    """The names under which the failures of a request are reported."""
+
+    method: str
+    no_server: str
+
+    def log_failure(self, address: str, error: Exception) -> None:
+        """Log that a server has not issued a certificate."""
+        log.error('%s RPC failed: addr=%s error="%s"', self.method, address, error)
+
+
+SIGN = RequestKind(
+    "AutoEncrypt.Sign", "No servers successfully responded to the auto-encrypt request"
+)
 
 
 class Steps(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,15 +63,17 @@ class Steps(msgspec.Struct, frozen=True, kw_only=True):
     reload_token: Callable[[], Awaitable[None]] | None = None
 
 
-def log_failure(address: str, error: Exception) -> None:
-    """Log that a server has not issued a certificate."""
-    log.error('AutoEncrypt.Sign RPC failed: addr=%s error="%s"', address, error)
-
-
 class FirstCertificate:
     """Tries each address in its own task, with one request in flight at a time."""
 
-    def __init__(self, steps: Steps, backoff_max_s: float, random: Random) -> None:
+    def __init__(
+        self,
+        steps: Steps,
+        backoff_max_s: float,
+        random: Random,
+        kind: RequestKind = SIGN,
+    ) -> None:
+        self._kind = kind
         self._steps = steps
         self._backoff_max_s = backoff_max_s
         self._random = random
@@ -102,9 +120,9 @@ class FirstCertificate:
                     self._failed.clear()
                 if self._issued.is_set():
                     return
-                first.failed(NO_SERVER)
+                first.failed(self._kind.no_server)
             for address, outage in self._outages.items():
-                log_failure(address, outage)
+                self._kind.log_failure(address, outage)
             self._outages.clear()
             await asyncio.sleep(retry_delay_s(first.failures, self._backoff_max_s))
 
@@ -120,7 +138,7 @@ class FirstCertificate:
             try:
                 outage = await self._probe(address) or await self._request(address)
             except RETRYABLE as error:
-                log_failure(address, error)
+                self._kind.log_failure(address, error)
                 self._failed.set()
                 await asyncio.sleep(backoff.next_delay())
                 reload_token = self._steps.reload_token
@@ -152,7 +170,7 @@ class FirstCertificate:
             try:
                 await self._steps.request(address, timeout_s)
             except TooManyRequestsError as error:
-                log_failure(address, error)
+                self._kind.log_failure(address, error)
                 self._failed.set()
                 await asyncio.sleep(self._busy.next_delay())
             except RETRYABLE as error:

@@ -78,7 +78,7 @@ from pyconsul.net.raft.hand_over import hand_over
 from pyconsul.net.raft.recovery import PEERS_FILE
 from pyconsul.net.raft.snapshots import SnapshotLimits
 from pyconsul.net.raft.transport import RaftTransport
-from pyconsul.net.rpc.forwarder import LeaderForwarder
+from pyconsul.net.rpc.forwarder import ConsulLeaderCalls, LeaderForwarder
 from pyconsul.net.rpc.pool import RpcPool, RpcPoolLimits
 from pyconsul.net.rpc.server import GatewayIngress, RpcServer, RpcServerLimits
 from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
@@ -302,7 +302,12 @@ class ServerDelegate:
             ServerPools(
                 pools.lan, pools.wan, pools.segments, self.areas, self.rpc_pool
             ),
-            forwarder=LeaderForwarder(self.rpc_pool, hold_s, times),
+            forwarder=LeaderForwarder(
+                self.rpc_pool,
+                hold_s,
+                times,
+                ConsulLeaderCalls(self._tls.outgoing(), pools.is_consul_server),
+            ),
             times=times,
             clock=clock,
         )

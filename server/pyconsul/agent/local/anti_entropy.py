@@ -100,6 +100,8 @@ class AntiEntropy:
         """Called with ``True`` when a full sync has reached the servers, and with
         ``False`` when a change does not reach them. Checks count only on a server.
         """
+        self.on_read_failed: Callable[[ConsulError], None] = lambda error: None
+        """Receives the error of a catalog read, which uses the agent token."""
         self._is_synced = self._is_running = self._has_left = False
         self._listed: set[str] | None = None
         """The IDs of this node's services in the catalog, unless ACLs hide some."""
@@ -242,6 +244,7 @@ class AntiEntropy:
             await self._compare()
         except ConsulError as error:
             self._reads.failed(error)
+            self.on_read_failed(error)
             if not is_unreachable(error):
                 self._listed = None
                 await self._push_all()  # The services can have their own tokens.

@@ -124,6 +124,12 @@ class AgentTokens:
             )
         self._use({**given, **self._set, INTERNAL: self._internal})
 
+    def replace_configured(self, old: str, new: str) -> None:
+        """Replace the configured agent token, if its secret is ``old``."""
+        if self._given.get("agent", "") == old:
+            self._given = {**self._given, "agent": new}
+            self._use({**self._given, **self._set, INTERNAL: self._internal})
+
     def set(self, kind: str, secret: str) -> None:
         """Set the token of type ``kind``, as named in ``/v1/agent/token/<kind>``.
 

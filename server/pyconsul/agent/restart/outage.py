@@ -9,13 +9,12 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
-from pyconsul.agent.cluster.join_addresses import discover_addresses
+from pyconsul.agent.cluster.join_addresses import rpc_addresses
 from pyconsul.agent.restart.messages import Offer
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_choice import choose_server
 from pyconsul.types.errors import ConsulError, StartError
-from pyconsul_support.formats.host_port import join_host_port, split_host_port
 
 if TYPE_CHECKING:
     from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
@@ -72,10 +71,10 @@ async def _finds_servers(
     probes: list[asyncio.Task[bool]] = []
     with contextlib.suppress(ConsulError, TimeoutError, ValueError):
         async with asyncio.timeout(LEADER_WAIT_S), contextlib.AsyncExitStack() as stack:
-            found = await discover_addresses(join_addresses(config), "LAN")
+            entries = join_addresses(config)
             # The probes are concurrent, because a lost host uses the whole timeout.
-            for host in {split_host_port(address, port)[0] for address in found}:
-                probes.append(asyncio.create_task(probe(join_host_port(host, port))))
+            for address in await rpc_addresses(entries, port, has_gossip_ports=True):
+                probes.append(asyncio.create_task(probe(address)))
                 stack.callback(probes[-1].cancel)
             for result in asyncio.as_completed(probes):
                 if await result:

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.net.rpc.codec.auto_config import map_request_after
 from pyconsul.net.rpc.errors import RpcConnectionError, error_from_text
 from pyconsul.net.rpc.framing import MIB, FramingError, PairReader, encode_pair
 from pyconsul.net.tls import TAG_TLS_INSECURE, OutgoingTls, connect_streams
@@ -19,9 +20,18 @@ from pyconsul.types.messages import Reply
 from pyconsul_support.formats.host_port import split_host_port
 
 TIMEOUT_S = 10.0
+CALL_PREFIX = "rpcinsecure error making call: "
 _MAX_REPLY = 4 * MIB
 _READ = 1 << 16
 _NOT_LISTENING = (ConnectionRefusedError, ConnectionResetError, BrokenPipeError)
+
+
+class NoResponseError(ConsulError):
+    """A connection has failed or timed out, so the server has not rejected the call."""
+
+    def __init__(self, text: str, *, was_sent: bool) -> None:
+        super().__init__(text)
+        self.was_sent = was_sent
 
 
 async def call_without_certificate(
@@ -32,6 +42,17 @@ async def call_without_certificate(
     Servers accept only the methods in ``INSECURE_METHODS`` this way. ``timeout_s``
     limits the wait for the reply. Raises ``ConsulError``.
     """
+    try:
+        return await _call(address, tls, method, args, timeout_s)
+    except ConsulError as error:
+        if (older := map_request_after(error, args)) is None:
+            raise
+    return await _call(address, tls, method, older, timeout_s)
+
+
+async def _call(
+    address: str, tls: OutgoingTls, method: str, args: Any, timeout_s: float
+) -> Reply:
     # Imported here because the table is large and most agents never need this call.
     from pyconsul.net.rpc.codec.methods import METHODS
 
@@ -52,12 +73,12 @@ async def call_without_certificate(
                 pair = replies.feed(data)
     except (OSError, FramingError) as error:
         reason = str(error) or "i/o timeout"
-        raise ConsulError(f"rpcinsecure error making call: {reason}") from None
+        raise NoResponseError(f"{CALL_PREFIX}{reason}", was_sent=True) from None
     finally:
         writer.transport.abort()  # No more data is expected.
     header, body = pair
     if refusal := str(header.get("Error", "")):
-        raise error_from_text(f"rpcinsecure error making call: {refusal}")
+        raise error_from_text(f"{CALL_PREFIX}{refusal}")
     return codec.reply_from_plain(body, args)
 
 
@@ -87,4 +108,4 @@ async def _connect(
         # A server that is not ready, or a proxy before it, closes new connections.
         if isinstance(error, _NOT_LISTENING):
             raise RpcConnectionError(text, sent=False) from None
-        raise ConsulError(text) from None
+        raise NoResponseError(text, was_sent=False) from None

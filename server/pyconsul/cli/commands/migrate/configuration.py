@@ -10,6 +10,7 @@ from pyconsul.agent.local.persist import registered_ids
 from pyconsul.agent.main import validated_config
 from pyconsul.agent.takeover.preview import preview_import
 from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.commands.migrate.auto_config import with_auto_config
 from pyconsul.cli.commands.migrate.datacenter import CLIENT, PYCONSUL, read_members
 from pyconsul.cli.commands.migrate.directory import check_directory, check_saved_fields
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
@@ -46,6 +47,8 @@ def check_configuration(
     losses = set(unsupported_key_warnings(config.raw))
     for text in warnings:
         yield Finding(Severity.WARNING if text in losses else Severity.NOTE, text)
+    config, findings = with_auto_config(flags, config)
+    yield from findings
     if config.wan_through_gateways:
         name = server_name(config.datacenter, config.domain)
         yield Finding(

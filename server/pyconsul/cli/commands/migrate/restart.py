@@ -11,6 +11,7 @@ from pyconsul.agent.join_providers import is_provider
 from pyconsul.agent.local import tokens
 from pyconsul.agent.local.persist import checks_with_expectations, unreadable_files
 from pyconsul.cli.agent_client import Record
+from pyconsul.cli.commands.migrate.auto_config import check_saved_file
 from pyconsul.cli.commands.migrate.datacenter import CLIENT, CONSUL, Agent
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.config.model import AgentConfig
@@ -129,6 +130,9 @@ def check_running_agent(
             has_tokens=bool(as_map(running.get("ACLTokens")).get("EnablePersistence")),
             has_keyring=not running.get("DisableKeyringFile"),
         )
+        # An agent of 0.11 or earlier does not show whether it uses the file.
+        if as_map(running.get("AutoConfig")).get("Enabled", True):
+            yield from check_saved_file(data_dir, is_for_consul=target == CONSUL)
         if target == CONSUL and (checks := [*checks_with_expectations(data_dir)]):
             yield Finding(
                 Severity.NOTE,

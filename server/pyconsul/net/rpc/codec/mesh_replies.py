@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 from pyconsul.mesh.chain_records import DiscoveryChain
+from pyconsul.net.rpc.codec import auto_config
 from pyconsul.net.rpc.codec.reply_formats import (
     Codec,
     ReplyFormat,
@@ -33,10 +33,7 @@ from pyconsul.net.rpc.codec.values import (
     single_floats,
 )
 from pyconsul.state.tables.config_entries import wire_entry
-from pyconsul.types.auto_config import AutoConfigResponse
-from pyconsul.types.durations import SECOND
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
-from pyconsul.types.gotime import read_time, write_time
 from pyconsul.types.mesh import (
     ServiceConfig,
     ServiceInfo,
@@ -149,59 +146,15 @@ def _names_from_plain(plain: Any) -> list[str]:
     )
 
 
-# -- auto-config: a protobuf message whose timestamps are seconds and nanoseconds
-
-_TIMES = frozenset(
-    ("NotBefore", "NotAfter", "RotatedOutAt", "ValidAfter", "ValidBefore")
-)
-
-
-def _with_times(plain: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of a msgpack value with its certificate timestamps converted.
-
-    ``change`` is applied to each timestamp field, such as ``NotBefore``, at any depth.
-    """
-    if isinstance(plain, dict):
-        return {
-            name: change(value) if name in _TIMES else _with_times(value, change)
-            for name, value in cast("dict[str, Any]", plain).items()
-        }
-    if isinstance(plain, list):
-        return [_with_times(item, change) for item in cast("list[Any]", plain)]
-    return plain
-
-
-def _auto_config_to_plain(value: AutoConfigResponse) -> Any:
-    def numbers(raw: bytes) -> dict[str, int]:
-        seconds, rest = divmod(read_time(raw), SECOND)
-        return {"Seconds": seconds, "Nanos": rest}
-
-    plain = to_plain(value)
-    return {
-        name: part if name == "Config" else _with_times(part, numbers)
-        for name, part in plain.items()
-    }
-
-
-def _auto_config_from_plain(plain: Any) -> AutoConfigResponse:
-    def raw(value: Any) -> bytes:
-        time = as_map(value, "time") if value else {}
-        seconds = as_uint(time.get("Seconds", 0), "Seconds")
-        return write_time(seconds * SECOND + as_uint(time.get("Nanos", 0), "Nanos"))
-
-    converted = {
-        name: part if name == "Config" else _with_times(part, raw)
-        for name, part in as_map(plain, "reply").items()
-    }
-    return from_plain(converted, AutoConfigResponse)
-
-
 # -- reply formats by method
 
 
 _names = indexed("Services", _names_to_plain, _names_from_plain)
 
 CUSTOM_FORMATS: dict[str, ReplyFormat] = {
+    "AutoConfig.InitialConfiguration": ReplyFormat(
+        auto_config.reply_to_plain, auto_config.reply_from_plain
+    ),
     "Catalog.ServiceList": _names,
     "ConfigEntry.Delete": ReplyFormat(_deleted_to_plain, _deleted_from_plain),
     "ConfigEntry.ListAll": ReplyFormat(_entries_to_plain, _entries_from_plain),
@@ -222,6 +175,5 @@ CUSTOM_FORMATS: dict[str, ReplyFormat] = {
 """The formats of the service mesh methods that declare a ``Custom`` reply."""
 
 RECORD_CODECS: dict[type, Codec] = {
-    AutoConfigResponse: (_auto_config_to_plain, _auto_config_from_plain),
     ServiceInfo: (_info_to_plain, _info_from_plain),
 }

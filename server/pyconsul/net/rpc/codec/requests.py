@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from pyconsul.calls.method_spec import Method
 from pyconsul.entry_kinds.http_route import HTTPRoute
+from pyconsul.net.rpc.codec import auto_config
 from pyconsul.net.rpc.codec.bodies import Body, decode_value
 from pyconsul.net.rpc.codec.values import (
     as_list,
@@ -29,6 +30,7 @@ from pyconsul.state.tables.config_entries import (
     unpack_record,
     wire_entry,
 )
+from pyconsul.types.auto_config import AutoConfigRequest
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
@@ -262,6 +264,11 @@ def _passed_from_plain(plain: Any) -> PassthroughRequest:
 _BY_TYPE = {
     codec.kind: codec
     for codec in (
+        Arguments(
+            AutoConfigRequest,
+            auto_config.request_to_plain,
+            auto_config.request_from_plain,
+        ),
         Arguments(ConfigEntryRequest, _config_entry_to_plain, _config_entry_from_plain),
         Arguments(PassthroughRequest, _passed_to_plain, _passed_from_plain),
         Arguments(
