@@ -203,7 +203,7 @@ def _precheck(
 
 def _kv_allowed(op: TxnKVOp, authz: Authorizer) -> bool:
     verb, key = op.verb, op.dir_ent.key
-    if verb in {"get", "get-tree"}:
+    if verb in {"get", "get-or-empty", "get-tree"}:
         return True  # Unreadable keys are filtered from the results.
     if verb in {"check-index", "check-session"}:
         return authz.key_read(key)
