@@ -160,6 +160,14 @@ class Entry(Record, frozen=True, kw_only=True):
         """Return the names of the services that the entry configures."""
         return [self.name]
 
+    def routed_services(self) -> Iterable[str]:
+        """Return the services to which the entry sends traffic, or empty names.
+
+        A writer needs ``service:read`` on them, because the entry's discovery chain
+        shows their rules.
+        """
+        return ()
+
     def referenced_subsets(self) -> Iterable[str]:
         """Return the subset names to which the entry sends traffic, or empty names."""
         return ()

@@ -275,6 +275,17 @@ class ServiceResolver(Entry, frozen=True, kw_only=True):
         failover = failovers.get(subset) or failovers.get(WILDCARD)
         return failover.supported_targets() if failover else []
 
+    def routed_services(self) -> Iterable[str]:
+        """Yield the services of the redirect and the failovers.
+
+        Observed: Consul exempts a failover target at a peer, but not a redirect to one.
+        """
+        if self.redirect:
+            yield self.redirect.service
+        for failover in (self.failover or {}).values():
+            yield failover.service
+            yield from (to.service for to in failover.targets or () if not to.peer)
+
     def referenced_subsets(self) -> Iterable[str]:
         """Return the subsets of the failovers and the redirect."""
         destinations = (*(self.failover or {}).values(), self.redirect)

@@ -153,6 +153,11 @@ class ServiceRouter(Entry, frozen=True, kw_only=True):
                 match = self.stored["Routes"][at]["Match"]["HTTP"]
                 match["Methods"] = upper_case(route.http.methods)
 
+    def routed_services(self) -> Iterable[str]:
+        """Return the services of the routes' destinations."""
+        destinations = (route.destination for route in self.routes or ())
+        return (to.service for to in destinations if to)
+
     def referenced_subsets(self) -> Iterable[str]:
         """Return the subsets of the routes' destinations."""
         destinations = (route.destination for route in self.routes or ())

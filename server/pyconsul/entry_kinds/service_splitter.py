@@ -81,6 +81,10 @@ class ServiceSplitter(Entry, frozen=True, kw_only=True):
         for at, split in enumerate(self.splits or ()):
             self.stored["Splits"][at]["Weight"] = _hundredths(split.weight) / 100
 
+    def routed_services(self) -> Iterable[str]:
+        """Return the services of the splits."""
+        return (split.service for split in self.splits or ())
+
     def referenced_subsets(self) -> Iterable[str]:
         """Return the subsets of the splits."""
         return (split.service_subset for split in self.splits or ())

@@ -179,6 +179,7 @@ def apply(
     request = replace(args, entry=normalise(args.entry, server))
     entry = request.entry
     claims = authorize_write(server, authz, entry.kind, entry.name, entry.fields)
+    _authorize_destinations(authz, entry)
     check_against_stored(server, entry)
     request = replace(request, entry=with_usable_weights(server, request))
     if request.entry.kind == _INTENTIONS:
@@ -274,6 +275,16 @@ def authorize_write(
     if server.state.config_entry(kind, name).value is None:
         check_name("Name", name)
     return writes.claims
+
+
+def _authorize_destinations(authz: Authorizer, entry: ConfigEntry) -> None:
+    """Require ``service:read`` on each service to which an entry sends traffic."""
+    names = set(KINDS[entry.kind].of(entry).routed_services()) - {"", entry.name}
+    # Every name is checked, so that the policy advice lists all that are missing.
+    if denied := [name for name in sorted(names) if not authz.service_read(name)]:
+        error = PermissionDeniedError()
+        error.names = denied
+        raise error
 
 
 def normalise(entry: ConfigEntry, server: Context | None = None) -> ConfigEntry:

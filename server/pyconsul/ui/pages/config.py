@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.permissions import NO_DATA
 from pyconsul.calls.methods import rpc_acl
-from pyconsul.entry_kinds.base import Role
+from pyconsul.entry_kinds.base import ROUTING_ROLES, Role
 from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name
 from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
@@ -170,9 +170,11 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     if _placeholders(entry) > _placeholders(stored):
         return _form(visit, stored, text, _HIDDEN_KEY)
     index = int(began) if began.isascii() and began.isdigit() else 0
+    # A routing entry can also lack service:read, so the server's error names the rule.
+    is_routing = KINDS[kind].ROLES == ROUTING_ROLES
     write = visit.write(
         "ConfigEntry.Apply",
-        rule=_rule(kind, name),
+        rule="" if is_routing else _rule(kind, name),
         op="upsert-cas",
         entry=replace(entry, modify_index=index),
     )
