@@ -262,6 +262,21 @@ class RecordWrites:
             self._claim(check.service_id, RecordKind.CHECK, check.check_id, node)
         return allowed
 
+    def sync_check(self, node: str, check: HealthCheck, service: NodeService) -> bool:
+        """Return whether an agent can sync a check of ``service`` with the token.
+
+        The service need not be stored yet. The agent sends it along with the check,
+        unless the catalog can have newer tags.
+        """
+        names = [service.service]
+        if service.kind == "connect-proxy" and not service.enable_tag_override:
+            names.append(service.proxy_destination)
+        return (
+            all(map(self._authz.service_write, names))
+            and self.check(node, check.check_id, must_exist=False)
+            and self._reserved_check_id(node, check.check_id)
+        )
+
     def _reserved_check_id(self, node: str, check_id: str) -> bool:
         """Return whether the token may register a health check with the ID
         ``check_id``.

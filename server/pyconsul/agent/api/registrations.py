@@ -291,8 +291,8 @@ class Registrations:
 
     def planned_records(
         self, definition: ServiceDefinition
-    ) -> Iterable[NodeService | HealthCheck]:
-        """Return the services and checks that ``register_service`` would write."""
+    ) -> Iterable[tuple[NodeService | HealthCheck, str]]:
+        """Return the records that ``register_service`` would write, with tokens."""
         return planned_records(definition, self.config.node_name)
 
     def register_service(

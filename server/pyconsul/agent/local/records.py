@@ -372,16 +372,18 @@ def default_sidecar_checks(
 
 def planned_records(
     definition: ServiceDefinition, node: str
-) -> Iterator[NodeService | HealthCheck]:
+) -> Iterator[tuple[NodeService | HealthCheck, str]]:
     """Yield the services and checks that registering ``definition`` would write.
 
-    No port is allocated for a sidecar, so its record might have a placeholder port.
+    Each service precedes its checks, and the sidecar comes last. A record is paired
+    with the token of the definition that syncs it, or ``""`` if there is none. No
+    port is allocated for a sidecar, so its record might have a placeholder port.
     """
     sidecar = sidecar_definition(definition, (), range(0), kept_port=1)
     for service in (definition, sidecar) if sidecar else (definition,):
-        plan = plan_service(service, "", node)
-        yield plan.service
-        yield from (check.check for check in plan.checks)
+        plan = plan_service(service, service.token, node)
+        yield plan.service, plan.token
+        yield from ((check.check, check.token) for check in plan.checks)
 
 
 def _listens_at(proxy: dict[str, Any], address: str, port: int) -> str:

@@ -18,7 +18,7 @@ def shared_check_ids(config: AgentConfig) -> Iterator[str]:
     claims = [
         (record.check_id, record.service_id)
         for service in {s.id or s.name: s for s in config.services}.values()
-        for record in planned_records(service, config.node_name)
+        for record, _ in planned_records(service, config.node_name)
         if isinstance(record, HealthCheck)
     ]
     claims += ((check.key or check.name, check.service_id) for check in config.checks)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
@@ -36,6 +36,7 @@ from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 
+T = TypeVar("T")
 Done = asyncio.Future[None]
 Unsubscribe = Callable[[], None]
 Authorize = Callable[[], None]
@@ -136,11 +137,11 @@ class AgentApi(Protocol):
 
     def planned_records(
         self, definition: ServiceDefinition
-    ) -> Iterable[NodeService | HealthCheck]:
-        """Return the services and checks that registering a service definition would
-        write.
+    ) -> Iterable[tuple[NodeService | HealthCheck, str]]:
+        """Return the services and checks that a service definition would register.
 
-        Nothing is registered.
+        Each service precedes its checks, and the sidecar comes last. A record is paired
+        with the token of the definition that syncs it, or ``""`` if there is none.
         """
         ...
 
@@ -347,24 +348,34 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
         return then(authz, lambda authz: run_handler(request, token, authz))
 
     def run_handler(request: Request, token: str, authz: Authorizer) -> HandlerResult:
-        authz.last_denied, authz.read_denied = None, False
-        outer = authz.trace
-        if (recorder := request.app.recorder) is not None:
-            authz.trace = recorder.pending.trace(token, authz)
-        try:
-            result = handler(request, authz)
-        except PermissionDeniedError as error:
-            denial_log.log_denial(authz, f"{request.method} {request.path}")
-            resolver, requested = request.app.resolver, (request.argument,)
-            describe_denial(error, authz, resolver, token, requested)
-            raise
-        finally:
-            authz.trace = outer
+        result = call_authorized(handler, request, token, authz)
         if authz.read_denied and not is_anonymous(token):
             return then(result, _mark_filtered)
         return result
 
     return resolve_token
+
+
+def call_authorized(
+    handler: Callable[[Request, Authorizer], T],
+    request: Request,
+    token: str,
+    authz: Authorizer,
+) -> T:
+    """Call a handler, record its ACL checks for ``token``, and explain a denial."""
+    authz.last_denied, authz.read_denied = None, False
+    outer = authz.trace
+    if (recorder := request.app.recorder) is not None:
+        authz.trace = recorder.pending.trace(token, authz)
+    try:
+        return handler(request, authz)
+    except PermissionDeniedError as error:
+        denial_log.log_denial(authz, f"{request.method} {request.path}")
+        resolver, requested = request.app.resolver, (request.argument,)
+        describe_denial(error, authz, resolver, token, requested)
+        raise
+    finally:
+        authz.trace = outer
 
 
 def _mark_filtered(response: Response) -> Response:

@@ -15,17 +15,21 @@ from pyconsul.http.bodies.json_stream import object_stream
 from pyconsul.http.reads import check_edition
 from pyconsul.http.routes.agent.api import (
     AgentApi,
+    Authorize,
     AuthorizedHandler,
     empty_response_after,
     require_write,
     with_authorizer,
 )
 from pyconsul.http.routes.agent.filter import filtered
+from pyconsul.http.routes.agent.registration_acls import (
+    check_requirements,
+    once_authorized,
+)
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
 from pyconsul.http.routing import HandlerResult, Request, Routes, own_token_of, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, UnknownCheckError
-from pyconsul.types.records import HealthCheck
 
 _READ_CHECKS = requires(
     conditional="service:read node:read",
@@ -75,26 +79,14 @@ class _Checks:
             raise BadRequestError("Missing check name")
         if definition.status and definition.status not in CHECK_STATES:
             raise BadRequestError("Bad check status")
-        authorize = partial(self._authorize_registration, definition, authz)
-        authorize()
-        return empty_response_after(
-            self._agent.register_check(definition, own_token_of(request), authorize)
-        )
 
-    def _authorize_registration(
-        self, definition: CheckDefinition, authz: Authorizer
-    ) -> None:
-        if authz.allows_all:
-            return
-        # Only a token that may write the node learns that a service ID is unknown.
-        service = self._agent.service(definition.service_id)
-        check = HealthCheck(
-            check_id=definition.key or definition.name,
-            service_id=service.id if service else "",
-        )
-        writes = self._agent.record_writes(authz)
-        allowed = writes.set_check(self._agent.node_name, check)
-        require_write(allowed, authz, requested=(definition.service_id,))
+        def register(authorize: Authorize) -> HandlerResult:
+            return empty_response_after(
+                self._agent.register_check(definition, own_token_of(request), authorize)
+            )
+
+        needs = check_requirements(self._agent, definition)
+        return once_authorized(self._agent, request, authz, needs, register)
 
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a check."""

@@ -14,7 +14,6 @@ from pyconsul.acl.permissions import (
     SERVICE_READ,
     SERVICE_WRITE,
 )
-from pyconsul.acl.rules import Level
 from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import (
@@ -35,6 +34,7 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routes.agent.api import (
     AgentApi,
+    Authorize,
     empty_response_after,
     require,
     require_write,
@@ -43,6 +43,10 @@ from pyconsul.http.routes.agent.api import (
 )
 from pyconsul.http.routes.agent.content_hash import content_hash
 from pyconsul.http.routes.agent.filter import filtered
+from pyconsul.http.routes.agent.registration_acls import (
+    once_authorized,
+    service_requirements,
+)
 from pyconsul.http.routes.agent.schemas import SERVICE
 from pyconsul.http.routing import (
     PLAIN,
@@ -235,38 +239,20 @@ class _Services:
         """Add or replace a service."""
         check_edition(request)
         definition = build(decode(request.body, SERVICE), ServiceDefinition)
-        authorize = partial(self._authorize_registration, definition, authz)
-        authorize()
         query = request.query
         name = "replace-existing-checks"
         replace = name in query and query.get(name) in ("", "true")
-        return empty_response_after(
-            self._agent.register_service(
-                definition,
-                own_token_of(request),
-                replace_checks=replace,
-                authorize=authorize,
-            )
-        )
 
-    def _authorize_registration(
-        self, given: ServiceDefinition, authz: Authorizer
-    ) -> None:
-        """Require write permission for a service, its sidecar and all their checks."""
-        require_write(authz.service_write(given.name), authz)
-        if authz.allows_all and authz.decide("mesh").level is Level.WRITE:
-            return
-        writes, node = self._agent.record_writes(authz), self._agent.node_name
-        service_id = given.id or given.name
-        may_replace = writes.service(node, service_id, must_exist=False)
-        require_write(may_replace, authz, requested=(service_id,))
-        for record in self._agent.planned_records(given):
-            if isinstance(record, NodeService):
-                destination = record.proxy_destination
-                names = (record.service, destination)
-                require_write(writes.set_service(node, record), authz, requested=names)
-            else:
-                require_write(writes.set_check(node, record), authz, requested=())
+        def register(authorize: Authorize) -> HandlerResult:
+            token = own_token_of(request)
+            return empty_response_after(
+                self._agent.register_service(
+                    definition, token, replace_checks=replace, authorize=authorize
+                )
+            )
+
+        needs = service_requirements(self._agent, definition, authz)
+        return once_authorized(self._agent, request, authz, needs, register)
 
     def _require_write(self, service_id: str, authz: Authorizer) -> None:
         if self._agent.service(service_id) is not None:

@@ -1,0 +1,71 @@
+"""The tokens in a registration's body: errors, outages and stored registrations."""
+
+import pytest
+
+from pyconsul.testing import run_cluster
+from pyconsul_client import ApiError
+
+ROOT = "11111111-2222-3333-4444-555555555555"
+UNKNOWN = "99999999-2222-3333-4444-555555555555"
+REGISTER = "/v1/agent/service/register"
+WEB = 'service "web" { policy = "write" }'
+TTL = {"TTL": "1h"}
+
+
+def with_sidecar(token):
+    return {
+        "Name": "web",
+        "Connect": {"SidecarService": {"Token": token, "Check": TTL}},
+    }
+
+
+def denial(agent, body, token):
+    with pytest.raises(ApiError) as caught:
+        agent.request("PUT", REGISTER, body, token=token)
+    assert caught.value.status == 403
+    return str(caught.value)
+
+
+def test_a_denial_names_the_token_in_the_body_and_registers_nothing():
+    with run_cluster(1, 1, token=ROOT) as cluster:
+        (client,) = cluster.clients
+        narrow = client.create_token(WEB)
+        own = client.request("GET", "/v1/acl/token/self", token=narrow)["AccessorID"]
+        assert (
+            f"token with AccessorID '{own}' lacks permission 'service:write' on "
+            '"web-sidecar-proxy" (the Token that syncs "web-sidecar-proxy")'
+        ) in denial(client, with_sidecar(narrow), ROOT)
+        body = {"Name": "web", "Check": TTL | {"Token": UNKNOWN}}
+        text = 'ACL not found (the Token that syncs check "service:web")'
+        assert text in denial(client, body, ROOT)
+        assert client.request("GET", "/v1/agent/services") == {}
+
+
+@pytest.mark.parametrize("down_policy", ["extend-cache", "deny"])
+def test_a_token_that_no_server_can_verify_is_accepted(down_policy):
+    settings = {
+        "acl": {"down_policy": down_policy, "token_ttl": "1h"},
+        "performance": {"rpc_hold_timeout": "50ms"},
+    }
+    with run_cluster(1, 1, token=ROOT, settings=settings) as cluster:
+        (server,), (client,) = cluster.servers, cluster.clients
+        caller = server.create_token(WEB)
+        syncs = server.create_token('service_prefix "web" { policy = "write" }')
+        client.request("GET", "/v1/agent/services", token=caller)
+        server.kill()
+        body = {"Name": "web", "Token": syncs, "Check": TTL | {"Token": caller}}
+        client.request("PUT", REGISTER, body, token=caller)
+        # An unverified token does not replace the request's token.
+        assert "web-sidecar-proxy" in denial(client, with_sidecar(syncs), caller)
+        server.start()
+        server.wait_for("/v1/catalog/service/web", seconds=100)
+
+
+def test_registrations_load_although_their_token_is_unknown():
+    with run_cluster(1, 1, token=ROOT) as cluster:
+        (client,) = cluster.clients
+        token = client.create_token(WEB)
+        client.request("PUT", REGISTER, {"Name": "web", "Token": token})
+        client.delete_token(token)
+        client.restart(settings={"services": [{"name": "db", "token": UNKNOWN}]})
+        assert client.request("GET", "/v1/agent/services").keys() == {"db", "web"}
