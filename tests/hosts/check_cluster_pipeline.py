@@ -1,4 +1,4 @@
-"""The guide's pipeline deploys, fails, is cancelled and rolls back."""
+"""The guide's pipeline deploys, fails, is cancelled, rolls back and repairs."""
 
 import time
 
@@ -17,6 +17,31 @@ haproxy -f /etc/web.cfg &
 until [ -e memory-full ]; do sleep 0.5; done
 kill -9 $!
 exit 1
+"""
+CRASHING_PERMANENTLY = f"[ ! -e memory-full ] || exit 1\n{CRASHING}"
+REGISTER = """
+register {
+  name = "web"
+  id   = "web"
+  port = 8080
+  check { http = "http://127.0.0.1:8080/" }
+}
+"""
+# With the ID web-sidecar-proxy, the agent would deregister it together with the child.
+SIDECAR = """
+service {
+  name = "web-sidecar-proxy"
+  id   = "proxy"
+  kind = "connect-proxy"
+  port = 21000
+  proxy {
+    destination_service_name = "web"
+    destination_service_id   = "web"
+    local_service_port       = 8080
+    upstreams = [{ destination_name = "web", local_bind_port = 9191 }]
+  }
+  checks = [{ tcp = "127.0.0.1:21000", interval = "10s" }, { alias_service = "web" }]
+}
 """
 
 
@@ -102,7 +127,9 @@ def first_deployment(dc, pipeline):
         assert "No version is released." in output
     passing = "pyconsul watch -type=service -service=web -passingonly=true | jq length"
     dc.run(f"eventually '[ $({passing}) = 0 ]'")
-    assert "Version 1.9 is not installed." in pipeline.run("1.9", 2)
+    output = pipeline.run("1.9", 2)
+    assert "Version 1.9 is not installed." in output
+    assert "Version 1.9 has failed, and is not released." in output
     dc.run("fails pyconsul kv get deploy/web/released")
     pipeline.install("1.9")
     assert "2 node(s): 2 ok" in pipeline.run("1.9", 0)
@@ -114,6 +141,15 @@ def crashing_release(dc, pipeline):
     pipeline.install("1.10", CRASHING)
     pipeline.start("1.10")
     pipeline.wait_for("c2: finished")
+    # If a check has hit its restart, the host passes up to ten seconds later.
+    dc.hosts["c2"].run("eventually 'curl -fs 127.0.0.1:8080'")
+    dc.run("""
+        states() {
+            pyconsul watch -type=checks -service=web |
+                jq -r '.[] | select(.CheckID == "service:web").Status'
+        }
+        eventually '[ $(states | grep -c passing) = 2 ]'
+    """)
     time.sleep(13)  # An earlier failure would look like a disturbed peer.
     first.run(f"touch {STATE}/memory-full")
     assert "c1: it passed at first" in pipeline.finish(2)
@@ -154,7 +190,49 @@ def rollback(dc, pipeline):
     assert (pipeline.started(), pipeline.key("released")) == (["1.9"] * 2, "1.9")
 
 
-@pytest.mark.timeout(1800)
+def let_envconsul_register(dc):
+    dc.run("""pyconsul acl policy update -name=web -rules='
+        key_prefix "web/" { policy = "read" }
+        service "web" { policy = "write" }'
+    """)
+    for host in dc.clients:
+        host.write("/etc/pyconsul/web.hcl", SIDECAR)
+        host.run("cat >> /etc/envconsul/web.hcl", REGISTER.encode())
+        host.run("""
+            systemctl reload pyconsul
+            systemctl restart envconsul@web
+            systemctl restart envoy
+        """)
+    dc.traffic.settle()
+
+
+def repair_of_a_crashed_host(dc, pipeline):
+    """If the crashed instance disappeared, the run would restart only the survivor."""
+    crashed = dc.hosts["c1"]
+    pipeline.install("1.13", CRASHING_PERMANENTLY)
+    assert "2 node(s): 2 ok" in pipeline.run("1.13", 0)
+    crashed.run(f"""
+        touch {STATE}/memory-full
+        eventually '[ $(systemctl show -P NRestarts envconsul@web) -ge 2 ]'
+    """)
+    assert "the child exited with status 1" in dc.run("""
+        checks() { pyconsul watch -type=checks -service=web; }
+        eventually 'checks | grep "exited with"'
+    """)
+    pipeline.install("1.14")
+    with dc.procedure(PAGE, "Repair crashed hosts", serving=1):
+        output = pipeline.run("1.14", 0)
+    assert "2 node(s): 2 ok" in output
+    assert output.index("c1: healthy") < output.index("c2: finished")
+    assert (pipeline.started(), pipeline.key("released")) == (["1.14"] * 2, "1.14")
+    assert "exec:" not in dc.run("pyconsul override list")
+
+    crashed.run("systemctl stop envconsul@web")
+    instances = "pyconsul watch -type=service -service=web | jq length"
+    dc.run(f"eventually '[ $({instances}) = 1 ]'")
+
+
+@pytest.mark.timeout(2400)
 def test_the_pipeline_releases_only_versions_that_run(dc):
     dc.is_reusable = False
     pipeline = Pipeline(dc)
@@ -164,3 +242,5 @@ def test_the_pipeline_releases_only_versions_that_run(dc):
     cancelled_and_good_release(dc, pipeline)
     reboot_during_the_health_wait(dc, pipeline)
     rollback(dc, pipeline)
+    let_envconsul_register(dc)
+    repair_of_a_crashed_host(dc, pipeline)

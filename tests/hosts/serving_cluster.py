@@ -55,16 +55,17 @@ class ServingCluster(Datacenter):
         """)
 
     @contextlib.contextmanager
-    def procedure(self, page, title, *, harm=(), variant=""):
+    def procedure(self, page, title, *, harm=(), variant="", serving=2):
         """Yield a section's code blocks, and judge the traffic while they run.
 
         ``harm`` lists what the procedure cannot avoid: "failed requests", "lost writes"
         or "late change". Its first paragraph must then warn, and give the gap.
+        ``serving`` is the number of instances that pass when the procedure begins.
         """
         if harm:
             paragraph = manual.section(page, title).partition("\n\n")[0]
             assert re.search(r"(?s)\*\*.+\*\*.*\d+ seconds", paragraph), paragraph
-        self.traffic.settle()
+        self.traffic.settle(serving)
         started = time.time()
         yield manual.code(page, title)
         if harm:

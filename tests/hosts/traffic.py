@@ -129,13 +129,14 @@ class Traffic:
                 systemctl enable --now envoy traffic@{haproxy,envoy,writer}
             """)
 
-    def settle(self):
-        """Wait until both instances pass, and every caller succeeds."""
-        self._dc.run("""
-            healthy() {
+    def settle(self, serving=2):
+        """Wait until that many instances pass, and every caller succeeds."""
+        self._dc.run(f"""
+            healthy() {{
                 pyconsul watch -type=service -service=$1 -passingonly=true | jq length
-            }
-            eventually '[ $(healthy web)$(healthy web-sidecar-proxy) = 22 ]'
+            }}
+            both={serving}{serving}
+            eventually '[ $(healthy web)$(healthy web-sidecar-proxy) = $both ]'
         """)
         self._wait_for((*REQUESTS, WRITES), time.time(), is_ok=True)
 
