@@ -297,7 +297,8 @@ class Proxies:
         is_remote = any(key.datacenter or key.what == "query" for key in missing)
         if is_remote or not configuration.is_pending:
             self._stop_loading(state)
-        return state.loading is not None
+            return False
+        return True
 
     def _on_load_timeout(self, state: _ProxyState) -> None:
         self._stop_loading(state)
