@@ -150,3 +150,17 @@ def test_every_field_of_a_check_is_stored_under_a_name_that_consul_accepts(tmp_p
     assert stored.keys() - ONLY_PYCONSUL == set(CONSUL_1_22.split())
     [kept] = files.checks()
     assert kept.definition == structs.replace(given, id="", service_id="", token="")
+
+
+def test_named_ports_are_stored_and_rewritten_as_consul_stores_them(tmp_path):
+    """Consul exits at a file with both ``Port`` and ``Ports``, as 0.11 wrote it."""
+    ports = [{"Name": "a", "Port": 80, "Default": True}, {"Name": "b", "Port": 81}]
+    body = stored_service(80)
+    body["Service"]["Ports"] = ports
+    consul_file(tmp_path / "services", "web", body | {"Token": "t"})
+    for _ in range(2):
+        [stored] = Persistence(str(tmp_path)).services()
+        assert (stored.service.port, stored.token) == (80, "t")
+        [path] = (tmp_path / "services").iterdir()
+        saved = json.loads(path.read_text())["Service"]
+        assert (saved["Port"], [one["Port"] for one in saved["Ports"]]) == (0, [80, 81])

@@ -216,6 +216,8 @@ class Persistence:
             "services", StoredService, lambda record: record.service.id
         )
         for stored in self._load("services", StoredService):
+            if has_both_ports(self._root, stored):  # An earlier version wrote the file.
+                self._write("services", stored.service.id, stored)
             yield structs.replace(stored, service=restored_service(stored.service))
 
     def drop_check(self, check_id: str) -> None:
@@ -427,7 +429,10 @@ def _text(value: Record) -> bytes:
     """
     if isinstance(value, StoredCheck):
         value = _for_consul(value)
-    return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
+    fields = _without_nulls(msgspec.to_builtins(value))
+    if isinstance(value, StoredService) and value.service.ports:
+        fields["Service"]["Port"] = 0  # Consul exits at a file with both (observed).
+    return add_checksum(msgspec.json.encode(fields))
 
 
 def _for_consul(stored: StoredCheck) -> StoredCheck:
@@ -481,11 +486,28 @@ def registered_ids(data_dir: str, kind: str) -> list[str]:
 
 def checks_with_expectations(data_dir: str) -> Iterator[str]:
     """Yield the IDs of the readable checks with an expected status or body."""
-    for path in Path(data_dir, "checks").glob("[0-9a-f]" * 64):
+    for stored in saved_records(data_dir, "checks", StoredCheck):
+        if stored.expected_status or stored.expected_body:
+            yield stored.check.check_id
+
+
+def saved_records(data_dir: str, kind: str, record: type[T]) -> Iterator[T]:
+    """Yield the readable ``services`` or ``checks``, and change no file."""
+    for path in Path(data_dir, kind).glob("[0-9a-f]" * 64):
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
-            stored = _read_record(str(path), StoredCheck)
-            if stored.expected_status or stored.expected_body:
-                yield stored.check.check_id
+            yield _read_record(str(path), record)
+
+
+def has_both_ports(data_dir: str, stored: StoredService) -> bool:
+    """Return whether a service's file has both ``Port`` and ``Ports``."""
+    if not stored.service.ports:
+        return False
+    name = sha256(stored.service.id.encode()).hexdigest()
+    try:
+        saved = msgspec.json.decode(Path(data_dir, "services", name).read_bytes())
+        return bool(saved["Service"].get("Port"))
+    except (OSError, msgspec.MsgspecError):
+        return False
 
 
 def unreadable_files(data_dir: str) -> Iterator[str]:
