@@ -2,6 +2,7 @@
 
 import json
 import random
+from hashlib import sha256
 
 import pytest
 from captured_consul import SNAPSHOT, snapshot_state
@@ -456,6 +457,39 @@ def test_a_rollback_names_the_checks_that_consul_judges_otherwise(agent, run, tm
     agent.answer("GET /v1/agent/self", about)
     code, report = status(run, "-rollback")
     assert (code, report["Restart"][0].endswith("needs neither: a, b")) == (0, True)
+    assert status(run)[1]["Restart"] == []
+
+
+PORTS = [{"Name": "http", "Port": 80, "Default": True}]
+
+
+@pytest.mark.parametrize(
+    ("service", "check", "code", "text"),
+    [
+        ({"Port": 80, "Ports": PORTS}, {}, 3, "Consul would not start"),
+        ({"Ports": PORTS}, {}, 0, "Consul before 1.22 ignores Ports"),
+        ({"Proxy": {"MutualTLSMode": "strict"}}, {}, 0, "Consul drops a service"),
+        ({}, {"AllowedTags": ["a"]}, 0, "Consul drops a check"),
+        ({}, {"AllowedWeights": [1]}, 0, "Consul drops a check"),
+    ],
+)
+def test_a_rollback_names_the_registrations_that_do_not_carry_over(
+    agent, run, tmp_path, service, check, code, text
+):
+    (tmp_path / "node-id").write_text(SECRET)
+    files = {
+        "services": {"Service": {"ID": "web", "Service": "web"} | service},
+        "checks": {"Check": {"CheckID": "web"}, "ChkType": {"TTL": 5} | check},
+    }
+    for kind, body in files.items():
+        (tmp_path / kind).mkdir()
+        (tmp_path / kind / sha256(b"web").hexdigest()).write_text(json.dumps(body))
+    cluster(agent, "go1 py-client")
+    about = {"Config": {"NodeID": SECRET}, "DebugConfig": {"DataDir": str(tmp_path)}}
+    agent.answer("GET /v1/agent/self", about)
+    actual, report = status(run, "-rollback")
+    line = report["Restart"][0]
+    assert (actual, line.startswith(text), line.endswith(": web")) == (code, True, True)
     assert status(run)[1]["Restart"] == []
 
 

@@ -36,6 +36,7 @@ from pyconsul.cli.commands.migrate.next_step import (
     next_step,
     with_hand_back,
 )
+from pyconsul.cli.commands.migrate.registrations import check_for_consul
 from pyconsul.cli.commands.migrate.restart import check_running_agent
 from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
 from pyconsul.cli.commands.migrate.usage import Usage, read_usage
@@ -83,6 +84,8 @@ def _status(flags: Flags) -> int:
     datacenter = read_datacenter(client)
     target = CONSUL if flags.switch("rollback") else PYCONSUL
     restart = [*check_running_agent(datacenter.about, datacenter.members, target)]
+    if target == CONSUL:
+        restart += check_for_consul(datacenter.about)
     evidence = _gather(client, datacenter)._replace(restart=restart)
     step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
     if target == CONSUL and step.action == "add-server":
