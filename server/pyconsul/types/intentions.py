@@ -240,7 +240,7 @@ class IntentionMatchEntry(Record, frozen=True, kw_only=True):
     namespace: str = ""
     name: str = ""
     partition: Annotated[str, Trait.NEWER] = ""
-    """If empty, the caller is too old to tell a peer's source from a local one."""
+    """Only a caller that can tell a peer's source from a local one sets it."""
 
 
 class IntentionQueryMatch(Record, frozen=True, kw_only=True):

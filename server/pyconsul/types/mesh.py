@@ -176,6 +176,9 @@ class FederationStateQuery(QueryOptions, frozen=True, kw_only=True):
     """Request for ``FederationState.Get``."""
 
     target_datacenter: str = ""
+    """The datacenter whose state is read."""
+    is_from_consul: bool = False
+    """Whether the two datacenters have each other's names on the wire."""
 
 
 # -- gateways

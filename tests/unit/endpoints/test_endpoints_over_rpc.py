@@ -57,6 +57,7 @@ ASKED_BY_CONSUL = set(UNSUPPORTED) | {
     "ConnectCA.Sign",
     "ConnectCA.SignIntermediate",
     "DiscoveryChain.Get",
+    "FederationState.Get",
     "Internal.ExportedPeeredServices",
     "Internal.IntentionUpstreams",
     "Internal.IntentionUpstreamsDestination",

@@ -285,6 +285,7 @@ WIRE_NAMES = {
 }
 # Fields of ours that have no place, or another one, on the wire.
 OURS_ALONE = {
+    "FederationStateQuery": {"IsFromConsul"},
     "PreparedQueryExecuteRequest": {"Weighted"},
     "KeyringRequest": {"SkipAreas", "Without"},
     "KeyringResponse": {"Skipped"},

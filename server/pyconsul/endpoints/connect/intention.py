@@ -117,7 +117,8 @@ def match(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
             applying = _with_destination(intentions, {service_key(entry.name)})
             denials = _denials(server, entry.name, read, wanted.runs_extensions)
             applying = denials or applying
-            matches.append(applying if entry.partition else _for_old_agent(applying))
+            is_current = entry.partition or wanted.with_sameness_groups is not None
+            matches.append(applying if is_current else _for_old_agent(applying))
     read.value = matches
     return read
 

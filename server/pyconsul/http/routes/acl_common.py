@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -23,7 +24,7 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routing import HandlerResult, Request, Response, text_response
 from pyconsul.lib.futures import then
-from pyconsul.types.errors import BadRequestError
+from pyconsul.types.errors import ACL_NOT_FOUND, BadRequestError
 from pyconsul.types.messages import Reply
 
 READ_ONLY_FIELDS = {
@@ -34,6 +35,10 @@ READ_ONLY_FIELDS = {
 }
 """The fields of ACL records that are accepted but ignored in request bodies."""
 TEMPLATE_VARIABLES = Shape({"Name": STRING})
+_MISSING = re.compile(
+    f"(token|policy|role|binding rule|auth method) does not exist: {ACL_NOT_FOUND}"
+)
+"""A Consul leader's error for the object of a request, not for its token (observed)."""
 
 
 def show_list(to_json: Callable[[Any], Any]) -> ResponseBuilder:
@@ -64,7 +69,14 @@ def write_one(
 def delete_one(request: Request, method: str, args: Any) -> HandlerResult:
     """Make a delete RPC and respond with ``true``."""
     done = request.app.caller.call(method, args)
-    return then(done, lambda _: json_response(request, True))
+    failed = _missing_record if method.endswith("Delete") else None
+    return then(done, lambda _: json_response(request, True), failed)
+
+
+def _missing_record(error: BaseException) -> Response | BaseException:
+    """Answer as Consul's agents do if a Consul leader has nothing to delete."""
+    found = _MISSING.search(str(error))
+    return text_response(404, f"Cannot find {found[1]} to delete") if found else error
 
 
 def path_id(request: Request, what: str, key: str = "ID") -> str:

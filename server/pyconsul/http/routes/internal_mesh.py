@@ -36,7 +36,6 @@ from pyconsul.types.intentions import (
 )
 from pyconsul.types.mesh import (
     FederationState,
-    FederationStateQuery,
     ManualIPsRequest,
     ServiceInfo,
 )
@@ -235,16 +234,17 @@ def mesh_gateways(request: Request) -> HandlerResult:
 
 def federation_state(request: Request) -> HandlerResult:
     """Return the federation state of one datacenter, or a 404."""
-    args = FederationStateQuery(
-        target_datacenter=required_argument(request, "Missing datacenter name"),
-        **read_options(request),
-    )
+    name = required_argument(request, "Missing datacenter name")
+    args = DCSpecificRequest(**read_options(request))
 
     def respond(request: Request, reply: Reply, headers: bytes) -> Response:
-        if reply.value is None:
+        states: list[FederationState] = reply.value or []
+        state = next((one for one in states if one.datacenter == name), None)
+        if state is None:
             return Response(404, headers=headers)
         meta = meta_fields(reply, reply.consistency)
-        body = {"State": _state_dict(reply.value), **meta}
+        body = {"State": _state_dict(state), **meta}
         return json_response(request, body, headers)
 
-    return read(request, "FederationState.Get", args, respond)
+    # No form of ``FederationState.Get`` suits the servers of both Consul and 0.11.
+    return read(request, "FederationState.List", args, respond)

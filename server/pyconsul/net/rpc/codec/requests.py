@@ -34,7 +34,7 @@ from pyconsul.types.auto_config import AutoConfigRequest
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
-from pyconsul.types.mesh import ServiceConfigRequest
+from pyconsul.types.mesh import FederationStateQuery, ServiceConfigRequest
 from pyconsul.types.messages import (
     DCSpecificRequest,
     EmptyRequest,
@@ -76,7 +76,7 @@ def _always(args: Any) -> bool:
 
 
 # Fields that exist only in pyconsul and are never sent.
-_NOT_FIELDS = frozenset(("passing_only",))
+_NOT_FIELDS = frozenset(("passing_only", "is_from_consul"))
 
 
 def _set_fields(kind: type[msgspec.Struct]) -> Write:
@@ -237,6 +237,36 @@ def _service_config_from_plain(plain: Any) -> ServiceConfigRequest:
     return from_plain(held, ServiceConfigRequest)
 
 
+# -- federation states
+
+_state_query_fields = _set_fields(FederationStateQuery)
+_ALWAYS_FROM_CONSUL = "UseCache"
+"""A field that every read of Consul has (observed), and no read of pyconsul 0.11."""
+
+
+def _swapped(args: FederationStateQuery) -> FederationStateQuery:
+    """Consul routes this query by ``TargetDatacenter``, and 0.11 by ``Datacenter``."""
+    return replace(
+        args,
+        datacenter=args.target_datacenter,
+        target_datacenter=args.datacenter,
+        is_from_consul=not args.is_from_consul,
+    )
+
+
+def _state_query_to_plain(args: FederationStateQuery) -> Plain:
+    if not args.is_from_consul:
+        return _state_query_fields(args)
+    return _state_query_fields(_swapped(args)) | {_ALWAYS_FROM_CONSUL: False}
+
+
+def _state_query_from_plain(plain: Any) -> FederationStateQuery:
+    held = as_map(plain, "FederationStateQuery")
+    args = replace(from_plain(held, FederationStateQuery), is_from_consul=False)
+    is_swapped = _ALWAYS_FROM_CONSUL in held and args.datacenter
+    return _swapped(args) if is_swapped else args
+
+
 # -- methods without arguments
 
 
@@ -270,6 +300,7 @@ _BY_TYPE = {
             auto_config.request_from_plain,
         ),
         Arguments(ConfigEntryRequest, _config_entry_to_plain, _config_entry_from_plain),
+        Arguments(FederationStateQuery, _state_query_to_plain, _state_query_from_plain),
         Arguments(PassthroughRequest, _passed_to_plain, _passed_from_plain),
         Arguments(
             ServiceConfigRequest,
