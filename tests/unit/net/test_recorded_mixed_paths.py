@@ -1,7 +1,4 @@
-"""The formats on which a mixed path depends, as Consul 1.22 has sent them.
-
-``tests/interop/test_consul_paths.py`` compares the paths themselves.
-"""
+"""The formats on which a mixed path depends, as Consul 1.22 has sent them."""
 
 import asyncio
 import json
@@ -93,3 +90,16 @@ def test_a_service_with_named_ports_is_saved_as_consul_saves_it(tmp_path):
     ours = json.loads(path.read_text())["Service"]
     for name in ("Port", "Ports"):
         assert ours[name] == theirs["Service"].get(name, 0)
+
+
+@pytest.mark.parametrize("method", ["Catalog.Register", "Txn.Apply"])
+def test_a_service_with_named_ports_is_sent_without_a_port(method):
+    holder = {"Node": "n", "Service": RECORDED["service-file"]["Service"]}
+    is_txn = method == "Txn.Apply"
+    body = {"Ops": [{"Service": holder | {"Verb": "set"}}]} if is_txn else holder
+    args = METHODS[method].decode_args(pack(body))
+    sent = METHODS[method].args_to_plain(args)
+    service = (sent["Ops"][0]["Service"] if is_txn else sent)["Service"]
+    assert (service["Port"], len(service["Ports"])) == (0, 2)
+    again = METHODS[method].decode_args(pack(sent))
+    assert (again.ops[0].service if is_txn else again).service.port == 8080

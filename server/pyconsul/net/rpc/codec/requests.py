@@ -39,6 +39,7 @@ from pyconsul.types.messages import (
     DCSpecificRequest,
     EmptyRequest,
     QueryOptions,
+    RegisterRequest,
     ServiceSpecificRequest,
     SessionSpecificRequest,
     TxnReadRequest,
@@ -153,6 +154,19 @@ def _service_dump_from_plain(plain: Any) -> DCSpecificRequest:
     )
 
 
+def _clear_default_port(holder: Plain | None) -> None:
+    """Consul rejects a service that has both ``Port`` and ``Ports`` (observed)."""
+    service: Plain | None = holder and holder.get("Service")
+    if service and service.get("Ports"):
+        service["Port"] = 0
+
+
+def _register_to_plain(args: RegisterRequest) -> Plain:
+    plain = to_plain(args)
+    _clear_default_port(plain)
+    return plain
+
+
 # -- sessions
 
 
@@ -187,6 +201,13 @@ def _operations(plain: Any, what: str) -> Plain:
 
 def _has_no_intention(args: TxnRequest | TxnReadRequest) -> bool:
     return all(operation.intention is None for operation in args.ops)
+
+
+def _txn_to_plain(args: TxnRequest) -> Plain:
+    plain = to_plain(args)
+    for operation in plain["Ops"] or ():
+        _clear_default_port(operation.get("Service"))
+    return plain
 
 
 def _txn_from_plain(plain: Any) -> TxnRequest:
@@ -301,6 +322,9 @@ _BY_TYPE = {
         ),
         Arguments(ConfigEntryRequest, _config_entry_to_plain, _config_entry_from_plain),
         Arguments(FederationStateQuery, _state_query_to_plain, _state_query_from_plain),
+        Arguments(
+            RegisterRequest, _register_to_plain, _reader(RegisterRequest), _always
+        ),
         Arguments(PassthroughRequest, _passed_to_plain, _passed_from_plain),
         Arguments(
             ServiceConfigRequest,
@@ -314,7 +338,7 @@ _BY_TYPE = {
         ),
         Arguments(SessionSpecificRequest, _session_to_plain, _session_from_plain),
         Arguments(TxnReadRequest, to_plain, _txn_read_from_plain, _has_no_intention),
-        Arguments(TxnRequest, to_plain, _txn_from_plain, _has_no_intention),
+        Arguments(TxnRequest, _txn_to_plain, _txn_from_plain, _has_no_intention),
     )
 }
 _NO_ARGUMENTS = Arguments(EmptyRequest, _nothing, _empty_from_plain)
