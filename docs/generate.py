@@ -203,6 +203,8 @@ def _value_type(reply: ReplyShape) -> str:
             return "bool"
         case Rows(_, record_type):
             return f"list[Row[{record_type.__name__}]]"
+        case Field(_, value_type, _, type() as summary):
+            return f"{_value_type(value_type)} | {summary.__name__}"
         case Field(_, value_type) | WithMeta(value_type):
             return _value_type(value_type)
         case type():

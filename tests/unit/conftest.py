@@ -16,7 +16,7 @@ READING_S = 0.000_01
 BUDGET_CLOCKS = (
     "pyconsul.lib.filter_cost.thread_time",
     "pyconsul.lib.request_queue.perf_counter",
-    "pyconsul.ui.kv.folders.thread_time",
+    "pyconsul.ui.kv.search.thread_time",
     "pyconsul.ui.kv.history.thread_time",
     "pyconsul.ui.refresh_budget.process_time",
 )

@@ -67,6 +67,8 @@ class Field(msgspec.Struct, frozen=True):
     value_type: Any
     has_large_items: bool = False
     """Whether the codec must process the list one item at a time."""
+    summary: type[msgspec.Struct] | None = None
+    """A record that replaces the value if an optional request field asks for it."""
 
 
 class Rows(msgspec.Struct, frozen=True):

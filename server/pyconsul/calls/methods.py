@@ -93,6 +93,7 @@ from pyconsul.types.acl import (
     ACLTokenSetRequest,
     RemoteACLAuthorizationRequest,
     TokenBatchResponse,
+    TokenCounts,
     TokenResponse,
 )
 from pyconsul.types.advice import (
@@ -154,6 +155,7 @@ from pyconsul.types.kv.history import (
     RollbackRequest,
     RollbackResult,
 )
+from pyconsul.types.kv.outline import KeyOutline
 from pyconsul.types.mesh import (
     CAConfiguration,
     CARequest,
@@ -470,7 +472,7 @@ _TABLE = (
     _read(
         "ACL.TokenList",
         ACLTokenListRequest,
-        Field("Tokens", list[ACLTokenListStub]),
+        Field("Tokens", list[ACLTokenListStub], summary=TokenCounts),
         _TOKENS,
         LAZY,
     ),
@@ -811,7 +813,13 @@ _TABLE = (
     ),
     _write("KVS.HistoryPurge", PurgeRequest, PurgeResult, _HISTORY_WRITE),
     _read("KVS.List", KeyRequest, Rows("Entries", DirEntry), _KEY_LIST, LAZY),
-    _read("KVS.ListKeys", KeyListRequest, Field("Keys", list[str]), _KEY_LIST, LAZY),
+    _read(
+        "KVS.ListKeys",
+        KeyListRequest,
+        Field("Keys", list[str], summary=KeyOutline),
+        _KEY_LIST,
+        LAZY,
+    ),
     _write("KVS.Rollback", RollbackRequest, RollbackResult, KEY_WRITE, READS_TOKEN),
     _read(
         "Operator.AutopilotGetConfiguration",

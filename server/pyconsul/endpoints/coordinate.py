@@ -128,7 +128,10 @@ def _visible(read: Read, authz: Authorizer) -> Read:
 
 def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Coordinate.ListNodes``: return all readable coordinates, sorted by node."""
-    return _visible(server.state.coordinates(), authz)
+    if args.only_nodes is None:
+        return _visible(server.state.coordinates(), authz)
+    nodes = sorted({*map(node_key, args.only_nodes)})
+    return _visible(server.state.coordinates_among(nodes), authz)
 
 
 def node(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:

@@ -32,6 +32,7 @@ from pyconsul.lib.timeslice import (
 from pyconsul.serf.consul import EVENT_PREFIX
 from pyconsul.state.affected_instances import affected_dump
 from pyconsul.state.memdb.watch import Read
+from pyconsul.state.service_neighbours import read_neighbours
 from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import (
@@ -150,7 +151,8 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
     """``Internal.ServiceDump``: return all service instances.
 
     The reply also lists the services that are linked to each gateway. With
-    ``only_affected``, it has what ``state/affected_instances.py`` selects instead.
+    ``only_affected``, it has what ``state/affected_instances.py`` selects instead, and
+    with ``only_around``, what ``state/service_neighbours.py`` selects.
     """
     if args.only_affected and not args.filter:
         return _affected(server, args, authz)
@@ -160,10 +162,13 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
         # Each mesh gateway watches the instances of its own kind.
         stored = server.state.catalog(args.scope).lookup.kind_counts
         kinds = [kind for kind in stored if not selects.excludes(_KIND, kind)]
-    read = server.state.service_dump(args.scope, kinds)
-    gateways: list[GatewayService] = read.depend_on(
-        server.state.all_gateway_services(args.scope)
-    )
+    gateways: list[GatewayService] = []
+    if args.only_around:
+        catalog = server.state.catalog(args.scope)
+        read = read_neighbours(catalog, args.only_around, authz)
+    else:
+        read = server.state.service_dump(args.scope, kinds)
+        gateways = read.depend_on(server.state.all_gateway_services(args.scope))
     if not authz.allows_all:
         gateways = [
             link

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.kv.paging import Page
+from pyconsul.endpoints.kv.summaries import read_locked, read_outline
 from pyconsul.endpoints.kv.writes import stamp_of, stamped, ttl_problem
 from pyconsul.endpoints.record_lengths import check_kv_write
 from pyconsul.endpoints.txn import hidden_write_under, preserve_hidden_keys
@@ -75,6 +76,8 @@ def get(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
 def list_entries(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
     """``KVS.List``: return the rows of the readable keys under a prefix."""
     _check_list(server, args.key, authz)
+    if args.only_locked_by:
+        return read_locked(server.state, authz, args.key, args.only_locked_by)
     if args.limit or args.after:
         return Page(server.state, authz, args.key, args.after, args.limit).read()
     read = server.state.kv_list(args.key)
@@ -86,6 +89,8 @@ def list_entries(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
 def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
     """``KVS.ListKeys``: return key names under a prefix, truncated at a separator."""
     _check_list(server, args.prefix, authz)
+    if args.only_outline is not None:
+        return read_outline(server.state, authz, args.prefix, args.only_outline)
     if args.limit or args.after:
         return Page(
             server.state, authz, args.prefix, args.after, args.limit, args.seperator

@@ -494,6 +494,11 @@ class StateStore:
         """The KV rows by ``to_byte_key(key)``, which the caller must not modify."""
         return self._kv.rows
 
+    @property
+    def kv_locks(self) -> Mapping[str, Mapping[str, None]]:
+        """The keys that each session has locked, by session ID."""
+        return self._kv.locks_by_session
+
     def kv_prefix_read(self, value: object, prefix: str) -> Read:
         """Wrap ``value`` in a query result that has the index of a KV listing."""
         return self._kv.prefix_read(value, to_byte_key(prefix))
@@ -881,6 +886,11 @@ class StateStore:
         """Read the coordinates of all nodes or one node, sorted by node and segment."""
         table = self._tables.coordinates
         return table.list() if node is None else table.select("node", node)
+
+    def coordinates_among(self, nodes: Iterable[NodeKey]) -> Read:
+        """Read the coordinates of some nodes, with the index of all coordinates."""
+        table = self._tables.coordinates
+        return table.as_read([one for node in nodes for one in table.of_node(node)])
 
     def coordinates_of(self, node: NodeKey) -> Mapping[str, Coordinate]:
         """Return a node's coordinates, keyed by network segment."""

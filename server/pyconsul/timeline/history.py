@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, islice, takewhile
 from operator import attrgetter
 
@@ -146,6 +146,11 @@ class ChangeHistory:
         )
         recent = [*islice(listed, RECENT_MAX), *self._keys.values()]
         return sorted(recent, key=BY_TIME, reverse=True)
+
+    @property
+    def last_writes(self) -> Mapping[str, Change]:
+        """The last change of each recently written key, oldest first."""
+        return self._keys
 
     def missing(self) -> list[Gap]:
         """Return the gaps, and for each category the period that was dropped."""

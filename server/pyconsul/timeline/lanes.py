@@ -99,7 +99,9 @@ class Health:
             for rows in catalog.check_index.by_status.values()
             for row in rows.values()
         ]
-        for node in catalog.nodes.values() if catalog.overrides.rows else ():
+        drained = {key[0] for key in catalog.check_index.drained}
+        keys = sorted(drained.union(catalog.overrides.nodes))
+        for node in filter(None, map(catalog.nodes.get, keys)):
             self._failing += (row.record for row in node.drains())
         self._spans: dict[Place, list[Span]] = defaultdict(list)
         self._flapped_at: dict[Place, int] = {}
@@ -137,11 +139,11 @@ class Health:
                     self._affect(change.service)
 
         yield from for_each(deployments, add_deployment)
+        keys = [node_key(node) for node, service_id in self._spans if not service_id]
         yield from for_each(
             (
                 instance.svc
-                for node in list(self._catalog.nodes.values())
-                if (node.key, "") in self._spans
+                for node in filter(None, map(self._catalog.nodes.get, keys))
                 for instance in list(node.instances.values())
             ),
             lambda service: service.kind == _SIDECAR or self._affect(service.service),

@@ -228,6 +228,14 @@ class ACLTokenListRequest(QueryOptions, frozen=True, kw_only=True):
     role: str = ""
     auth_method: str = ""
     service_name: str = ""
+    only_counts_by: Annotated[str, Trait.NEWER] = ""
+    """``policy`` or ``role``, if the server can return ``TokenCounts`` instead."""
+
+
+class TokenCounts(Record, frozen=True, kw_only=True):
+    """The number of tokens that link to each policy or role, by its ID."""
+
+    counts: dict[str, int] | None = None
 
 
 @hide_secrets

@@ -232,6 +232,8 @@ class IntentionListRequest(QueryOptions, frozen=True, kw_only=True):
     """
 
     legacy: bool = False
+    only_destination: Annotated[str, Trait.NEWER] = ""
+    """The service whose intentions, with those of ``*``, the reply must include."""
 
 
 class IntentionMatchEntry(Record, frozen=True, kw_only=True):

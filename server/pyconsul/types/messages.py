@@ -16,6 +16,7 @@ import msgspec
 
 from pyconsul.types.catalog_keys import LOCAL, NodeKey, Scope, ServiceKey
 from pyconsul.types.field_table import Trait
+from pyconsul.types.kv.outline import OutlineQuery
 from pyconsul.types.records import (
     DirEntry,
     HealthCheck,
@@ -32,6 +33,8 @@ from pyconsul_support.redaction import SecretStr, hide_secrets
 PeerName = Annotated[str, Trait.NEWER]
 """The cluster peer whose data a request is about."""
 _NewerFlag = Annotated[bool, Trait.NEWER]
+
+ANY_SESSION = "*"
 
 EXCLUDE_CRITICAL, ONLY_PASSING = 1, 2
 """The values of ``HealthFilterType``; 0 selects all instances."""
@@ -83,6 +86,8 @@ class KeyRequest(QueryOptions, frozen=True, kw_only=True):
     limit: Annotated[int, Trait.NEWER] = 0
     """The size of a page of a listing, whose keys are greater than ``after``."""
     after: Annotated[str, Trait.NEWER] = ""
+    only_locked_by: Annotated[str, Trait.NEWER] = ""
+    """The session, or ``ANY_SESSION``, whose locked keys a listing must include."""
 
 
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
@@ -95,6 +100,8 @@ class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
     seperator: str = ""
     limit: Annotated[int, Trait.NEWER] = 0
     after: Annotated[str, Trait.NEWER] = ""
+    only_outline: Annotated[OutlineQuery | None, Trait.NEWER] = None
+    """If it is set, the server can return a ``KeyOutline`` instead of the names."""
 
 
 class CatalogQuery(QueryOptions, frozen=True, kw_only=True):
@@ -123,6 +130,10 @@ class DCSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
     """The address whose nodes are all that ``Catalog.ListNodes`` needs to return."""
     only_counts: _NewerFlag = False
     """Whether ``Internal.NodeDump`` can return the ``Usage`` instead of the nodes."""
+    only_around: Annotated[str, Trait.NEWER] = ""
+    """The service that ``Internal.ServiceDump`` must return, with its neighbours."""
+    only_nodes: Annotated[list[str] | None, Trait.NEWER] = None
+    """The nodes that are all that ``Coordinate.ListNodes`` needs to return."""
 
 
 class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -26,6 +27,7 @@ from pyconsul.types.timeline.records import Timeline
 from pyconsul.ui.blocked_endpoints import BlockedError, check_endpoint
 from pyconsul.ui.diagnoses import TokenDiagnosis
 from pyconsul.ui.forms import Form
+from pyconsul.ui.missing_reads import MissingReads
 from pyconsul.ui.urls import escape_path, relative_root, segment
 from pyconsul.ui.urls import query as query_text
 from pyconsul_support.redaction import SecretStr, hide_secrets
@@ -144,12 +146,8 @@ class PageRequest:
     """Detects changes to the state store data that this request reads. It is set only
     if the page is rendered for the page cache.
     """
-    blocked: dict[str, str] = field(default_factory=dict[str, str])
-    """The prefix in ``block_endpoints`` that has stopped a call, by method.
-
-    The page then says that it is incomplete. A template must not describe the result
-    of such a method as empty.
-    """
+    missing: MissingReads = field(default_factory=MissingReads)
+    """The reads without a result. The page says that it is incomplete."""
     has_leader: bool = True
     max_age_s: float | None = None
     """Seconds until the page is stale. A page sets it if its data cannot be watched."""
@@ -170,10 +168,10 @@ class PageRequest:
     async def read_clock(self) -> None:
         """Set ``clock_offset``, unless the clocks agree or the servers run Consul."""
         # The period is empty, so the response has only the time.
-        empty = await self.read_or(
-            Timeline(), "Internal.Timeline", follow=False, until=1, wants_now=True
-        )
-        self.blocked.pop("Internal.Timeline", None)  # The page lacks no data.
+        with self.apart():
+            empty = await self.read_or(
+                Timeline(), "Internal.Timeline", follow=False, until=1, wants_now=True
+            )
         offset = empty.now - time.time_ns() if empty.now else 0
         self.clock_offset = offset if abs(offset) > CLOCK_TOLERANCE else 0
 
@@ -228,13 +226,23 @@ class PageRequest:
 
         If the RPC fails or times out, return the fallback value that the caller passed
         as the first argument. The timeout is short because some RPCs take seconds to
-        fail when the cluster has no leader. A blocked call is recorded in ``blocked``.
+        fail when the cluster has no leader. The failure is recorded in ``missing``.
         """
         try:
             async with asyncio.timeout(self.optional_timeout_s(self.datacenter)):
                 return await self.read(method, **fields)
-        except (ConsulError, TimeoutError):
+        except (ConsulError, TimeoutError) as error:
+            self.missing.add(method, error)
             return default
+
+    @contextmanager
+    def apart(self) -> Generator[None]:
+        """Keep reads that are not for the page's content out of ``missing``."""
+        of_page, self.missing = self.missing, MissingReads()
+        try:
+            yield
+        finally:
+            self.missing = of_page
 
     async def read_log(self) -> list[LogEntry]:
         """Return the agent's latest log entries, as ``agent/monitor`` would allow."""
@@ -275,7 +283,7 @@ class PageRequest:
         try:
             return await await_call(self.caller, method, args)
         except BlockedError as error:
-            self.blocked[method] = error.prefix
+            self.missing.add(method, error)
             raise
         except PermissionDeniedError as error:
             if rule and type(error) is PermissionDeniedError:

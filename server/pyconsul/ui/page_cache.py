@@ -327,7 +327,8 @@ class CachedPage(CacheEntry):
         is_local = bool(visit.replies) and all(
             reply.cells for _, _, reply in visit.replies
         )
-        self._is_fresh = is_local and not self._strict
+        # A reload must repeat a read that has failed.
+        self._is_fresh = is_local and not (self._strict or visit.missing.failed_parts)
         if visit.max_age_s is not None:
             self._expiry_timer = self._loop.call_later(visit.max_age_s, self._on_change)
         if self._version.fired:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +15,7 @@ from importlib.resources import files
 from pkgutil import iter_modules
 from secrets import token_hex
 from time import thread_time, time
-from typing import Any
+from typing import Any, TypeVar
 
 from jinja2 import Environment, FunctionLoader, StrictUndefined, Template
 
@@ -25,6 +26,7 @@ from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.switcher import switch_url
 from pyconsul.ui.urls import segment, unescape_segment
 
+T = TypeVar("T")
 THREAD = ThreadPoolExecutor(1, "ui")
 """The UI's worker thread, which renders pages. More threads would only compete with the
 event loop for the GIL.
@@ -40,6 +42,11 @@ _CONTENT_TYPES = {
     ".mjs": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
+
+
+async def in_thread(job: Callable[[], T]) -> T:
+    """Run a slow function in the UI's worker thread and return its result."""
+    return await asyncio.get_running_loop().run_in_executor(THREAD, job)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +155,7 @@ class Library:
         page: Page | None,
         visit: PageRequest,
         shown: TemplateResponse,
-        datacenters: Sequence[str] = (),
+        datacenters: Sequence[str] | None = (),
     ) -> Rendered:
         """Render the HTML template that a page handler returned in ``shown``.
 
@@ -163,6 +170,7 @@ class Library:
 
         context: dict[str, Any] = {
             "visit": visit,
+            "missing": visit.missing,
             "link": visit.link,
             "link_in": link_in,
             "here": visit.here,

@@ -27,6 +27,7 @@ from pyconsul.ui.blocked_endpoints import BlockedError, RestrictedCaller
 from pyconsul.ui.cookies import FORM, THEME, TOKEN, cookie, cookies, set_cookie
 from pyconsul.ui.diagnoses import Diagnoses
 from pyconsul.ui.forms import TOKEN_FIELD, read_form
+from pyconsul.ui.missing_reads import MissingReads
 from pyconsul.ui.page import (
     DeniedError,
     Download,
@@ -177,7 +178,7 @@ class Site:
         ``version`` is an optional object that is notified when any data that the
         handler read changes.
         """
-        visit.replies, visit.waits_s, visit.blocked = [], [], {}
+        visit.replies, visit.waits_s, visit.missing = [], [], MissingReads()
         visit.version = version
         visit.has_leader = True
         visit.strict = strict
@@ -192,7 +193,7 @@ class Site:
                 return visit, outcome
         except ConsulError as error:
             visit.replies = []  # do not cache an error page
-            visit.blocked.clear()
+            visit.missing = MissingReads()
             outcome = await _error_page(error, visit, is_form=handler is not None)
         loop = asyncio.get_running_loop()
         names = await datacenters(visit)

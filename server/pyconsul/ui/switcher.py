@@ -27,20 +27,20 @@ Other parameters refer to one datacenter's data or reveal a secret.
 """
 
 
-async def datacenters(visit: PageRequest) -> Sequence[str]:
-    """Return the sorted names of all datacenters, or an empty list if no server
-    responds.
+async def datacenters(visit: PageRequest) -> Sequence[str] | None:
+    """Return the sorted names of all datacenters, or ``None`` if they are unknown.
 
     The request always goes to the agent's own datacenter. The datacenter menu therefore
     still works while the user is viewing an unreachable datacenter.
     """
-    names = await visit.read_or(
-        list[str](),
-        "Catalog.ListDatacenters",
-        datacenter=visit.options.datacenter,
-        follow=False,
-    )
-    return sorted(names)
+    with visit.apart():
+        names: Sequence[str] | None = await visit.read_or(
+            None,
+            "Catalog.ListDatacenters",
+            datacenter=visit.options.datacenter,
+            follow=False,
+        )
+    return None if names is None else sorted(names)
 
 
 def switch_url(page: Page | None, visit: PageRequest, datacenter: str) -> str:

@@ -112,6 +112,10 @@ def test_a_page_that_lacks_no_data_has_no_notice(site, prefix):
     assert "incomplete" not in site.send((prefix,), f"GET nodes?q={len(prefix)}")
 
 
+def test_the_login_page_is_complete_without_the_catalog(site):
+    assert "incomplete" not in site.send(("/v1/catalog",), "GET /ui/log-in.html")
+
+
 def test_a_form_does_not_write_a_blocked_key(site):
     for key, status in ("blocked/key", 404), ("other/key", 200):
         site.send(("/v1/kv/blocked/",), "POST kv/create", {"key": key, "value": "1"})

@@ -16,6 +16,7 @@ from pyconsul.types.intentions import (
     IntentionQueryMatch,
 )
 from pyconsul.types.kv.history import Point
+from pyconsul.types.kv.outline import OutlineQuery
 from pyconsul.types.messages import EXCLUDE_CRITICAL, QuerySource, TxnKVOp, TxnOp
 from pyconsul.types.prepared_queries import PreparedQuery, ServiceQuery
 from pyconsul.types.records import DirEntry
@@ -117,7 +118,13 @@ VARIANTS = {
     "ACL.RoleRead": [{"role_id": ID}],
     "ACL.RoleResolve": [{"role_ids": [ID]}],
     "ACL.TokenBatchRead": [{"accessor_ids": ["a" + ID[1:]]}],
-    "ACL.TokenList": [PLAIN, {"policy": ID}, {"role": ID}],
+    "ACL.TokenList": [
+        PLAIN,
+        {"policy": ID},
+        {"role": ID},
+        {"only_counts_by": "policy"},
+        {"only_counts_by": "role"},
+    ],
     "ACL.TokenRead": [
         {"token_id": "a" + ID[1:], "token_id_type": "accessor"},
         {"token_id": ID, "token_id_type": "secret"},
@@ -138,7 +145,7 @@ VARIANTS = {
     "ConfigEntry.ResolveServiceConfig": [{"name": "a", "upstreams": ["B", "c"]}],
     "ConnectCA.ConfigurationGet": [PLAIN],
     "ConnectCA.Roots": [PLAIN],
-    "Coordinate.ListNodes": [PLAIN],
+    "Coordinate.ListNodes": [PLAIN, {"only_nodes": ["n1"]}],
     "Coordinate.Node": NODES,
     "DiscoveryChain.Get": [
         {"name": "a"},
@@ -182,7 +189,12 @@ VARIANTS = {
         {"intention_id": uuid(1)},
         {"exact": IntentionQueryExact(source_name="b", destination_name="a")},
     ],
-    "Intention.List": [PLAIN, {"legacy": True}, {"filter": "Action == allow"}],
+    "Intention.List": [
+        PLAIN,
+        {"legacy": True},
+        {"filter": "Action == allow"},
+        {"only_destination": "a"},
+    ],
     "Intention.Match": [match("source", "a"), match("destination", "a", "B")],
     "Internal.Changes": [PLAIN],
     "Internal.Timeline": [_TIMELINE, _TIMELINE | {"service": "a"}],
@@ -193,7 +205,12 @@ VARIANTS = {
     "Internal.ServiceGateways": [A | {"service_kind": "terminating-gateway"}],
     "Internal.NodeDump": [PLAIN, {"filter": "Meta.env == prod"}],
     "Internal.NodeInfo": NODES,
-    "Internal.ServiceDump": [PLAIN, {"only_affected": True}],
+    "Internal.ServiceDump": [
+        PLAIN,
+        {"only_affected": True},
+        {"only_around": "a"},
+        {"only_around": "B"},
+    ],
     "Internal.ServiceTopology": [
         A,
         B,
@@ -211,12 +228,14 @@ VARIANTS = {
     "KVS.List": [
         *({"key": prefix} for prefix in ("", "k", "k/", "k/d/", "k/d/1")),
         {"key": "k", "limit": 1, "after": "k"},
+        {"only_locked_by": "*"},
     ],
     "KVS.ListKeys": [
         {"prefix": "k/", "seperator": "/", "limit": 1},
         {"prefix": "", "seperator": "/"},
         {"prefix": "k/", "seperator": "/"},
         {"prefix": "k/d/"},
+        {"only_outline": OutlineQuery(folder="k/", page_size=2)},
     ],
     "Internal.CatalogProxy": [
         {"node": "n1", "service_id": "s1"},

@@ -90,3 +90,55 @@ NOT_MEASURED = {
     "/v1/snapshot": "the result is the whole state",
 }
 """The path prefixes of the routes that the test does not send."""
+
+_SUMMARY = "the page lists, sorts or counts the table"
+_CHOICE = "the form offers all names to choose from"
+
+SUMMARY_PAGES = {
+    **dict.fromkeys(
+        (
+            "acls/auth-methods",
+            "acls/policies",
+            "acls/roles",
+            "acls/tokens",
+            "config",
+            "intentions",
+            "nodes",
+            "overview",
+            "peers",
+            "search?q=mine",
+            "services",
+            "sessions",
+        ),
+        _SUMMARY,
+    ),
+    **dict.fromkeys(
+        (
+            "acls/roles/create",
+            f"acls/roles/{ID}",
+            "acls/tokens/create",
+            f"acls/tokens/{ID}/edit",
+            "intentions/create",
+        ),
+        _CHOICE,
+    ),
+    **dict.fromkeys(
+        (
+            "acls/new-auth-method",
+            f"acls/policies/{ID}",
+            f"acls/policies/{ID}/delete",
+            f"acls/tokens/{ID}/delete",
+            "log-in.html",
+            "peers/mine",
+            "sso.html",
+        ),
+        f"it searches the roles, auth methods or peerings, and {_FEW}",
+    ),
+    f"intentions/{ID}": "only a bookmark of Consul's UI has an intention's legacy ID",
+    "overrides/maint:mine/drain?node=mine": (
+        "any instance of the node's services can be the one that still has a tag"
+    ),
+    "nodes/mine": "any node can be among the nearest",
+    "rollouts": "any session can belong to a rollout",
+}
+"""The UI pages that may read a whole table."""

@@ -1,8 +1,9 @@
 """The cost of a read grows with its result, and not with the tables.
 
-Each read route, each kind of DNS query and the metrics scrape runs after a write to
-every table, with a state and with ten times that state. The reads ask about the records
-named ``mine``. ``scanning_reads.py`` lists those that may cost more in the large state.
+Each read route, UI page and kind of DNS query, and the metrics scrape, runs after a
+write to every table, with a state and with ten times that state. The reads ask about
+the records named ``mine``. ``scanning_reads.py`` lists those that may cost more in the
+large state.
 """
 
 from __future__ import annotations
@@ -10,14 +11,22 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
 from dnslib import DNSRecord
 from endpoints_fakes import run
 from line_counter import LineCounter
 from msgspec.structs import replace
+from named_pages import lock, one_thread, open_page, serve_pages, targets  # noqa: F401
 from named_records import id_of, writes
 from named_site import ID, TARGETS, Site
 from random_writes import ROOT, upsert
-from scanning_reads import ENTRIES, NOT_MEASURED, SCAN_ONLY_ENTRIES, SCANS
+from scanning_reads import (
+    ENTRIES,
+    NOT_MEASURED,
+    SCAN_ONLY_ENTRIES,
+    SCANS,
+    SUMMARY_PAGES,
+)
 
 from generators.endpoints import endpoints
 from pyconsul.agent.metrics.registry import Metrics
@@ -31,6 +40,7 @@ from pyconsul.http.routing import Response
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import acl_write_command
 from pyconsul.state.tables.declared import TOKENS
+from pyconsul.timeline.change_log import KeyBatch
 from pyconsul.types import acl, messages, records
 from pyconsul.types.operator import UsageRequest
 from pyconsul.types.prepared_queries import (
@@ -38,6 +48,7 @@ from pyconsul.types.prepared_queries import (
     PreparedQueryRequest,
     ServiceQuery,
 )
+from pyconsul.ui.rendering import Library
 
 SMALL, LARGE = 20, 200
 """The numbers of other records in each table."""
@@ -123,6 +134,8 @@ CALLS = {
 }
 """The reads without a route that proxies and Consul's agents repeat."""
 
+PAGE_STATUSES = {"sso.html": (400,)}
+
 
 def register(node, **fields):
     request = messages.RegisterRequest(
@@ -162,6 +175,15 @@ def single_writes():
     yield upsert("sameness-group", "mine", Members=members, DefaultForFailover=True)
 
 
+class LinesOutsideAsyncio(LineCounter):
+    """The event loop's work depends on the timers that earlier reads have left."""
+
+    def _note(self, frame, event, argument):
+        if event == "call" and frame.f_globals.get("__package__") == "asyncio":
+            return None
+        return super()._note(frame, event, argument)
+
+
 class SizedSite(Site):
     def __init__(self, size, omitted):
         super().__init__()
@@ -189,9 +211,39 @@ class SizedSite(Site):
         await read(self)
         self.write_to_every_table()
         await asyncio.sleep(1)
-        with LineCounter() as lines:
+        with LinesOutsideAsyncio() as lines:
             await read(self)
         return lines.count
+
+
+class PagesSite(SizedSite):
+    """The other keys share one prefix, because the KV tree counts the top level.
+
+    There are no other overrides. Their number has a limit, and their list is scanned.
+    """
+
+    def __init__(self, size, omitted):
+        super().__init__(size, ("keys", "overrides", *omitted))
+        serve_pages(self)
+        for number in range(1, size + 1):
+            self.apply(lock(f"other-{number}", f"others/{number}/key"))
+
+    def write_to_every_table(self):
+        super().write_to_every_table()
+        # A timeline reads the logs and the last minute's KV writes, which have limits.
+        history = self.cluster.server.history
+        history._batch = KeyBatch()
+        for log in history.logs.values():
+            log.entries.clear()
+
+
+async def show(target, site):
+    response = await open_page(target, site)
+    assert response.status in PAGE_STATUSES.get(target, (200, 302)), (
+        target,
+        response.body,
+    )
+    assert b"This page is incomplete" not in response.body, target
 
 
 async def request(method, target, site):
@@ -242,15 +294,15 @@ def all_reads():
     return reads | {method: partial(call, method) for method in CALLS}
 
 
-async def growing_reads(reads, omitted=()):
+async def growing_reads(reads, omitted=(), site=SizedSite):
     """Return the additional lines of each read that costs more in the large state."""
-    small, large = SizedSite(SMALL, omitted), SizedSite(LARGE, omitted)
+    small, large = site(SMALL, omitted), site(LARGE, omitted)
     more = {
         name: await large.measure(read) - await small.measure(read)
         for name, read in reads.items()
     }
-    for site in (small, large):
-        site.cluster.server.stop()
+    for each in (small, large):
+        each.cluster.server.stop()
     return {name: lines for name, lines in more.items() if lines > MORE_LINES}
 
 
@@ -258,6 +310,14 @@ def test_only_the_listed_reads_cost_more_in_a_larger_state():
     growing = run(lambda: growing_reads(all_reads()))
     assert {name: lines for name, lines in growing.items() if name not in SCANS} == {}
     assert SCANS.keys() - growing.keys() == set(), "these reads no longer scan"
+
+
+@pytest.mark.usefixtures("one_thread")
+def test_only_the_pages_that_summarize_a_table_cost_more_in_a_larger_state():
+    pages = {target: partial(show, target) for target in targets(Library().pages)}
+    growing = run(lambda: growing_reads(pages, site=PagesSite))
+    assert {t: lines for t, lines in growing.items() if t not in SUMMARY_PAGES} == {}
+    assert SUMMARY_PAGES.keys() - growing.keys() == set(), "these no longer scan"
 
 
 def test_the_reads_of_proxies_do_not_grow_with_the_catalog():

@@ -10,44 +10,13 @@ import pytest
 from http_fakes import FakeCaller, make_http_app, opened
 
 from pyconsul.state import commands
-from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import ConsulError, NoLeaderError
 from pyconsul.types.messages import TxnRequest
 from pyconsul.types.records import DirEntry
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, delete_tree
-from pyconsul.ui.kv.folders import MAX_SIBLINGS, KeyIndex, search
+from pyconsul.ui.kv.search import search
 from pyconsul.ui.routes import add_routes
-
-
-def test_folders_and_their_counts() -> None:
-    keys = ["a/", "a/b", "a/b/c", "a/b/d", "a0", "é/x", "\udcff/y", "z//y", *"012"]
-    names = KeyIndex(sorted(keys, key=to_byte_key))
-    for folder in ("", "a/", "a/b/", "é/", "\udcff/", "z/", "z//", "nothing/"):
-        expected = sum(key.startswith(folder) for key in keys)
-        assert names.count(folder) == expected, folder
-    assert [tuple(one) for one in names.level("a/")] == [
-        ("a/", 0),
-        ("a/b", 0),
-        ("a/b/", 2),
-    ]
-    assert [(one.key, one.depth) for one in names.tree("a/b/")][:2] == [
-        ("a/", 0),
-        ("a/b/", 1),
-    ]
-
-
-def test_the_tree_shows_some_folders_and_always_the_open_one() -> None:
-    names = KeyIndex([f"{n:03}/x" for n in range(100)])
-    shown = list(names.tree("070/"))
-    assert len(shown) == MAX_SIBLINGS + 1
-    assert shown[-2].key == "070/"
-    assert shown[-1].more == 100 - MAX_SIBLINGS
-    assert [one.key for one in KeyIndex(["a/x", "b/x"]).tree("new/")] == [
-        "a/",
-        "b/",
-        "new/",
-    ]
 
 
 def test_a_search_finds_names_and_values_and_ends() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from asyncio import Future
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -36,7 +36,13 @@ from pyconsul.endpoints.acl.common import (
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
-from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
+from pyconsul.lib.timeslice import (
+    LazyValue,
+    SlicedWork,
+    run_to_end,
+    value_or_lazy,
+)
+from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import BY_LINK, POLICIES, ROLES, TOKENS, UNDECODABLE
 from pyconsul.types.acl import (
@@ -52,6 +58,7 @@ from pyconsul.types.acl import (
     ACLTokenRoleLink,
     ACLTokenSetRequest,
     TokenBatchResponse,
+    TokenCounts,
     TokenResponse,
 )
 from pyconsul.types.durations import SECOND, format_duration
@@ -214,12 +221,29 @@ def read_batch(
 def list_tokens(server: Context, args: ACLTokenListRequest, authz: Authorizer) -> Read:
     """``ACL.TokenList``: return stubs of the matching tokens, sorted by accessor ID."""
     check_read(server, authz)
+    if args.only_counts_by in _LINKED:
+        return read_with_links(server, TOKENS, value_or_lazy(_counts(server, args)))
     tokens = list(_selected(server, args))
     listing = _stubs(server, tokens, authz)
     # Secondary datacenters list tokens after every change, so a long list is built in
     # slices to avoid blocking the event loop.
     stubs = LazyValue(listing) if len(tokens) > _BATCH else run_to_end(listing)
     return read_with_links(server, TOKENS, stubs)
+
+
+_LINKED: dict[str, Schema[Any]] = {"policy": POLICIES, "role": ROLES}
+
+
+def _counts(server: Context, args: ACLTokenListRequest) -> SlicedWork[TokenCounts]:
+    """Count what the list would return for each policy or role."""
+    kind = args.only_counts_by
+    counts: dict[str, int] = {}
+    for number, record in enumerate(server.state.table(_LINKED[kind]).all(), 1):
+        tokens = [*_selected(server, replace(args, **{kind: record.id}))]
+        counts[record.id] = sum(not is_expired(server, token) for token in tokens)
+        if len(tokens) > _BATCH or not number % _BATCH:
+            yield
+    return TokenCounts(counts=counts)
 
 
 def _stubs(

@@ -46,7 +46,8 @@ def list_intentions(
     server: Context, args: IntentionListRequest, authz: Authorizer
 ) -> Read:
     """``Intention.List``: return the readable intentions in precedence order."""
-    read = server.state.intentions()
+    wanted = (WILDCARD, args.only_destination) if args.only_destination else ()
+    read = server.state.intentions([*map(service_key, wanted)])
     intentions: list[Intention] = read.value
     intentions = [intention for intention in intentions if _can_read(authz, intention)]
     if args.legacy:

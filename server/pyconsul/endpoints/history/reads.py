@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from pyconsul.types.timeline.records import (
     Changes,
     ChangesRequest,
     Gap,
+    HistoryOptions,
     Timeline,
     TimelineRequest,
 )
@@ -45,9 +46,15 @@ _SMALL = 500
 def changes(server: Context, args: ChangesRequest, authz: Authorizer) -> Read:
     """``Internal.Changes``: return the readable recent changes, newest first."""
     history = server.history
-    recent, since = [c for c in history.recent() if _is_listed(args, c)], history.since
+    can_read = _change_filter(server, authz)
+    if args.only_checks is None and args.only_keys is None:
+        recent = [change for change in history.recent() if _is_listed(args, change)]
+        since = history.since
+    else:
+        recent = _last_writes(history.last_writes, args.only_keys or (), can_read)
+        paths = filter(history.since.__contains__, args.only_checks or ())
+        since = {path: history.since[path] for path in paths}
     if not authz.allows_all:
-        can_read = _change_filter(server, authz)
         recent = [_redacted(authz, change) for change in recent if can_read(change)]
         since = {
             path: at
@@ -58,7 +65,18 @@ def changes(server: Context, args: ChangesRequest, authz: Authorizer) -> Read:
     return Read(value, history.index, (history.cell,))
 
 
-def _is_listed(args: ChangesRequest, change: Change) -> bool:
+def _last_writes(
+    writes: Mapping[str, Change],
+    keys: Sequence[str],
+    can_read: Callable[[Change], bool],
+) -> list[Change]:
+    """Return the last writes of some keys and the oldest readable write."""
+    oldest = islice(filter(can_read, writes.values()), 1 if keys else 0)
+    wanted = {*keys, *(change.name for change in oldest)}
+    return sorted(filter(None, map(writes.get, wanted)), key=BY_TIME, reverse=True)
+
+
+def _is_listed(args: HistoryOptions, change: Change) -> bool:
     return not change.is_implied and (args.shows_overrides or change.kind != "override")
 
 
@@ -71,7 +89,9 @@ def timeline(server: Context, args: TimelineRequest, authz: Authorizer) -> Read:
         args = replace(args, since=max(now - args.ago, 0))
     slots = slots_of(args.since, args.until, args.slots) if args.slots else None
     history, catalog = server.history, server.state.catalog(LOCAL)
-    logs = {name: history.changes(name) for name in KINDS}
+    # Each UI page asks only for the time, which needs no changes.
+    is_listed = args.limit or slots is not None
+    logs = {name: history.changes(name) if is_listed else [] for name in KINDS}
     gaps, health = history.missing(), None
     if slots is not None:
         health = Health(
@@ -123,13 +143,17 @@ def _timeline(
     authz: Authorizer,
     can_read: Callable[[Change], bool],
 ) -> SlicedWork[Timeline]:
+    if args.service:
+        key = service_key(args.service)
+        own = yield from _select(
+            logs["deployments"], lambda c: c.service.lower() == key and can_read(c)
+        )
+        is_related = _related_to(args.service, catalog, own, authz)
+        for name in ("health", "deployments"):
+            logs[name] = yield from _select(logs[name], is_related)
     if not authz.allows_all:
         for name, log in logs.items():
             logs[name] = yield from _select(log, can_read)
-    if args.service:
-        is_related = _related_to(args.service, catalog, logs["deployments"], authz)
-        for name in ("health", "deployments"):
-            logs[name] = yield from _select(logs[name], is_related)
     until = args.until or 1 << 63
     shown: dict[str, list[Change]] = {}
     for name, log in logs.items():
@@ -202,11 +226,12 @@ def _page(changes: list[Change], limit: int) -> tuple[list[Change], int]:
 def _related_to(
     service: str, catalog: Catalog, deployments: Sequence[Change], authz: Authorizer
 ) -> Callable[[Change], bool]:
-    """Return a test for the changes of a service, its sidecars and its nodes."""
+    """Return a test for the changes of a service, its sidecars and its nodes.
+
+    ``deployments`` has the service's own changes, which name its former nodes.
+    """
     key = service_key(service)
-    nodes = {
-        change.node.lower() for change in deployments if change.service.lower() == key
-    }
+    nodes = {change.node.lower() for change in deployments}
     names = {str(key)}
     for groups in (catalog.groups, catalog.connect):
         for member in groups[key].members.values() if key in groups else ():

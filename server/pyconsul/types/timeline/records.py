@@ -100,14 +100,26 @@ class Gap(Record, frozen=True, kw_only=True):
     last_index: int = 0
 
 
-class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for ``Internal.Changes``."""
+class HistoryOptions(QueryOptions, frozen=True, kw_only=True):
+    """The options common to the reads of the history."""
 
     shows_overrides: bool = False
     """Whether the caller supports that kind; older agents show it as an election."""
 
 
-class TimelineRequest(ChangesRequest, frozen=True, kw_only=True):
+class ChangesRequest(HistoryOptions, frozen=True, kw_only=True):
+    """Request for ``Internal.Changes``.
+
+    With one of the fields that start with ``only``, the reply can omit everything else.
+    """
+
+    only_checks: list[str] | None = None
+    """The ``NODE/CHECK`` paths that are needed in ``since``."""
+    only_keys: list[str] | None = None
+    """The keys whose last writes are needed, in addition to the oldest such write."""
+
+
+class TimelineRequest(HistoryOptions, frozen=True, kw_only=True):
     """Request for the changes from ``since`` to just before ``until``, unless it is 0.
 
     ``limit`` is the most changes to list. With ``slots``, the period is divided into

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -9,12 +10,19 @@ from typing import Any
 
 from pyconsul.acl.kinds import TOKEN, AclKind
 from pyconsul.acl.permissions import ACL_READ, ACL_WRITE, Permission
-from pyconsul.types.acl import ACLPolicy, ACLRole, ACLToken, ACLTokenListStub
+from pyconsul.types.acl import (
+    ACLPolicy,
+    ACLRole,
+    ACLToken,
+    ACLTokenListStub,
+    TokenCounts,
+)
 from pyconsul.types.errors import NotFoundError
 from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
 from pyconsul.ui.editors.common import attempt_if_unchanged, fingerprint_of
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 
 _Show = Callable[[PageRequest], Awaitable[Outcome]]
 _DELETE_CONFLICT = "This record was changed by another client. Review it and try again."
@@ -38,6 +46,18 @@ async def list_tokens(visit: PageRequest, **filters: str) -> Sequence[ACLTokenLi
     return await list_records(
         visit, TOKEN, include_local=True, include_global=True, **filters
     )
+
+
+async def count_tokens(visit: PageRequest, kind: AclKind) -> Counter[str]:
+    """Return the number of tokens that link to each policy, or to each role."""
+    found: TokenCounts | Sequence[ACLTokenListStub] = await list_records(
+        visit, TOKEN, include_local=True, include_global=True, only_counts_by=kind.path
+    )
+    if isinstance(found, TokenCounts):
+        return Counter(found.counts)
+    # Consul and earlier releases return all tokens.
+    links = (getattr(token, kind.plural_path) or () for token in found)
+    return await in_thread(lambda: Counter(link.id for some in links for link in some))
 
 
 async def read_record(visit: PageRequest, kind: AclKind) -> Any:

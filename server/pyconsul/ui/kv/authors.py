@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import suppress
 
 from pyconsul.acl.rules import Level
 from pyconsul.calls.token_cell import token_cells
 from pyconsul.types.acl import TokenResponse
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import (
+    ConsulError,
+    NotFoundError,
+    PermissionDeniedError,
+    is_acl_not_found,
+)
 from pyconsul.ui.page import PageRequest
 
 
@@ -18,12 +22,14 @@ async def token_descriptions(
 ) -> dict[str, str]:
     """Return the description of each token that the reader's own token can read."""
     found: dict[str, str] = {}
-    with suppress(PermissionDeniedError, TimeoutError):
+    try:
         async with asyncio.timeout(visit.optional_timeout_s(visit.datacenter)):
             if await _would_be_denied(visit):
                 return found
             for accessor_id in dict.fromkeys(filter(None, accessor_ids)):
                 found[accessor_id] = await _description(visit, accessor_id)
+    except (PermissionDeniedError, TimeoutError) as error:
+        visit.missing.add("ACL.TokenRead", error)
     return found
 
 
@@ -46,6 +52,8 @@ async def _description(visit: PageRequest, accessor_id: str) -> str:
         )
     except PermissionDeniedError:
         raise
-    except ConsulError:  # The token was deleted.
+    except ConsulError as error:
+        if not (isinstance(error, NotFoundError) or is_acl_not_found(error)):
+            visit.missing.add("ACL.TokenRead", error)
         return ""
     return found.token.description if found.token else ""

@@ -26,9 +26,10 @@ from pyconsul.ui.kv.edits import (
     delete_tree,
     split_into_transactions,
 )
-from pyconsul.ui.kv.reads import entries_under, get, holders, in_thread, layout_context
+from pyconsul.ui.kv.reads import entries_under, get, holders, layout_context
 from pyconsul.ui.kv.undo import UNDO_BYTES, UNDO_STORE
 from pyconsul.ui.page import Download, Outcome, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 from pyconsul_support.formats.durations import format_duration, parse_duration
 from pyconsul_support.limits import Limit
 

@@ -8,27 +8,29 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyconsul.http.routes.kv import public_key
+from pyconsul.types.kv.outline import KeyOutline, OutlineQuery
 from pyconsul.types.kv.pages import cut_page
 from pyconsul.types.messages import Row as StoredRow
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.kv.edits import rule
-from pyconsul.ui.kv.folders import Entry, KeyIndex, search
 from pyconsul.ui.kv.reads import (
     KeyAges,
     entries_under,
     get,
     holders,
-    in_thread,
     key_ages,
     layout_context,
-    names,
+    read_outline,
 )
+from pyconsul.ui.kv.search import search
 from pyconsul.ui.kv.text_diff import is_secret, preview_match
 from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 from pyconsul.ui.tables import ROWS, Table, page_of
 
 RECURSIVE_THRESHOLD = 50
 """A prefix with at most this many keys is listed recursively by default."""
+_ANY_COUNT = 1 << 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,24 +66,21 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
     text = visit.query.get("q").strip()
     if text:
         return await _search(visit, folder, text)
-    known = await names(visit, folder)
-    start, end = known.span(folder)
     deep = visit.query.get("deep")
-    is_deep = deep == "yes" or (deep != "no" and end - start <= RECURSIVE_THRESHOLD)
-    level = [] if is_deep else await in_thread(lambda: list(known.level(folder)))
-    row_count = end - start if is_deep else len(level)
-    page, pages = page_of(visit.query, row_count)
-    first = (page - 1) * ROWS
+    query = OutlineQuery(
+        folder=folder,
+        page_size=ROWS,
+        page=page_of(visit.query, _ANY_COUNT)[0],
+        deep_up_to={"yes": _ANY_COUNT, "no": -1}.get(deep, RECURSIVE_THRESHOLD),
+    )
+    known = await read_outline(visit, query)
+    is_deep = known.key_count <= query.deep_up_to
+    entries = known.entries or ()
+    page, pages = page_of(visit.query, known.entry_count)
     if is_deep:
-        shown = known.keys[start + first : min(start + first + ROWS, end)]
-        entries = [Entry(key) for key in shown]
+        stored = await _page(visit, folder, known.after)
     else:
-        entries = level[first : first + ROWS]
-    keys = [entry.key for entry in entries if not entry.key_count]
-    if is_deep:
-        after = known.keys[start + first - 1] if first else ""
-        stored = await _page(visit, folder, after)
-    else:
+        keys = [entry.key for entry in entries if not entry.key_count]
         stored = await asyncio.gather(*(get(visit, key, follow=False) for key in keys))
     values = {entry.key: entry for entry in stored if entry is not None}
     rows = [
@@ -89,9 +88,9 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
         for entry in entries
         if entry.key_count or entry.key in values  # or deleted after it was listed
     ]
-    table = Table(rows, row_count, end - start, {}, "", "", "", page, pages)
+    table = Table(rows, known.entry_count, known.key_count, {}, "", "", "", page, pages)
     context = await _context(visit, folder, known, table)
-    context |= {"live": True, "deep": is_deep, "total": end - start}
+    context |= {"live": True, "deep": is_deep, "total": known.key_count}
     return TemplateResponse("keys.html", lambda: context)
 
 
@@ -125,12 +124,12 @@ async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
 
 
 async def _context(
-    visit: PageRequest, folder: str, known: KeyIndex | None, table: Table[Row]
+    visit: PageRequest, folder: str, known: KeyOutline | None, table: Table[Row]
 ) -> dict[str, Any]:
     locks: Mapping[str, Session] = await holders(
         visit, (row.entry for row in table.rows)
     )
-    ages: KeyAges = await key_ages(visit)
+    ages: KeyAges = await key_ages(visit, (row.key for row in table.rows))
     return {
         **await layout_context(visit, folder, known),
         "table": table,

@@ -3,50 +3,51 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from time import time_ns
-from typing import Any, TypeVar
+from typing import Any
 
 from markupsafe import Markup
 
 from pyconsul.http.routes.kv import public_key
+from pyconsul.lib.timeslice import run_to_end
+from pyconsul.state.key_outline import outline
+from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.kv.outline import KeyOutline, OutlineQuery
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.types.timeline.records import Changes
 from pyconsul.ui.filters import ago, format_span
 from pyconsul.ui.kv.edits import rule
-from pyconsul.ui.kv.folders import KeyIndex
 from pyconsul.ui.kv.undo import UNDO_STORE
-from pyconsul.ui.models.check_ages import S
+from pyconsul.ui.models.check_ages import UNKNOWN, S, few
 from pyconsul.ui.page import PageRequest
-from pyconsul.ui.rendering import THREAD
-
-T = TypeVar("T")
+from pyconsul.ui.rendering import in_thread
 
 
-async def in_thread(job: Callable[[], T]) -> T:
-    """Run a slow function in the UI's worker thread and return its result."""
-    return await asyncio.get_running_loop().run_in_executor(THREAD, job)
+async def read_outline(
+    visit: PageRequest, query: OutlineQuery, *, follow: bool = True
+) -> KeyOutline:
+    """Summarize the key names that the user's token can list.
 
-
-async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyIndex:
-    """Return a sorted index of all KV key names that the user's token can list.
-
-    If ACLs deny listing the whole KV store, the index has only the keys under the
-    prefix ``folder``. With ``follow``, the UI page is rendered again when the list of
-    keys changes.
+    If ACLs deny listing the whole KV store, only the keys under the query's prefix
+    count. With ``follow``, the UI page is rendered again when a key changes.
     """
+    read = partial(visit.read, "KVS.ListKeys", follow=follow, only_outline=query)
+    found: KeyOutline | list[str]
     try:
-        keys: Sequence[str] = await visit.read("KVS.ListKeys", follow=follow)
+        found = await read()
     except PermissionDeniedError:  # listing the root can require ``list`` permission
-        keys = await visit.read(
-            "KVS.ListKeys",
-            prefix=public_key(folder),
-            follow=follow,
-            rule=rule(folder, "list"),
-        )
-    return KeyIndex(keys)
+        folder = query.folder
+        found = await read(prefix=public_key(folder), rule=rule(folder, "list"))
+    if isinstance(found, KeyOutline):
+        return found
+    names = found  # Consul and earlier releases return all names.
+    return await in_thread(
+        lambda: run_to_end(outline([*map(to_byte_key, names)], query))
+    )
 
 
 async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry | None:
@@ -71,15 +72,11 @@ async def entries_under(visit: PageRequest, folder: str) -> list[DirEntry]:
 async def holders(
     visit: PageRequest, entries: Iterable[DirEntry | None]
 ) -> Mapping[str, Session]:
-    """Return all sessions keyed by ID, for looking up the lock holders of ``entries``.
-
-    If no entry is locked, return ``{}`` without making an RPC.
-    """
-    if not any(entry is not None and entry.session for entry in entries):
-        return {}
-    no_sessions: Sequence[Session] = ()
-    sessions = await visit.read_or(no_sessions, "Session.List", follow=False)
-    return {session.id: session for session in sessions}
+    """Return the sessions that have locked ``entries``, by ID."""
+    read = partial(visit.read_or, list[Session](), "Session.Get", follow=False)
+    ids = {entry.session for entry in entries if entry is not None and entry.session}
+    found = await asyncio.gather(*(read(session_id=one) for one in ids))
+    return {session.id: session for some in found for session in some}
 
 
 class KeyAges:
@@ -89,7 +86,10 @@ class KeyAges:
     can only say that its last write is older than the oldest recorded key change.
     """
 
-    def __init__(self, known: Changes | None, now: int = 0) -> None:
+    def __init__(
+        self, known: Changes | None, now: int = 0, *, is_unknown: bool = False
+    ) -> None:
+        self._is_unknown = is_unknown
         changes = known.changes if known is not None else ()
         self._at = {
             change.name: change for change in changes if change.kind in ("key", "lock")
@@ -107,7 +107,7 @@ class KeyAges:
         if change is not None:
             return ago(change.at / S, self._now / S)
         if not self._oldest:
-            return Markup("")
+            return UNKNOWN if self._is_unknown else Markup("")
         text = (
             '<span title="older than the change history of this server">&gt; {}</span>'
         )
@@ -121,40 +121,41 @@ class KeyAges:
         return ago(change.at / S, self._now / S)
 
 
-async def key_ages(visit: PageRequest) -> KeyAges:
-    """Fetch the times of recent key writes from a server.
+async def key_ages(visit: PageRequest, keys: Iterable[str]) -> KeyAges:
+    """Fetch the times at which some keys were last written.
 
     The result is empty if the server is HashiCorp Consul, which does not record them.
     """
-    nothing: Changes | None = None
-    return KeyAges(
-        await visit.read_or(nothing, "Internal.Changes", follow=False), visit.now_ns()
+    known: Changes | None = await visit.read_or(
+        None, "Internal.Changes", follow=False, only_keys=few(keys)
     )
+    is_unknown = visit.missing.is_unknown("Internal.Changes")
+    return KeyAges(known, visit.now_ns(), is_unknown=is_unknown)
 
 
 async def layout_context(
-    visit: PageRequest, name: str, known: KeyIndex | None = None
+    visit: PageRequest, name: str, known: KeyOutline | None = None
 ) -> dict[str, Any]:
     """Return the template variables that all Key/Value pages share.
 
     They describe the sidebar tree, the breadcrumbs and the notice that offers to undo
     the last operation. ``name`` is the key or prefix that the page shows. ``known`` is
-    the index of all key names, which is fetched if the caller does not pass it.
+    the outline of the key names, which is fetched if the caller does not pass it.
     """
     folder = name[: name.rstrip("/").rfind("/") + 1] if name[-1:] != "/" else name
     if known is None:
         try:
-            known = await names(visit, folder, follow=False)
-        except ConsulError:  # the page is usable without the tree
-            known = KeyIndex(())
-    tree = await in_thread(lambda: list(known.tree(folder)))
+            known = await read_outline(visit, OutlineQuery(folder=folder), follow=False)
+        except ConsulError as error:  # the page is usable without the tree
+            visit.missing.add("KVS.ListKeys", error)
+            known = KeyOutline()
     above = name.rstrip("/").split("/")[:-1]
     crumbs = [(part, "/".join(above[: at + 1]) + "/") for at, part in enumerate(above)]
     done = visit.query.get("done")
     return {
         "name": name,
         "folder": folder,
-        "tree": tree,
+        "tree": known.tree or (),
         "parts": crumbs,
         "done": UNDO_STORE.get(visit, done) if done else None,
         "done_id": done,

@@ -19,8 +19,8 @@ from pyconsul.types.kv.history import Differences, KeyChanges, Point
 from pyconsul.types.messages import Reply, Row
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_transaction
-from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.page import PageRequest
+from pyconsul.ui.rendering import in_thread
 from pyconsul_client.api.kv_history import KVChange
 from pyconsul_client.caller import Found
 from pyconsul_client.records import SEMAPHORE_FLAGS, KVPair

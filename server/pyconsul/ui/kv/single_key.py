@@ -14,7 +14,7 @@ from pyconsul.types.records import DirEntry
 from pyconsul.ui.blocked_endpoints import BlockedError
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
-from pyconsul.ui.kv.reads import get, holders, in_thread, key_ages, layout_context
+from pyconsul.ui.kv.reads import get, holders, key_ages, layout_context
 from pyconsul.ui.kv.text_diff import (
     diff,
     format_json,
@@ -34,6 +34,7 @@ from pyconsul.ui.page import (
     Redirect,
     TemplateResponse,
 )
+from pyconsul.ui.rendering import in_thread
 
 MAX_SHOWN_CHARS = 64_000
 """Maximum characters of a value that are shown by default. The hex dump of a binary
@@ -53,7 +54,7 @@ async def show(visit: PageRequest, key: str) -> Outcome:
         draft.ttl = _ttl_text(entry)
         return await _form(visit, draft)
     locks = await holders(visit, (entry,))
-    ages = await key_ages(visit)
+    ages = await key_ages(visit, (key,))
     context = await layout_context(visit, key)
     whole = bool(visit.query.get("all"))
 
@@ -134,7 +135,7 @@ async def _form(
     the diff even if the text is unchanged. ``status`` is the HTTP status.
     """
     locks = await holders(visit, (draft.entry,))
-    ages = await key_ages(visit)
+    ages = await key_ages(visit, (draft.key,))
     context = await layout_context(visit, draft.key)
 
     def make() -> dict[str, Any]:

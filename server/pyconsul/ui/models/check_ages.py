@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from time import time_ns
 
 from markupsafe import Markup
@@ -13,6 +14,9 @@ from pyconsul.ui.filters import ago, check_state, format_span
 from pyconsul.ui.page import PageRequest
 
 S = 1_000_000_000
+UNKNOWN = Markup('<span class="soft">unknown</span>')
+_NAMED_MAX = 2000
+"""The most checks or keys that a request names. A page with more reads all times."""
 
 
 class CheckAges:
@@ -21,8 +25,12 @@ class CheckAges:
     No times are known if the server keeps no change history.
     """
 
-    def __init__(self, known: Changes | None, now: int = 0) -> None:
+    def __init__(
+        self, known: Changes | None, now: int = 0, *, is_unknown: bool = False
+    ) -> None:
         self.known = known or Changes()
+        self.is_unknown = is_unknown
+        """Whether the read has failed, although the server might have the times."""
         self._now = now or time_ns()
 
     def changed(self, checks: Iterable[HealthCheck]) -> int:
@@ -45,7 +53,7 @@ class CheckAges:
         )
 
     def _since(self, check: HealthCheck) -> int:
-        return self.known.since.get(f"{check.node}/{check.check_id}", 0)
+        return self.known.since.get(_path(check), 0)
 
     def show(self, at: int) -> Markup:
         """Return HTML that shows the time elapsed since ``at`` (Unix nanoseconds).
@@ -56,20 +64,36 @@ class CheckAges:
         if at:
             return ago(at / S, self._now / S)
         if not self.known.started:
-            return Markup("")
+            return UNKNOWN if self.is_unknown else Markup("")
         ran = (self._now - self.known.started) / S
         return Markup(
             '<span class="soft" title="before the history began">&gt; {}</span>'
         ).format(format_span(ran))
 
 
-async def ages(visit: PageRequest) -> CheckAges:
-    """Fetch the times at which health checks last changed status.
+def _path(check: HealthCheck) -> str:
+    return f"{check.node}/{check.check_id}"
+
+
+def few(names: Iterable[str]) -> list[str] | None:
+    """Return the names for a request's filter, or ``None`` if there are too many."""
+    first = [*islice(names, _NAMED_MAX + 1)]
+    return first if len(first) <= _NAMED_MAX else None
+
+
+async def ages(
+    visit: PageRequest, checks: Iterable[HealthCheck] | None = None
+) -> CheckAges:
+    """Fetch the times at which these health checks, or else all, last changed status.
 
     The result is empty if the server is HashiCorp Consul, which does not record them.
     """
-    nothing: Changes | None = None
-    known = await visit.read_or(
-        nothing, "Internal.Changes", follow=False, shows_overrides=True
+    known: Changes | None = await visit.read_or(
+        None,
+        "Internal.Changes",
+        follow=False,
+        shows_overrides=True,
+        only_checks=None if checks is None else few(map(_path, checks)),
     )
-    return CheckAges(known, visit.now_ns())
+    is_unknown = visit.missing.is_unknown("Internal.Changes")
+    return CheckAges(known, visit.now_ns(), is_unknown=is_unknown)

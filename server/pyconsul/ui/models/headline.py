@@ -31,6 +31,7 @@ class Problems:
     in_maintenance: int = 0
     warned_nodes: int = 0
     warning_findings: int = 0
+    unknown_parts: int = 0
 
 
 def _subject(count: int, noun: str, singular: str, plural: str) -> str:
@@ -76,7 +77,8 @@ def headline(found: Problems, services: int) -> Headline:
         return Headline("Maintenance", _services(found, services))
     if found.warned_nodes:
         return Headline("Warnings", "All services are passing, but some nodes are not.")
-    title = "Warnings" if found.warning_findings else "Healthy"
+    title = "Partly unknown" if found.unknown_parts else "Healthy"
+    title = "Warnings" if found.warning_findings else title
     if services > 1:
         return Headline(title, f"All {services} services are passing.")
     return Headline(title, "This datacenter is ready for services.")

@@ -128,14 +128,17 @@ async def read_timeline(
     now = visit.now_ns()
     visit.max_age_s = min(visit.max_age_s or REFRESH_S, REFRESH_S)
     *shorter, longest = (period_of(visit, name, SLOTS, now) for name in RANGES)
-    view = await _read(visit, longest, service, limit)
+    # Without slots and changes, the server returns only the gaps.
+    view = await _read(visit, longest, service, limit=0, slots=0)
+    if view.problem:
+        return view
     began = next((g.end for g in view.gaps if not g.start and not g.category), 0)
     fitted = next((period for period in shorter if period.since < began), longest)
-    return view if fitted == longest else await _read(visit, fitted, service, limit)
+    return await _read(visit, fitted, service, limit=limit, slots=fitted.slots)
 
 
 async def _read(
-    visit: PageRequest, period: Period, service: str, limit: int
+    visit: PageRequest, period: Period, service: str, *, limit: int, slots: int
 ) -> TimelineView:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
@@ -144,7 +147,7 @@ async def _read(
                 follow=False,
                 since=period.since,
                 until=period.until,
-                slots=period.slots,
+                slots=slots,
                 service=service,
                 limit=limit,
                 wants_now=True,
@@ -156,6 +159,7 @@ async def _read(
     except BlockedError:
         return TimelineView(period, service, Timeline(), _BLOCKED)
     except (ConsulError, TimeoutError) as error:
+        visit.missing.add("Internal.Timeline", error)
         problem = _UNSUPPORTED if is_unknown_method(error) else _UNAVAILABLE
         return TimelineView(period, service, Timeline(), problem)
     return TimelineView(period, service, data)

@@ -58,7 +58,8 @@ async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
         AutopilotHealth(), "Operator.ServerHealth", follow=False, allow_stale=False
     )
     # The calls above do not block, so watch the servers' health checks for updates.
-    await visit.read_or(None, "Health.ServiceNodes", service_name="consul")
+    with visit.apart():
+        await visit.read_or(None, "Health.ServiceNodes", service_name="consul")
     settings = await visit.read_or(
         AutopilotConfig(), "Operator.AutopilotGetConfiguration", follow=False
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -20,6 +21,7 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul_client.override_names import draining_rules
 
 _DELETE = "pyconsul override delete "
+_PLAIN_NAME = re.compile(r"[\w.-]+", re.ASCII)
 _SECTIONS_BY_TAB = {
     "health-checks": "checks",
     "addresses": "addresses",
@@ -33,17 +35,22 @@ _SECTIONS_BY_TAB = {
 async def show(visit: PageRequest) -> Outcome:
     """Show a service instance with its sidecar proxy."""
     name, node, service_id = visit.names
-    rows: Sequence[Row] = await visit.read("Health.ServiceNodes", service_name=name)
+    infos: Sequence[NodeInfo] = await visit.read("Internal.NodeInfo", node=node)
+    # Unlike the URL, a filter is case-sensitive.
+    spelled = infos[0].node if infos else ""
+    rows: Sequence[Row] = await visit.read(
+        "Health.ServiceNodes",
+        service_name=name,
+        filter=f'Node.Node == "{spelled}"' if _PLAIN_NAME.fullmatch(spelled) else "",
+    )
     record = _find(rows, node, service_id)
     if record is None:
         raise NotFoundError(
             f'Instance "{service_id}" of "{name}" is not registered on node "{node}", '
             "or you lack permission to see it"
         )
-    infos: Sequence[NodeInfo] = await visit.read(
-        "Internal.NodeInfo", node=record.node.node
-    )
-    known = await ages(visit)
+    instance = Instance(record, _sidecar(record, infos))
+    known = await ages(visit, instance.checks)
     service, selected_id = selected_as(record.service)
     overrides = await read_overrides(
         visit,
@@ -54,7 +61,6 @@ async def show(visit: PageRequest) -> Outcome:
     )
 
     def make() -> Mapping[str, Any]:
-        instance = Instance(record, _sidecar(record, infos))
         maint = _maint_commands(instance, overrides)
         return {
             "instance": instance,

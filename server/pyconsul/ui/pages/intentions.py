@@ -38,8 +38,9 @@ _BLANK_ROWS = 2
 """Number of empty permission rows in the form."""
 
 
-async def _all(visit: PageRequest) -> Sequence[Intention]:
-    found: Intentions = await visit.read("Intention.List")
+async def _all(visit: PageRequest, destination: str = "") -> Sequence[Intention]:
+    """Return all intentions, or at least those that apply to a destination."""
+    found: Intentions = await visit.read("Intention.List", only_destination=destination)
     return sorted(found.intentions, key=precedence_key)
 
 
@@ -161,7 +162,7 @@ async def _form(
     rows: Sequence[PermissionRow],
     wrong: str = "",
 ) -> Outcome:
-    services = await _services(visit)
+    services = [] if rule else await _services(visit)
     rows = [row for row in rows if not row.is_empty] + [PermissionRow()] * _BLANK_ROWS
     context = {
         "one": rule,
@@ -190,7 +191,7 @@ async def new(visit: PageRequest) -> Outcome:
 
 async def edit(visit: PageRequest) -> Outcome:
     """Show the form for editing an intention."""
-    rule = _find(await _all(visit), visit.names)
+    rule = _find(await _all(visit, visit.names[1]), visit.names)
     if rule is None:
         raise NotFoundError(
             "This intention does not exist, or you lack permission to see it"
@@ -212,7 +213,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         given["source"], given["destination"] = visit.names
     rows = read_rows(form)
     names = given["source"], given["destination"]
-    rule = _find(await _all(visit), names)
+    rule = _find(await _all(visit, names[1]), names)
     if _fingerprint(rule) != form.get("began"):
         wrong = SAVE_CONFLICT if visit.names else "This intention already exists."
         return await _form(visit, rule, given, rows, wrong)
@@ -258,7 +259,7 @@ async def confirm_delete(visit: PageRequest, wrong: str = "") -> Outcome:
     The page shows whether the connection will be allowed or denied afterwards.
     ``wrong`` is the error message of a failed attempt.
     """
-    rules = await _all(visit)
+    rules = await _all(visit, visit.names[1])
     intention = _find(rules, visit.names)
     if intention is None:
         return Redirect(visit.link("intentions"))
@@ -284,7 +285,7 @@ async def confirm_delete(visit: PageRequest, wrong: str = "") -> Outcome:
 
 async def delete(visit: PageRequest, form: Form) -> Outcome:
     """Delete an intention unless it changed after the confirmation was shown."""
-    rule = _find(await _all(visit), visit.names)
+    rule = _find(await _all(visit, visit.names[1]), visit.names)
     if rule is not None:
         if _fingerprint(rule) != form.get("began"):
             return await confirm_delete(visit, DELETE_CONFLICT)

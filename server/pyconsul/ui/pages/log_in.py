@@ -19,7 +19,7 @@ _METHODS_TIMEOUT_S = 5
 async def sso_methods(visit: PageRequest) -> list[ACLAuthMethodListStub]:
     """Return the auth methods that the login form offers for single sign-on."""
     # Without this list, the form still accepts tokens.
-    with suppress(ConsulError, TimeoutError):
+    try:
         async with asyncio.timeout(_METHODS_TIMEOUT_S):
             return await visit.read(
                 "ACL.OIDCMethodList",
@@ -27,6 +27,8 @@ async def sso_methods(visit: PageRequest) -> list[ACLAuthMethodListStub]:
                 allow_stale=True,
                 follow=False,
             )
+    except (ConsulError, TimeoutError) as error:
+        visit.missing.add("ACL.OIDCMethodList", error)
     return []
 
 

@@ -118,7 +118,7 @@ async def one_node(visit: PageRequest) -> Outcome:
     overrides = await read_overrides(visit, node=info.node, checks=node_checks)
     nothing: Sequence[Session] = ()
     sessions = await visit.read_or(nothing, "Session.NodeSessions", node=name)
-    known = await ages(visit)
+    known = await ages(visit, info.checks)
     no_coordinates: Sequence[Coordinate] = ()
     coordinates = await visit.read_or(
         no_coordinates, "Coordinate.ListNodes", follow=False

@@ -81,6 +81,7 @@ async def show(visit: PageRequest) -> Outcome:
             warned_nodes=len({c.node for c in of_nodes if c.status == "warning"}),
             in_maintenance=len(by_impact[Impact.MAINTENANCE]),
             warning_findings=len(findings.prominent) if findings else 0,
+            unknown_parts=len(visit.missing.failed_parts),
         )
         return {
             "headline": headline(problems, total),

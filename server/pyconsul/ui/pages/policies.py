@@ -30,10 +30,10 @@ from pyconsul.types.acl import (
     ACLRole,
 )
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.messages import Row
 from pyconsul.ui.editors.acl_links import needs_acls
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
+    count_tokens,
     delete_page,
     form_page,
     list_records,
@@ -70,6 +70,24 @@ class RuleMatches:
     kind: str
     prefix: str
     names: Sequence[str] | None
+    is_unknown: bool
+    """Whether the names could not be read."""
+
+
+_LISTS = {
+    **dict.fromkeys(("service", "intention"), "Catalog.ListServices"),
+    **dict.fromkeys(("node", "session", "agent"), "Catalog.ListNodes"),
+}
+"""The method that lists the names to which the rules of a resource type apply."""
+
+
+async def _names(visit: PageRequest, method: str) -> list[str] | None:
+    found: Any = await visit.read_or(None, method, follow=False)
+    if found is None:
+        return None
+    if method == "Catalog.ListServices":
+        return sorted(name for name in found if not name.endswith(SIDECAR))
+    return sorted(row.record.node for row in found)
 
 
 async def _match_rules(visit: PageRequest, rules: str) -> list[RuleMatches]:
@@ -77,34 +95,23 @@ async def _match_rules(visit: PageRequest, rules: str) -> list[RuleMatches]:
         parsed = await await_sliced(parse_steps(rules))
     except ConsulError:
         return []
-    none: dict[str, list[str]] = {}
-    listed = await visit.read_or(none, "Catalog.ListServices", follow=False)
-    services = sorted(name for name in listed if not name.endswith(SIDECAR))
-    no_nodes: list[Row] = []
-    rows = await visit.read_or(no_nodes, "Catalog.ListNodes", follow=False)
-    nodes = sorted(row.record.node for row in rows)
-    known = {"service": services, "intention": services, "node": nodes}
-    known |= {"session": nodes, "agent": nodes}
-    if "Catalog.ListServices" in visit.blocked:
-        del known["service"], known["intention"]
-    if "Catalog.ListNodes" in visit.blocked:
-        del known["node"], known["session"], known["agent"]
+    methods = {_LISTS[rule.resource] for rule in parsed if rule.resource in _LISTS}
+    known = {method: await _names(visit, method) for method in sorted(methods)}
 
     def matches(rule: Rule, name: str) -> bool:
         return name.startswith(rule.name) if rule.prefix else name == rule.name
 
     results: list[RuleMatches] = []
     for rule in parsed:
-        names = known.get(rule.resource)
+        method = _LISTS.get(rule.resource, "")
+        names = known.get(method)
         if names is not None:
             names = [name for name in names if matches(rule, name)]
         kind = "services" if rule.resource in ("service", "intention") else "nodes"
         kind = "kv" if rule.resource == "key" else kind
-        results.append(
-            RuleMatches(
-                format_rule(rule), kind, rule.name if rule.prefix else "", names
-            )
-        )
+        prefix = rule.name if rule.prefix else ""
+        is_unknown = names is None and bool(method)
+        results.append(RuleMatches(format_rule(rule), kind, prefix, names, is_unknown))
     return results
 
 
@@ -112,13 +119,12 @@ async def _match_rules(visit: PageRequest, rules: str) -> list[RuleMatches]:
 async def policies(visit: PageRequest) -> Outcome:
     """List the policies, each with the number of tokens and roles that use it."""
     stubs: Sequence[ACLPolicyListStub] = await list_records(visit, POLICY)
-    tokens = await list_tokens(visit)
+    by_tokens = await count_tokens(visit, POLICY)
     roles: Sequence[ACLRole] = await list_records(visit, ROLE)
 
     def make() -> Mapping[str, Any]:
-        counts = Counter(
-            link.id for record in (*tokens, *roles) for link in record.policies or ()
-        )
+        by_roles = Counter(link.id for role in roles for link in role.policies or ())
+        counts = by_tokens + by_roles
         shown = table(
             stubs,
             visit.query,

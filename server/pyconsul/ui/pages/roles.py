@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -32,6 +31,7 @@ from pyconsul.ui.editors.acl_links import (
 )
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
+    count_tokens,
     delete_page,
     form_page,
     list_records,
@@ -52,10 +52,9 @@ from pyconsul.ui.tables import table
 async def roles(visit: PageRequest) -> Outcome:
     """List the roles."""
     records: Sequence[ACLRole] = await list_records(visit, ROLE)
-    tokens = await list_tokens(visit)
+    counts = await count_tokens(visit, ROLE)
 
     def make() -> Mapping[str, Any]:
-        counts = Counter(link.id for token in tokens for link in token.roles or ())
         shown = table(
             records,
             visit.query,

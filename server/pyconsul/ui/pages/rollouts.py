@@ -17,7 +17,6 @@ from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.authors import token_descriptions
 from pyconsul.ui.kv.edits import Edit, StaleError, WriteDeniedError, apply_edits, rule
 from pyconsul.ui.kv.history import Comparer
-from pyconsul.ui.kv.reads import in_thread
 from pyconsul.ui.kv.rollouts import (
     LISTED,
     PageBackend,
@@ -27,6 +26,7 @@ from pyconsul.ui.kv.rollouts import (
 )
 from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 from pyconsul.ui.tables import table
 from pyconsul_toolkit.rollout.shared.changed_keys import changed_keys
 from pyconsul_toolkit.rollout.shared.control import Control, ControlError, check_version

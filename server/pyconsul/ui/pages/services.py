@@ -17,6 +17,7 @@ from pyconsul.types.intentions import (
     precedence_key,
 )
 from pyconsul.types.internal import ServiceDump
+from pyconsul.types.messages import Row
 from pyconsul.ui.filters import rank
 from pyconsul.ui.models.check_ages import CheckAges, ages
 from pyconsul.ui.models.failure_causes import check_summary
@@ -32,10 +33,12 @@ from pyconsul.ui.models.network_map import coordinates_by_node
 from pyconsul.ui.models.overrides import read_overrides
 from pyconsul.ui.models.timeline import read_timeline
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 from pyconsul.ui.tables import table
 from pyconsul_client.mesh.intentions import DefaultPolicy, decide
 
 RULE = 'service_prefix "" { policy = "read" }'
+INSTANCES_SHOWN = 200
 TABS = ("instances", "topology", "intentions", "tags")
 """The names of the tabs on a service's page in Consul's UI.
 
@@ -111,43 +114,27 @@ async def one_service(visit: PageRequest) -> Outcome:
     """Show a service's instances, failing checks, topology and intentions."""
     name = visit.names[0]
     visit.need_endpoint(f"health/service/{name}")
-    dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
-    known = await ages(visit)
-    no_coordinates: Sequence[Coordinate] = ()
-    coordinates = await visit.read_or(
-        no_coordinates, "Coordinate.ListNodes", follow=False
+    # Consul and earlier releases return all instances.
+    dump: ServiceDump = await visit.read(
+        "Internal.ServiceDump", rule=RULE, only_around=name
     )
+    by_name = await in_thread(lambda: services(dump.rows))
+    service = by_name.get(name) or await in_thread(lambda: _proxies(dump.rows, name))
+    instances = await in_thread(lambda: sorted(service.instances, key=_worst_first))
+    known = await ages(visit, service.checks)
+    is_local = visit.datacenter == visit.options.datacenter
+    away = await _round_trips(visit, instances[:INSTANCES_SHOWN]) if is_local else {}
     rules = await _rules(visit, name)
-    rows = dump.rows
-    if not any(row.record.service.service == name for row in rows):
-        raise NotFoundError(
-            f'No instance of "{name}" is registered, or you lack permission to see it'
-        )
     timeline = await read_timeline(visit, name)
     overrides = await read_overrides(visit, service=name)
 
     def make() -> Mapping[str, Any]:
-        by_name = services(rows)
-        service = by_name.get(name)
-        if service is None:
-            own = [row.record for row in rows if row.record.service.service == name]
-            service = Service(name, [Instance(instance) for instance in own])
-        at = coordinates_by_node(coordinates)
-        is_local = visit.datacenter == visit.options.datacenter
-        here = at.get(visit.options.node_name) if is_local else None
-        away = {
-            instance.row.node.node: estimate_rtt(here, at[instance.row.node.node])
-            for instance in service.instances
-            if here is not None and instance.row.node.node in at
-        }
         called = upstreams_by_service(by_name)
         scope = "" if is_local else f"{visit.datacenter}."
         return {
             "service": service,
-            "instances": sorted(
-                service.instances,
-                key=lambda instance: (rank(instance.state), instance.row.service.id),
-            ),
+            "instances": instances,
+            "shown": INSTANCES_SHOWN,
             "bad": failing_checks,
             "away": away,
             "callers": [
@@ -167,6 +154,38 @@ async def one_service(visit: PageRequest) -> Outcome:
         }
 
     return TemplateResponse("service.html", make)
+
+
+def _proxies(rows: Sequence[Row], name: str) -> Service:
+    """Return a service whose instances are all shown as the sidecars of others."""
+    own = [Instance(row.record) for row in rows if row.record.service.service == name]
+    if not own:
+        raise NotFoundError(
+            f'No instance of "{name}" is registered, or you lack permission to see it'
+        )
+    return Service(name, own)
+
+
+def _worst_first(instance: Instance) -> tuple[int, str]:
+    return rank(instance.state), instance.row.service.id
+
+
+async def _round_trips(
+    visit: PageRequest, instances: Sequence[Instance]
+) -> dict[str, float]:
+    """Return the estimated RTT from this agent to the instances' nodes."""
+    own = visit.options.node_name
+    nodes = {instance.row.node.node for instance in instances}
+    coordinates = await visit.read_or(
+        list[Coordinate](),
+        "Coordinate.ListNodes",
+        follow=False,
+        only_nodes=sorted({own, *nodes}),
+    )
+    at = await in_thread(lambda: coordinates_by_node(coordinates))
+    if own not in at:
+        return {}
+    return {node: estimate_rtt(at[own], at[node]) for node in nodes if node in at}
 
 
 async def _rules(visit: PageRequest, name: str) -> Sequence[Intention] | None:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 from pyconsul.acl.permissions import BY_SESSION, SESSION_WRITE
 from pyconsul.types.errors import NotFoundError
-from pyconsul.types.messages import Row
+from pyconsul.types.messages import ANY_SESSION, Row
 from pyconsul.types.records import Session
 from pyconsul.ui.filters import counted
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.reads import key_ages
 from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.rendering import in_thread
 from pyconsul.ui.tables import table
 
 RULE = 'session_prefix "" { policy = "read" }'
@@ -33,14 +35,15 @@ class SessionLocks:
         return self.session.name or self.session.id
 
 
-async def _locks(visit: PageRequest) -> Sequence[Row]:
-    """Return all KV entries, so that the sessions page can find the locked keys.
+async def _locks(visit: PageRequest, session: str = ANY_SESSION) -> Sequence[Row]:
+    """Return the entries that a session has locked; older servers return all entries.
 
-    Changes to the entries update the page only on a server agent, because only servers
-    have the KV data locally.
+    Only a server agent follows the entries, because every KV write wakes the query.
     """
     nothing: Sequence[Row] = ()
-    return await visit.read_or(nothing, "KVS.List", follow=visit.options.server)
+    return await visit.read_or(
+        nothing, "KVS.List", follow=visit.options.server, only_locked_by=session
+    )
 
 
 def _keys_by_session(rows: Sequence[Row]) -> Mapping[str, list[str]]:
@@ -55,12 +58,12 @@ async def show(visit: PageRequest) -> Outcome:
     """List all sessions, sorted by their number of locks by default."""
     sessions: Sequence[Session] = await visit.read("Session.List", rule=RULE)
     rows = await _locks(visit)
-    ages = await key_ages(visit)
+    held = await in_thread(lambda: _keys_by_session(rows))
+    ages = await key_ages(visit, chain.from_iterable(held.values()))
     done = visit.query.get("done")
     notice = UNDO_STORE.get(visit, done) if done else None
 
     def make() -> Mapping[str, Any]:
-        held = _keys_by_session(rows)
         locks = [
             SessionLocks(session, held.get(session.id, ())) for session in sessions
         ]
@@ -94,7 +97,10 @@ async def _read_session(visit: PageRequest) -> SessionLocks:
         raise NotFoundError(
             "This session no longer exists, or you lack permission to see it"
         )
-    return SessionLocks(found[0], _keys_by_session(await _locks(visit)).get(name, ()))
+    session = found[0]
+    rows = await _locks(visit, session.id)
+    held = await in_thread(lambda: _keys_by_session(rows))
+    return SessionLocks(session, held.get(session.id, ()))
 
 
 async def confirm_destroy(visit: PageRequest) -> Outcome:

@@ -508,8 +508,9 @@ def reply_format(method: Method) -> ReplyFormat:
             return CUSTOM_FORMATS[method.name]
         case Empty():
             return EMPTY
-        case Field(name, value_type, has_large_items):
+        case Field(name, value_type, has_large_items, summary):
             field = indexed(name, *_codec(value_type, name))
+            field = field if summary is None else _or_summary(field, summary)
             return replace(field, has_large_items=has_large_items)
         case Rows(name, kind):
             is_regular = kind not in _RECORD_CODECS
@@ -520,6 +521,23 @@ def reply_format(method: Method) -> ReplyFormat:
             return record(kind)
         case value_type:
             return bare(*_codec(value_type, "reply"))
+
+
+def _or_summary(listing: ReplyFormat, kind: type[Struct]) -> ReplyFormat:
+    """Extend a format with the field ``Summary``, which only pyconsul sends."""
+
+    def write(reply: Reply, args: Any) -> Plain:
+        if isinstance(reply.value, kind):
+            return with_meta(reply, Summary=to_plain(reply.value))
+        return listing.write(reply, args)
+
+    def read(plain: Any, args: Any) -> Reply:
+        held = as_map(plain, "reply")
+        if "Summary" in held:
+            return reply_from_meta(from_plain(held["Summary"], kind), held, args)
+        return listing.read(held, args)
+
+    return replace(listing, write=write, read=read)
 
 
 def _codec(hint: Any, what: str) -> Codec:
