@@ -177,8 +177,12 @@ class Server:
     def finishes_work(self, stop):
         """Return whether a request that is running during ``stop`` gets its result."""
         work, before = self.begin(), self.log.read_text().count(self.stopping)
+        self.processes()
         stop()
-        self._until(lambda: self.log.read_text().count(self.stopping) > before)
+        # While gunicorn reloads, it waits for this work before it logs the signal.
+        for _ in polling.attempts(3 if self.reloads else 60):
+            if self.log.read_text().count(self.stopping) > before:
+                break
         time.sleep(0.2)  # A signal that aborts the work needs time to take effect.
         return work.finish()
 
