@@ -269,6 +269,11 @@ class CachingAclResolver:
         for entry in self._cache.values():
             entry.lookup.at = -math.inf
 
+    def expire(self, token: str) -> None:
+        """Mark one cached token as stale, so that its next use looks it up again."""
+        if (entry := self._cache.get(token)) is not None:
+            entry.lookup.at = -math.inf
+
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Start a token lookup and return its future, or ``None`` on a cache hit."""
         authorizer = self.get_authorizer(token)

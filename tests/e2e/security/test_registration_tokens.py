@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul.testing import run_cluster
+from pyconsul.testing import run_agent, run_cluster
 from pyconsul_client import ApiError
 
 ROOT = "11111111-2222-3333-4444-555555555555"
@@ -69,3 +69,41 @@ def test_registrations_load_although_their_token_is_unknown():
         client.delete_token(token)
         client.restart(settings={"services": [{"name": "db", "token": UNKNOWN}]})
         assert client.request("GET", "/v1/agent/services").keys() == {"db", "web"}
+
+
+def test_a_cached_denial_does_not_outlast_a_corrected_policy():
+    with run_cluster(
+        1, 1, token=ROOT, settings={"acl": {"token_ttl": "1h"}}
+    ) as cluster:
+        (client,) = cluster.clients
+        body = {"Name": "web", "Token": UNKNOWN}
+        assert "ACL not found" in denial(client, body, ROOT)
+        policy = client.request("PUT", "/v1/acl/policy", {"Name": "web"})
+        token = {"SecretID": UNKNOWN, "Policies": [{"Name": "web"}]}
+        client.request("PUT", "/v1/acl/token", token)
+        assert "lacks permission 'service:write'" in denial(client, body, ROOT)
+        # The first rejection must not keep the token from other requests.
+        assert client.request("GET", "/v1/agent/services", token=UNKNOWN) == {}
+        client.request("PUT", f"/v1/acl/policy/{policy['ID']}", policy | {"Rules": WEB})
+        client.request("PUT", REGISTER, body)
+        client.wait_for("/v1/catalog/service/web", seconds=100)
+
+
+def test_a_token_that_has_not_reached_the_secondary_is_accepted():
+    acl = {"enable_token_replication": True, "tokens": {"replication": ROOT}}
+    settings = {"datacenter": "dc2", "primary_datacenter": "dc1", "acl": acl}
+    with run_agent(token=ROOT) as primary:
+        settings["retry_join_wan"] = [f"127.0.0.1:{primary.ports['serf_wan']}"]
+        with run_cluster(1, 1, token=ROOT, settings=settings) as secondary:
+            (server,) = secondary.servers
+            status = "/v1/acl/replication"
+            server.wait_for(status, lambda seen: seen["ReplicatedTokenIndex"], 100)
+            # An invalid token stops the replication.
+            server.request("PUT", "/v1/agent/token/replication", {"Token": UNKNOWN})
+            server.wait_for(status, lambda seen: seen.get("LastErrorMessage"), 100)
+            token = primary.create_token(WEB)
+            for agent in (server, *secondary.clients):
+                agent.request("PUT", REGISTER, {"Name": "web", "Token": token})
+                assert '"db"' in denial(agent, {"Name": "db", "Token": token}, ROOT)
+                body = {"Name": "web", "Token": UNKNOWN}
+                assert "ACL not found" in denial(agent, body, ROOT)

@@ -156,6 +156,23 @@ class FullAgent(Agent):
             return ALLOW_ALL
         return self._process.delegate.get_authorizer(token)
 
+    async def current_authorizer(self, token: str) -> Authorizer:
+        """Resolve a token in the primary datacenter, without any cache.
+
+        Raises ``PermissionDeniedError`` if it is unknown there, or no server responds.
+        """
+        config = self.config
+        if isinstance(cache := self._process.resolver, CachingAclResolver):
+            cache.expire(token)  # It can have cached a new token as unknown.
+        settings = msgspec.structs.replace(
+            acl_cache_settings(config), down_policy="deny"
+        )
+        resolver = CachingAclResolver(
+            self.caller, config.datacenter, settings, config.primary_datacenter
+        )
+        found = resolver.get_authorizer(token)
+        return found if isinstance(found, Authorizer) else await found
+
     def authorizer_in(
         self, token: str, datacenter: str
     ) -> Authorizer | asyncio.Future[Authorizer]:

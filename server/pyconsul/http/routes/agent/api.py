@@ -63,6 +63,13 @@ class AgentApi(Protocol):
         """Resolve a token to its authorizer, or raise ``PermissionDeniedError``."""
         ...
 
+    async def current_authorizer(self, token: str) -> Authorizer:
+        """Resolve a token in the primary datacenter, without any cache.
+
+        Raises ``PermissionDeniedError`` if it is unknown there, or no server responds.
+        """
+        ...
+
     @property
     def acl_enabled(self) -> bool:
         """Whether ACLs are enabled on this agent."""

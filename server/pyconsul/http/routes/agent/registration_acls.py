@@ -8,7 +8,8 @@ work during an outage.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -31,7 +32,7 @@ from pyconsul.types.records import HealthCheck, NodeService
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 _LOOKUP_S: Final = 3.0
-"""The seconds for which a registration waits for the lookups of its body's tokens."""
+"""The seconds for which a registration waits for one lookup of a token in its body."""
 
 
 @hide_secrets
@@ -46,6 +47,14 @@ class Requirement(Struct, frozen=True):
     """The record that the token syncs, as an error names it."""
     replaces_request: bool = False
     """Whether the request's token must pass instead if no server verifies this one."""
+
+    def is_met(self, authz: Authorizer) -> bool:
+        """Return whether a token passes, without logging or recording a denial."""
+        try:
+            self.check(authz)
+        except PermissionDeniedError:
+            return False
+        return True
 
     def denial(self, error: PermissionDeniedError) -> PermissionDeniedError:
         """Return ``error`` with a note that it is about a token in the body."""
@@ -179,12 +188,11 @@ def once_authorized(
     in_body = [need for need in needs if need.token]
     if not in_body:
         return register(authorize)
-    lookups = _verified(agent, {need.token for need in in_body})
-    return then(asyncio.ensure_future(lookups), check_body)
+    return then(asyncio.ensure_future(_verified(agent, in_body)), check_body)
 
 
 async def _verified(
-    agent: AgentApi, tokens: Collection[str]
+    agent: AgentApi, needs: Sequence[Requirement]
 ) -> dict[str, Authorizer | None]:
     """Return a server's result for each token; ``None`` marks an unknown token.
 
@@ -200,10 +208,17 @@ async def _verified(
         except AclNotFoundError:
             verified[token] = None
         except (ConsulError, TimeoutError):
-            pass  # This includes the denial by ``down_policy = "deny"``.
+            return  # This includes the denial by ``down_policy = "deny"``.
         else:
-            if not isinstance(authz, UnresolvedAuthorizer):
-                verified[token] = authz
+            if isinstance(authz, UnresolvedAuthorizer):
+                return
+            verified[token] = authz
+            if all(need.is_met(authz) for need in needs if need.token == token):
+                return
+        # A cache or a secondary datacenter can lack a new token or a changed policy.
+        with suppress(ConsulError, TimeoutError):
+            current = agent.current_authorizer(token)
+            verified[token] = await asyncio.wait_for(current, _LOOKUP_S)
 
-    await asyncio.gather(*map(look_up, tokens))
+    await asyncio.gather(*map(look_up, {need.token for need in needs}))
     return verified
