@@ -35,7 +35,7 @@ async def require_cache_sources(
     config: AgentConfig,
     certificate: AutoEncryptClient | None,
 ) -> None:
-    """Raise ``StartError`` if clients would lose data that the running agent caches."""
+    """Raise ``StartError`` if no server could refill the running agent's caches."""
     lost = [*offer.leader_caches, *offer.stale_caches]
     if not offer.servers:
         if not {*join_addresses(config)} <= {*offer.join_addresses}:
@@ -49,8 +49,8 @@ async def require_cache_sources(
                     await asyncio.sleep(_POLL_S)
     if lost:
         raise StartError(
-            "the agent reaches no leader, and a restart would lose cached data that "
-            f"clients still get ({', '.join(lost)}); try again when there is a leader"
+            "the agent reaches no leader, and a restart would lose cached data "
+            f"({', '.join(lost)}); try again when there is a leader"
         )
 
 
