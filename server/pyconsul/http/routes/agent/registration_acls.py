@@ -167,7 +167,7 @@ def once_authorized(
             check()
 
     def enforce(need: Requirement, token: str, granted: Authorizer) -> None:
-        call_authorized(lambda *_: need.check(granted), request, token, granted)
+        call_authorized(lambda _, one: need.check(one), request, token, granted)
         passed.append(partial(need.check, granted))
 
     def check_body(verified: dict[str, Authorizer | None]) -> HandlerResult:
