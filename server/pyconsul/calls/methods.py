@@ -278,6 +278,11 @@ _ENTRY_READ = requires(
     note="depends on the kind; `proxy-defaults` and `mesh` are public",
 )
 _ENTRY_WRITE = requires(
+    conditional="service:write service:read intention:write mesh:write",
+    note="depends on the kind; `service:read` is for the services that a router, "
+    "splitter or resolver names",
+)
+_ENTRY_DELETE = requires(
     conditional="service:write intention:write mesh:write",
     note="depends on the kind",
 )
@@ -551,7 +556,7 @@ _TABLE = (
     _read("Catalog.VirtualIPForService", ServiceSpecificRequest, str, SERVICE_READ),
     _write("ConfigEntry.Apply", ConfigEntryRequest, bool, _ENTRY_WRITE, PRIMARY),
     _write(
-        "ConfigEntry.Delete", ConfigEntryRequest, Custom("bool"), _ENTRY_WRITE, PRIMARY
+        "ConfigEntry.Delete", ConfigEntryRequest, Custom("bool"), _ENTRY_DELETE, PRIMARY
     ),
     _read(
         "ConfigEntry.Get",

@@ -15,6 +15,8 @@ from permission_cases_rpc import (
     NO_OTHER_SERVER,
     NO_PEER,
     OLD_SERVICE,
+    ROUTE,
+    ROUTE_NEEDS,
 )
 
 _NAMED = {"Name": "$name"}
@@ -264,6 +266,7 @@ _KV = [
 
 _MESH = [
     *(Case("PUT config", entry, needs=needs) for needs, entry in ENTRIES.items()),
+    Case("PUT config", ROUTE, needs=ROUTE_NEEDS),
     *(
         Case("DELETE config/{Kind}/{Name}".format_map(entry), needs=needs)
         for needs, entry in ENTRIES.items()

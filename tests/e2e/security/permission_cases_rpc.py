@@ -21,6 +21,8 @@ ENTRIES = {
     },
     "mesh:write": {"Kind": "proxy-defaults", "Name": "global"},
 }
+ROUTE = {"Kind": "service-resolver", "Name": "$name", "Redirect": {"Service": "orders"}}
+ROUTE_NEEDS = "service:write service:read"
 NO_PEER = "not found in the Raft configuration"
 NO_OTHER_SERVER = "there is no other voter"
 
@@ -149,6 +151,7 @@ RPC_CASES = [
         )
         for needs, entry in ENTRIES.items()
     ),
+    Case("ConfigEntry.Apply", {"Op": "upsert", "Entry": ROUTE}, needs=ROUTE_NEEDS),
     *(
         Case(method, {"Kind": kind, "Name": name}, needs=needs, shows=shows)
         for method in ("ConfigEntry.Get", "ConfigEntry.List", "ConfigEntry.ListAll")

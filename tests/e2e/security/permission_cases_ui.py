@@ -4,7 +4,7 @@ import json
 
 from permission_agent import JWT_CONFIG
 from permission_case import Case
-from permission_cases_rpc import ENTRIES, NO_OTHER_SERVER
+from permission_cases_rpc import ENTRIES, NO_OTHER_SERVER, ROUTE, ROUTE_NEEDS
 
 _NAMED = {"name": "$name"}
 _METHOD = {**_NAMED, "type": "jwt", "config": json.dumps(JWT_CONFIG)}
@@ -65,6 +65,11 @@ UI_CASES = [
             needs=needs,
         )
         for needs, entry in ENTRIES.items()
+    ),
+    Case(
+        "POST config/service-resolver/$name",
+        {"text": json.dumps(ROUTE)},
+        needs=ROUTE_NEEDS,
     ),
     Case("POST config/service-defaults/$entry/delete", {}, needs="service:write"),
     Case(

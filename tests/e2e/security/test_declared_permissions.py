@@ -7,6 +7,8 @@ succeed with a token that has only the declared permissions.
 To add a method, route or page, declare its permission and add a ``Case`` for it.
 """
 
+import html
+import json
 from collections import defaultdict
 from contextlib import closing
 
@@ -157,6 +159,24 @@ def check(interface, case):
         else:
             assert outcome.succeeded, outcome.text[-2000:]
             assert shows in outcome.text
+
+
+@pytest.mark.parametrize(("writable", "lacks"), [("web", "read"), ("db", "write")])
+def test_the_ui_names_the_permission_that_a_routing_entry_lacks(
+    shared, writable, lacks
+):
+    rules = f'service "{writable}" {{ policy = "write" }}'
+    token = shared.agent.create_token(
+        f'service_prefix "we" {{ policy = "read" }}\n{rules}'
+    )
+    entry = {"Kind": "service-resolver", "Name": "web", "Redirect": {"Service": "db"}}
+    path = "/ui/dc1/config/service-resolver/web"
+    outcome = shared.submit(path, {"text": json.dumps(entry)}, token)
+    name = "db" if lacks == "read" else "web"
+    assert f"'service:{lacks}' on \"{name}\"" in html.unescape(outcome.text)
+    assert '"Redirect"' in html.unescape(outcome.text)  # The form keeps the text.
+    stored = shared.put("config/service-resolver", method="GET")
+    assert "web" not in [one["Name"] for one in stored]
 
 
 def test_reads_do_not_append_to_the_raft_log(shared):
