@@ -254,7 +254,9 @@ def test_old_events_are_not_handled_after_a_restart(agent, tmp_path):
         asked_from(agent, 11)
         agent.put("/v1/event/list", events[:2], index=12)
         command.until('"e2"')
-        until(lambda: events[1]["ID"] in (tmp_path / "seen").read_text())
+        # The file also has the event while it is pending, which a stop would repeat.
+        seen = tmp_path / "seen"
+        until(lambda: events[1]["ID"] in str(json.loads(seen.read_text())["events"]))
         assert command.end() == 0
     assert told(3) == ["e3"]
 
