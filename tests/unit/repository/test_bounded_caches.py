@@ -23,6 +23,7 @@ BOUNDED_OTHERWISE = """
 # The code fixes the keys: types, routes, settings or constants.
 acl/authorizer.py _unnamed
 agent/metrics/host_gauges.py _earlier_times
+config/redaction.py declared_setting
 entry_kinds/base.py definitions
 filter/config_entries.py config_entry_schema
 net/consul_store/checksums.py _algorithm
@@ -40,6 +41,9 @@ pyconsul_toolkit/rollout/driver.py _jobs
 
 # A limit caps the number of failing operations, and their errors are shortened.
 lib/operations/__init__.py _failed
+
+# The running processes of a child give the keys, and each scan drops the others.
+pyconsul_support/platform/watchdog.py _decisions
 
 # A test's own connections give the keys, and closed ones are dropped.
 testing/network.py _open

@@ -10,8 +10,13 @@ import logging
 import os
 import stat
 from collections.abc import Generator
+from pathlib import Path
 
-from pyconsul_support.platform.files import NON_BLOCKING, is_writable_now
+from pyconsul_support.platform.files import (
+    NON_BLOCKING,
+    is_writable_now,
+    open_descriptor,
+)
 
 LINE_CHARS = 500
 
@@ -44,11 +49,11 @@ def use_agent_stderr(passed: int | None, main_pid: int) -> None:
 
 def _reopen(main_pid: int) -> int:
     """Return the stream of a release that does not pass it, or else standard output."""
-    path = f"/proc/{main_pid}/fd/2"
+    path = Path(f"/proc/{main_pid}/fd/2")
     with contextlib.suppress(OSError):
         # A socket cannot be opened, and a file would get a second offset.
         if stat.S_ISFIFO(os.stat(path).st_mode):
-            descriptor = os.open(path, os.O_WRONLY | NON_BLOCKING)
+            descriptor = open_descriptor(path, os.O_WRONLY | NON_BLOCKING)
             os.set_blocking(descriptor, True)
             return descriptor
     return os.dup(1)
