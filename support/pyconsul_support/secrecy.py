@@ -112,7 +112,7 @@ def program_name(command: str) -> str:
 # -- addresses
 
 
-def redact_url(url: str, *, keeps_path: bool = True) -> str:
+def redact_url(url: str, *, keeps_path: bool = True, keeps_query: bool = False) -> str:
     """Return a URL, which can be invalid, without its credentials and query values.
 
     As in Go, a password becomes ``***``. So does a user name without a password, which
@@ -134,6 +134,8 @@ def redact_url(url: str, *, keeps_path: bool = True) -> str:
         return scheme + host + (f"/{MASK}" if rest.strip("/") else rest)
     path, mark, query = rest.partition("?")
     path = re.sub(r"//[^/]*@", "//***@", path)  # A list of URLs, or a nested one
+    if keeps_query:
+        return scheme + host + path + mark + query
     parameters = (one.partition("=") for one in query.split("&") if query)
     # A parameter without "=" counts as a value.
     shown = (f"{key}={MASK}" if one.strip("=") else MASK for key, _, one in parameters)

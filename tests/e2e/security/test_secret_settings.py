@@ -56,7 +56,10 @@ def test_an_agent_names_a_failed_watch_or_check_without_its_secrets(agents, tmp_
             all_[name]["Output"] for name in ("one-item", "web", "api-key")
         ),
     )
-    assert f"127.0.0.1:{closed}/a?key=hidden" in checks["web"]["Output"]
+    # The security model says that a check's output has the query of its URL.
+    shown = f'"http://me:***@127.0.0.1:{closed}/a?key={MARK}"'
+    assert shown in checks["web"]["Output"]
+    checks["web"]["Output"] = checks["web"]["Output"].replace(shown, "")
     debug = agent.run("debug", "-capture=agent", f"-output={tmp_path}/archive")
     assert debug.returncode == 0, debug.stderr
     with tarfile.open(tmp_path / "archive.tar.gz") as archive:

@@ -133,7 +133,7 @@ class HttpProbe(Probe):
         status = response.status
         text = response.body.decode("utf-8", "replace")
         reason = response.reason or _PHRASES.get(status, "")
-        url = redact_url(self._url)
+        url = _shown(self._url)
         verdict, problem = "passing", ""
         if status not in (self._expected_status or range(200, 300)):
             verdict = "warning" if status == 429 else "critical"
@@ -257,7 +257,7 @@ class HttpProbe(Probe):
         try:
             port = parts.port or (443 if secure else 80)
         except ValueError:
-            raise ValueError(f'parse "{redact_url(url)}": invalid port') from None
+            raise ValueError(f'parse "{_shown(url)}": invalid port') from None
         target = quote(parts.path, safe=_PLAIN) or "/"
         if parts.query:
             target += "?" + quote(parts.query, safe=_PLAIN)
@@ -357,4 +357,9 @@ class _Hop(NamedTuple):
 
 def _error(method: str, url: str, text: str) -> ValueError:
     """Return an error that names the method and URL as Go's HTTP client does."""
-    return ValueError(f'{method.title()} "{redact_url(url)}": {text}')
+    return ValueError(f'{method.title()} "{_shown(url)}": {text}')
+
+
+def _shown(url: str) -> str:
+    """Return a URL for the check's output, which has its query, as in Consul."""
+    return redact_url(url, keeps_query=True)
