@@ -81,6 +81,17 @@ def is_acl_not_found(error: BaseException) -> bool:
     return ACL_NOT_FOUND in str(error)
 
 
+def missing_acl_record(error: BaseException) -> str:
+    """Return the kind of ACL record that a Consul leader did not find, or ``""``.
+
+    Observed: this text is about the object of a request, not about its token.
+    """
+    kinds = ("token", "policy", "role", "binding rule", "auth method")
+    text = str(error)
+    found = (one for one in kinds if f"{one} does not exist: {ACL_NOT_FOUND}" in text)
+    return next(found, "")
+
+
 def is_invalid_session(error: BaseException) -> bool:
     """Return whether a write failed because its session does not exist."""
     return "invalid session" in str(error)

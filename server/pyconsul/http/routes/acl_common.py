@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -24,7 +23,7 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routing import HandlerResult, Request, Response, text_response
 from pyconsul.lib.futures import then
-from pyconsul.types.errors import ACL_NOT_FOUND, BadRequestError
+from pyconsul.types.errors import BadRequestError, missing_acl_record
 from pyconsul.types.messages import Reply
 
 READ_ONLY_FIELDS = {
@@ -35,10 +34,6 @@ READ_ONLY_FIELDS = {
 }
 """The fields of ACL records that are accepted but ignored in request bodies."""
 TEMPLATE_VARIABLES = Shape({"Name": STRING})
-_MISSING = re.compile(
-    f"(token|policy|role|binding rule|auth method) does not exist: {ACL_NOT_FOUND}"
-)
-"""A Consul leader's error for the object of a request, not for its token (observed)."""
 
 
 def show_list(to_json: Callable[[Any], Any]) -> ResponseBuilder:
@@ -75,8 +70,8 @@ def delete_one(request: Request, method: str, args: Any) -> HandlerResult:
 
 def _missing_record(error: BaseException) -> Response | BaseException:
     """Answer as Consul's agents do if a Consul leader has nothing to delete."""
-    found = _MISSING.search(str(error))
-    return text_response(404, f"Cannot find {found[1]} to delete") if found else error
+    kind = missing_acl_record(error)
+    return text_response(404, f"Cannot find {kind} to delete") if kind else error
 
 
 def path_id(request: Request, what: str, key: str = "ID") -> str:
