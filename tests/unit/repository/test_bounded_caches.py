@@ -23,7 +23,6 @@ BOUNDED_OTHERWISE = """
 # The code fixes the keys: types, routes, settings or constants.
 acl/authorizer.py _unnamed
 agent/metrics/host_gauges.py _earlier_times
-config/redaction.py declared_setting
 entry_kinds/base.py definitions
 filter/config_entries.py config_entry_schema
 net/consul_store/checksums.py _algorithm
@@ -54,6 +53,7 @@ agent/checks/http_proxy.py _proxy_tls
 agent/cluster/areas.py _logged
 agent/mesh/leaf_certs.py _roots
 agent/metrics/telemetry.py _logged
+config/redaction.py declared_setting
 mesh/certificates.py _issuer_key
 pyconsul_client/blocking/overflow.py _indexes
 pyconsul_support/outbound.py _lasting_file
