@@ -13,8 +13,7 @@ from pyconsul_support.secrecy import Declared, Secrecy, declared_for, redact
 
 
 @cache
-def declared_setting(key: str) -> Declared:
-    """Return the schema's secrecy of a key such as ``acl.tokens``."""
+def _declared(key: str) -> Declared:
     first, *others = key.split(".")
     spec = SCHEMA.fields.get(first)
     declared = None if spec is None else secrecy_of(spec)
@@ -25,7 +24,7 @@ def declared_setting(key: str) -> Declared:
 
 def redact_setting(key: str, value: Any) -> Any:
     """Return the value of a key such as ``ui_config.dir`` without its secrets."""
-    return redact(value, declared_setting(key))
+    return redact(value, _declared(key))
 
 
 def redact_arguments(arguments: Sequence[str]) -> list[str]:
@@ -49,4 +48,4 @@ def _of_flag(flag: str) -> Declared:
     name = flag.lstrip("-")
     if name == "hcl":  # It can set any key.
         return Secrecy.SECRET
-    return declared_setting(AGENT_FLAGS[name].key) if name in AGENT_FLAGS else None
+    return _declared(AGENT_FLAGS[name].key) if name in AGENT_FLAGS else None

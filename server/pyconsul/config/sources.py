@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from pyconsul.config.audit import drop_unrecognized_audit
 from pyconsul.config.decode import decode
 from pyconsul.config.json_text import JsonTextError, loads
-from pyconsul.config.redaction import declared_setting
 from pyconsul.types.errors import ConfigError
 from pyconsul_support.platform.permissions import is_world_readable
-from pyconsul_support.secrecy import Declared, Secrecy, declared_for
 from pyconsul_support.system.encrypted_files import exposure_warning
 from pyconsul_support.system.secret_sources import SecretReader
 from pyconsul_support.system.text_file import decoded
 
 MAX_FILE_SIZE = 16 << 20
 _TLS_FILES = {"ca_file", "ca_path", "cert_file", "key_file"}
-_FREE_SECRETS = {"encrypt", "secret", "secret_id", "token", "tokens"}
+_SECRETS = {"encrypt", "secret", "secret_id", "token", "tokens"}
 _TLS_LISTENERS = {"defaults", "https", "internal_rpc", "grpc"}
 
 
@@ -77,33 +75,36 @@ def _read_file(
     secrets = SecretReader()
     parsed = parse_text(text, kind, path, warn, secrets)
     keys = _resolve_tls_paths(path, parsed)
-    is_exposed = world_readable and any(
-        _has_secrets(value, declared_setting(key), secrets.values)
-        for key, value in parsed.items()
-    )
-    secret = [path] if is_exposed else []
+    secret = [path] if world_readable and _has_secrets(parsed, secrets.values) else []
     for warning in filter(None, map(exposure_warning, secret + keys + secrets.files)):
         warn(warning)
     return parsed
 
 
-def _has_secrets(value: Any, declared: Declared, external: set[str]) -> bool:
-    """Return whether a setting has a secret that is not one of ``external``."""
-    if isinstance(value, dict):
-        return any(
-            _has_secrets(inner, declared_for(declared, key) or _guess(key), external)
-            for key, inner in cast("dict[str, Any]", value).items()
-        )
-    if isinstance(value, list):
-        items = cast("list[Any]", value)
-        return any(_has_secrets(item, declared, external) for item in items)
-    is_text = isinstance(value, str) and value != ""
-    return declared is Secrecy.SECRET and is_text and value not in external
+def _has_secrets(parsed: Mapping[str, Any], external: set[str]) -> bool:
+    """Return whether the configuration has a secret that is not one of ``external``."""
+    for key, value in parsed.items():
+        if key in _SECRETS or key.endswith("_token"):
+            texts = value.values() if key == "tokens" and _is_map(value) else [value]
+            if any(
+                isinstance(text, str) and text and text not in external
+                for text in texts
+            ):
+                return True
+        inner: list[Any] = [value]
+        if isinstance(value, list):
+            inner = cast("list[Any]", value)
+        if any(
+            _has_secrets(cast("Any", block), external)
+            for block in inner
+            if isinstance(block, dict)
+        ):
+            return True
+    return False
 
 
-def _guess(key: str) -> Declared:
-    """Guess for a key of a free-form map, narrowly, to avoid false warnings."""
-    return Secrecy.SECRET if key in _FREE_SECRETS or key.endswith("_token") else None
+def _is_map(value: object) -> bool:
+    return isinstance(value, dict)
 
 
 def _resolve_tls_paths(path: str, parsed: dict[str, Any]) -> list[str]:

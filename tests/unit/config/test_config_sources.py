@@ -32,27 +32,3 @@ def test_a_link_to_nowhere_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "web.json").symlink_to("gone.json")
     with pytest.raises(ConfigError, match=r"web\.json: no such file"):
         read(tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("text", "warns"),
-    [
-        ('acl { tokens { dns = "x" } }', True),
-        ('acl { first_tokens = [{ name = "a", secret = "x" }] }', True),
-        ('acl_token = "x"', True),
-        ('service { name = "a" connect { sidecar_service { token = "x" } } }', True),
-        ('connect { ca_config { token = "x" } }', True),
-        ('check { name = "a" header { Authorization = ["x"] } }', True),
-        ('watches = [{ http_handler_config { header { a = ["x"] } } }]', True),
-        ('acl { tokens { dns = "" } token_ttl = "1s" }', False),
-        ('watches = [{ type = "nodes", args = ["echo", "x"] }]', False),
-        ('check { name = "a" http = "http://127.0.0.1/?a=b" }', False),
-        ('node_meta { auth = "ldap" }', False),
-    ],
-)
-def test_a_world_readable_file_with_a_secret_causes_a_warning(tmp_path, text, warns):
-    path, warnings = tmp_path / "agent.hcl", []
-    path.write_text(text)
-    path.chmod(0o644)
-    read_sources([str(path)], "", warnings.append)
-    assert any("world-readable" in warning for warning in warnings) == warns

@@ -53,7 +53,7 @@ agent/checks/http_proxy.py _proxy_tls
 agent/cluster/areas.py _logged
 agent/mesh/leaf_certs.py _roots
 agent/metrics/telemetry.py _logged
-config/redaction.py declared_setting
+config/redaction.py _declared
 mesh/certificates.py _issuer_key
 pyconsul_client/blocking/overflow.py _indexes
 pyconsul_support/outbound.py _lasting_file
