@@ -200,8 +200,23 @@ def _is_command(process: _Process, parent: _Process, table: list[_Process]) -> b
     if any(each.session == parent.session for each in siblings):
         return False
     # su has no background jobs, and its command can be bash, which ignores SIGQUIT.
-    is_job = process.is_job and name in _SHELLS
-    return not is_job and process.start == max(each.start for each in siblings)
+    if name in _SHELLS and (process.is_job or _is_background_subshell(parent, table)):
+        return False
+    return process.start == max(each.start for each in siblings)
+
+
+def _is_background_subshell(shell: _Process, table: list[_Process]) -> bool:
+    """Return whether a shell is a fork that runs a job, as for ``cd dir && helper &``.
+
+    Bash resets the ignored signals for the commands of such a job.
+    """
+    arguments = _read(shell.pid, "cmdline")
+    by_pid = {each.pid: each for each in table}
+    while shell.parent in by_pid and _read(shell.parent, "cmdline") == arguments:
+        if shell.is_job:
+            return True
+        shell = by_pid[shell.parent]
+    return False
 
 
 def _read(pid: int, name: str) -> bytes:

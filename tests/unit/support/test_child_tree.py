@@ -30,6 +30,7 @@ BELONGS = {
     "a job with its own group": f"timeout 1h {HELPER} & sleep 120",
     "a foreground command with its own session": f"setsid {HELPER}",
     "a nested command": 'timeout 1h sh -c "setsid sh record; exit"',
+    "a command of a subshell": f"(cd .; setsid {HELPER}; exit)",
     "an only job that handles both signals": f"setsid {HANDLING} & wait",
 }
 STAYS_OUT = {
@@ -37,6 +38,9 @@ STAYS_OUT = {
     "a job before the application": f"sleep 120 & setsid {HANDLING} & sleep 120",
     "a job after the application": f"sleep 120 & setsid {HANDLING} & wait",
     "a job of a sourced function": ". ./library; detach; wait",
+    "a job that is a list": f"cd . && setsid {HELPER} & sleep 120",
+    "a job that is a function": f"job() {{ setsid {HELPER}; :; }}; job & wait",
+    "a job with a subshell": f"{{ (cd .; setsid {HELPER}; :); :; }} & wait",
     "a forked command": f"setsid --fork {HANDLING}; sleep 120",
     "another program's command": f"timeout 1h setsid {HELPER}",
 }
