@@ -1,12 +1,10 @@
-"""A new proxy waits for its whole configuration, but not for a slow query."""
+"""A slow query delays only the resources that need its result."""
 
 from __future__ import annotations
 
 import asyncio
 
-from xds_fakes import Agent, Envoy, cluster, envoy_of, instance, sidecar, simulated
-
-from pyconsul.agent.xds.streams import FIRST_RESPONSE_S
+from xds_fakes import Agent, cluster, envoy_of, instance, sidecar, simulated
 
 
 def never_answer(servers, matches):
@@ -38,21 +36,23 @@ async def test_a_slow_prepared_query_does_not_delay_the_other_resources(servers)
 
 
 @simulated
-async def test_a_slow_local_query_delays_them_only_until_the_timeout(servers):
-    never_answer(servers, lambda method, _: method == "Health.ServiceNodes")
-    envoy = await envoy_of(servers, sidecar("api"))
-    assert not envoy.responses
-    await asyncio.sleep(FIRST_RESPONSE_S)
+async def test_a_slow_local_upstream_does_not_delay_the_other_resources(servers):
+    servers.instances["api", "dc1"] = [instance("10.0.0.1")]
+    never_answer(servers, lambda _, args: getattr(args, "name", "") == "db")
+    envoy = await envoy_of(servers, sidecar("api", "db"))
     assert has_public_listener(envoy)
+    assert any(
+        "tls_certificate" in envoy.get("secrets", name)
+        for name in envoy.resources["secrets"]
+    )
+    assert envoy.hosts(cluster("api")) == [["10.0.0.1"]]
 
 
 @simulated
-async def test_a_deleted_token_ends_a_stream_that_still_waits(servers):
-    never_answer(servers, lambda method, _: method == "Health.ServiceNodes")
-    agent = Agent(servers, sidecar("api"))
-    envoy = await Envoy().connect(agent, 1)
-    del agent.tokens["envoy"]
-    await asyncio.sleep(2)
-    assert envoy.outcome is not None
-    await asyncio.sleep(FIRST_RESPONSE_S)
-    assert not envoy.responses
+async def test_a_reconnected_envoy_gets_endpoints_before_its_new_certificate(servers):
+    servers.instances["api", "dc1"] = [instance("10.0.0.1")]
+    envoy = await envoy_of(servers, sidecar("api"))
+    servers.instances["api", "dc1"] = [instance("10.0.0.2")]
+    never_answer(servers, lambda method, _: method == "ConnectCA.Sign")
+    await envoy.connect(Agent(servers, sidecar("api")), 1)
+    assert envoy.hosts(cluster("api")) == [["10.0.0.2"]]

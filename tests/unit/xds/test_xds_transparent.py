@@ -161,12 +161,3 @@ def test_only_the_own_defaults_make_an_upstream_directly_dialed(is_older):
             assert any(one.startswith("passthrough~c.") for one in names) == expected
 
     simulate(main)
-
-
-def test_a_new_proxy_gets_all_clusters_in_one_response():
-    async def main():
-        mesh = await calling_c()
-        _, envoy = await mesh.connect("a")
-        return [names for kind, names, _ in envoy.responses if kind == "clusters"]
-
-    assert [*map(len, simulate(main))] == [3]

@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from pyconsul.agent.xds import protobuf
 from pyconsul.agent.xds.authentication import denial
@@ -38,12 +38,6 @@ IDLE_S = 300.0
 
 An Envoy that restarts within this time is configured even if no server is reachable.
 """
-FIRST_RESPONSE_S = 10.0
-"""The maximum seconds that a new proxy waits for all data from the local servers.
-
-The data arrives in parts, and each would otherwise cost a build and a response. Envoy
-waits 15 seconds for its first clusters.
-"""
 _RETRY_S, _RETRY_MAX_S = 1.0, 30.0
 _LOGGED_MAX = 100
 """How many distinct Envoy rejection messages a stream remembers, to log each once."""
@@ -58,29 +52,13 @@ keys of data that a proxy no longer needs.
 """
 
 
-class _Loading(NamedTuple):
-    """The wait of a proxy for its first configuration."""
-
-    timeout: asyncio.TimerHandle
-    awaited: set[InputKey]
-    """The inputs that the last build lacked, and that have not arrived since."""
-
-
 class _ProxyState:
     """A proxy's Envoy configuration and its xDS streams.
 
     A proxy normally has one stream, but can briefly have several.
     """
 
-    __slots__ = (
-        "configuration",
-        "configuration_keys",
-        "id",
-        "key",
-        "keys",
-        "loading",
-        "streams",
-    )
+    __slots__ = ("configuration", "configuration_keys", "id", "key", "keys", "streams")
 
     def __init__(self, key: InputKey) -> None:
         self.id = key.name
@@ -93,7 +71,6 @@ class _ProxyState:
         """
         self.streams: set[Stream] = set()
         self.configuration: Configuration | None = None
-        self.loading: _Loading | None = None
         self.configuration_keys: set[InputKey] = set()
         """The keys of the inputs that the Envoy configuration is built from.
 
@@ -140,10 +117,6 @@ class Proxies:
         for changed_key in keys:
             self._builder.changed(changed_key)
             for dependent in self._dependents.get(changed_key, ()):
-                if (loading := dependent.loading) and changed_key in loading.awaited:
-                    loading.awaited.remove(changed_key)
-                    if loading.awaited:
-                        continue
                 self._due[dependent] = None
         self._work_soon()
 
@@ -271,8 +244,6 @@ class Proxies:
                         state.id,
                         problem,
                     )
-        if self._continues_loading(state, now, is_first=before is None):
-            return
         for stream in streams:
             if stream not in self.admitted:  # Another stream's charge has closed it.
                 continue
@@ -280,37 +251,7 @@ class Proxies:
                 self.movable[stream] = None
             stream.send_updates(now)
 
-    def _continues_loading(
-        self, state: _ProxyState, configuration: Configuration, *, is_first: bool
-    ) -> bool:
-        """Start, continue or end the wait for a proxy's first configuration."""
-        if is_first:
-            loop = asyncio.get_running_loop()
-            timeout = loop.call_later(FIRST_RESPONSE_S, self._on_load_timeout, state)
-        elif state.loading is not None:
-            timeout = state.loading.timeout
-        else:
-            return False
-        missing = {key for key in configuration.input_keys if key not in self._known}
-        state.loading = _Loading(timeout, missing)
-        # Another datacenter can be unreachable, and a prepared query can ask one.
-        is_remote = any(key.datacenter or key.what == "query" for key in missing)
-        if is_remote or not configuration.is_pending:
-            self._stop_loading(state)
-            return False
-        return True
-
-    def _on_load_timeout(self, state: _ProxyState) -> None:
-        self._stop_loading(state)
-        self._queue(state)
-
-    def _stop_loading(self, state: _ProxyState) -> None:
-        if state.loading is not None:
-            state.loading.timeout.cancel()
-            state.loading = None
-
     def _expire(self, proxy: _ProxyState) -> None:
-        self._stop_loading(proxy)
         self._idle.pop(proxy, None)
         proxy.configuration, proxy.configuration_keys = None, set()
         self._queue(proxy)
