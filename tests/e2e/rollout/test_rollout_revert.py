@@ -6,6 +6,8 @@ import base64
 import json
 import os
 import re
+from urllib.parse import urlencode
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
 import pytest
 from envconsul_process import Tool, write
@@ -70,10 +72,11 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path):
+def scene(tmp_path, request):
     tokens = f'tokens {{ initial_management = "{ROOT}", default = "{ROOT}" }}'
     acl = f'acl {{ enabled = true, default_policy = "deny", {tokens} }}'
-    agent = RunningAgent(tmp_path, "-dev", f"-hcl={acl}")
+    flags = getattr(request, "param", ())
+    agent = RunningAgent(tmp_path, "-dev", f"-hcl={acl}", *flags)
     agent.eventually("/v1/acl/tokens", lambda tokens: len(tokens) > 1)
     yield (scene := Scene(agent, tmp_path))
     if scene.tool is not None:
@@ -172,6 +175,31 @@ def test_a_revert_leaves_keys_that_acls_hide_from_the_hosts(scene, how):
 
     scene.run(f"rollout revert {own} {PREFIX}")
     assert scene.keys == failed | {"app/MODE": ("b25l", 0, None)}
+
+
+NO_SESSION_LIST = '-hcl=http_config { block_endpoints = ["/v1/session/list"] }'
+
+
+@pytest.mark.parametrize("scene", [[NO_SESSION_LIST]], ids=["blocked"], indirect=True)
+def test_the_ui_completes_a_revert_and_admits_that_it_cannot_see_syncs(scene):
+    scene.run("kv history -enable app/")
+    scene.agent.put("/v1/kv/app/MODE", b"one")
+    scene.start()
+    released = scene.keys
+    scene.agent.put("/v1/kv/app/MODE", b"crash")
+    until_statuses(scene.agent, "failed")
+
+    browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
+    port = scene.agent.ports["http"]
+    url = f"http://127.0.0.1:{port}/ui/dc1/rollouts/{segment(PREFIX)}"
+    with browser.open(f"{url}?do=revert", timeout=60) as preview:
+        page = preview.read().decode()
+    form = dict(re.findall(r'name="(form|plan)" value="(.*?)"', page))
+    body = urlencode(form | {"action": "revert"}).encode()
+    with browser.open(url, body, timeout=120) as result:
+        page = result.read().decode()
+    assert "Reverted 1 key. It is unknown whether a stalled" in page
+    assert (scene.keys, scene.is_paused) == (released, False)
 
 
 @pytest.mark.parametrize("flag", ["", "-previous"])

@@ -113,7 +113,10 @@ class PageBackend:
         return True
 
     async def sessions(self) -> list[tuple[str, str]]:
-        """Return the name and the node of each session that the token can read."""
+        """Return the name and the node of each session that the token can read.
+
+        After a failed read, the list is empty, and the page must report ``missing``.
+        """
         found = await self._visit.read_or(list[Session](), "Session.List", follow=False)
         return [(session.name, session.node) for session in found]
 

@@ -230,7 +230,14 @@ async def _revert(request: PageRequest, overview: Overview, form: Form) -> Outco
             lambda error: isinstance(error, StaleError | WriteDeniedError),
         )
     count = f"{len(edits):,} key{'' if len(edits) == 1 else 's'}"
-    done = UNDO_STORE.put(request, f"Reverted {count}.")
+    said = f"Reverted {count}."
+    # The revert stays in effect, because a failed read must not prevent a repair.
+    if why := request.missing.why("Session.List"):
+        said += (
+            " It is unknown whether a stalled 'pyconsul kv sync -watch' will undo "
+            f"this. The sessions were not read, because {why}."
+        )
+    done = UNDO_STORE.put(request, said)
     return Redirect(request.link("rollouts", overview.prefix, done=done))
 
 
