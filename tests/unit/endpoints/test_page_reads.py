@@ -144,6 +144,19 @@ def test_the_locks_are_unknown_if_the_token_cannot_list_keys():
     assert "holds no locks" not in text
 
 
+def test_deleting_a_prefix_reads_only_the_lock_holders_that_it_shows():
+    async def test(agent):
+        for number in range(15):
+            agent.fill(f"host{number}")
+            agent.apply(lock(f"host{number}", f"fleet/{number}"))
+        methods, call = [], agent.call
+        agent.call = lambda method, args: methods.append(method) or call(method, args)
+        assert "5 other locked keys" in await agent.text("kv/fleet/?do=delete")
+        assert methods.count("Session.Get") == 10
+
+    with_agent(test)
+
+
 def test_a_feature_that_the_servers_lack_stays_hidden():
     lacking = "Internal.Changes", "Internal.Timeline", "Override.List"
     errors = {m: ConsulError(f"rpc: can't find method {m}") for m in lacking}

@@ -71,14 +71,15 @@ async def _confirmation_context(
     visit: PageRequest, name: str, entries: Sequence[DirEntry], **more: Any
 ) -> dict[str, Any]:
     locked = await in_thread(lambda: [entry for entry in entries if entry.session])
+    shown = locked[:10]
     return {
         **await layout_context(visit, name),
         "entries": entries[:_MAX_LISTED],
         "total": len(entries),
         "state": await in_thread(lambda: entries_fingerprint(entries)),
-        "locked": locked[:10],
+        "locked": shown,
         "locks": len(locked),
-        "holders": await holders(visit, locked),
+        "holders": await holders(visit, shown),
         "problem": "",
         "most": int(MAX_OPERATIONS),
         **more,
