@@ -47,6 +47,9 @@ SCANS = {
     "/v1/health/ingress/{service}": _INGRESS,
     "/v1/health/service/everywhere?tag=mine": "a tag selects from one service",
     "/v1/internal/acl/conflicts": "only `doctor` reads it, and any policy can have one",
+    "/v1/internal/federation-state/{datacenter}": (
+        "no query for one record suits the servers of both Consul and 0.11"
+    ),
     "/v1/internal/ui/catalog-overview": "the result counts each service and check name",
     "/v1/internal/ui/service-topology/{service}?kind=": (
         "only a UI reads it, and any intention or gateway can lead to the service"

@@ -41,6 +41,10 @@ WHOLE_TABLES = {
     "/v1/health/state/any": (["checks"], _LIST),
     "/v1/health/state/passing": (["checks"], "the result has nearly all checks"),
     "/v1/imported-services": (["peerings"], "the result covers all peers"),
+    "/v1/internal/federation-state/{datacenter}": (
+        ["federation"],
+        "no query for one record suits the servers of both Consul and 0.11",
+    ),
     "/v1/internal/federation-states": (["federation"], _LIST),
     "/v1/internal/federation-states/mesh-gateways": (["federation"], _LIST),
     "/v1/internal/ui/catalog-overview": (_CATALOG, "the result counts the catalog"),
