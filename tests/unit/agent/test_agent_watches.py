@@ -291,6 +291,7 @@ async def test_what_fails_is_in_the_log(caplog: pytest.LogCaptureFixture) -> Non
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert "Watch errored: type=key error=" in caplog.text
+    assert 's watch="watches[0] type=key key=a"' in caplog.text
     assert "Failed to run watch handler: watch_handler=seq ..." in caplog.text
     assert "error=exit status 3" in caplog.text
     assert "Captured 4096 of 8893 bytes\n...\n" in caplog.text

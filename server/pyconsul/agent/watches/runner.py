@@ -77,8 +77,8 @@ class WatchLogger:
 
     def failed(self, error: ClientError, delay: float) -> None:
         """Log a failed watch query and its retry delay."""
-        text = 'Watch errored: type=%s error="%s" retry=%.3gs'
-        log.error(text, self._type, error, delay)
+        text = 'Watch errored: type=%s error="%s" retry=%.3gs watch="%s"'
+        log.error(text, self._type, error, delay, self._watch)
 
     def wrong(self, text: str) -> None:
         """Write the error message ``text`` to the agent's log, with the watch's type.
