@@ -31,8 +31,11 @@ from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDenie
 from pyconsul.types.records import HealthCheck, NodeService
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-_LOOKUP_S: Final = 3.0
-"""The seconds for which a registration waits for one lookup of a token in its body."""
+_LOOKUP_S: Final = 2.0
+"""The seconds for which a registration waits for one lookup of a token in its body.
+
+In an outage, the sync takes another seven, and many clients give up after ten.
+"""
 
 
 @hide_secrets
