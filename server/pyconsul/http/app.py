@@ -380,7 +380,8 @@ this agent does not serve the web UI at /ui/.
    If ui_config.content_path is set, the UI is at that path instead.
 2. If the agent is on another machine, or its HTTPS port requires a client
    certificate, forward its HTTP port: ssh -N -L 8500:127.0.0.1:8500 HOST
-3. Open http://127.0.0.1:8500/ui/. With ACLs, click "Log in" and enter a token.
+3. Open http://NAME.localhost:8500/ui/, with one NAME for each cluster.
+   With ACLs, click "Log in" and enter a token.
    pyconsul secure-init writes one to keep/management.token."""
 
 
