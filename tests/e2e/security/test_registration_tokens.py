@@ -107,3 +107,27 @@ def test_a_token_that_has_not_reached_the_secondary_is_accepted():
                 assert '"db"' in denial(agent, {"Name": "db", "Token": token}, ROOT)
                 body = {"Name": "web", "Token": UNKNOWN}
                 assert "ACL not found" in denial(agent, body, ROOT)
+
+
+def test_a_cached_local_token_gets_its_new_policy_in_a_secondary():
+    acl = {"enable_token_replication": True, "tokens": {"replication": ROOT}}
+    acl["token_ttl"] = "1h"
+    settings = {"datacenter": "dc2", "primary_datacenter": "dc1", "acl": acl}
+    with run_agent(token=ROOT) as primary:
+        primary.request("PUT", "/v1/acl/policy", {"Name": "web", "Rules": WEB})
+        settings["retry_join_wan"] = [f"127.0.0.1:{primary.ports['serf_wan']}"]
+        with run_cluster(1, 1, token=ROOT, settings=settings) as secondary:
+            (server,), (client,) = secondary.servers, secondary.clients
+            server.wait_for(
+                "/v1/acl/replication",
+                lambda seen: seen["ReplicatedTokenIndex"] and seen["ReplicatedIndex"],
+                100,
+            )
+            token = server.request("PUT", "/v1/acl/token", {"Local": True})
+            secret = token["SecretID"]
+            client.request("GET", "/v1/agent/services", token=secret)  # Cache it.
+            token["Policies"] = [{"Name": "web"}]
+            server.request("PUT", f"/v1/acl/token/{token['AccessorID']}", token)
+            client.request("PUT", REGISTER, {"Name": "web", "Token": secret})
+            assert '"db"' in denial(client, {"Name": "db", "Token": secret}, ROOT)
+            client.wait_for("/v1/catalog/service/web", seconds=100)

@@ -10,6 +10,7 @@ import asyncio
 import os
 import platform
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -45,7 +46,7 @@ from pyconsul.lib.operations.redaction import hide_credentials, hide_uuids
 from pyconsul.mesh.intentions import Decision
 from pyconsul.serf.diagnostics import AgentReport
 from pyconsul.serf.member import Member
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import AclNotFoundError, ConsulError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
@@ -157,9 +158,9 @@ class FullAgent(Agent):
         return self._process.delegate.get_authorizer(token)
 
     async def current_authorizer(self, token: str) -> Authorizer:
-        """Resolve a token in the primary datacenter, without any cache.
+        """Resolve a token in the primary datacenter or else here, without any cache.
 
-        Raises ``PermissionDeniedError`` if it is unknown there, or no server responds.
+        Raises ``PermissionDeniedError`` if it is unknown, or no server responds.
         """
         config = self.config
         if isinstance(cache := self._process.resolver, CachingAclResolver):
@@ -167,11 +168,18 @@ class FullAgent(Agent):
         settings = msgspec.structs.replace(
             acl_cache_settings(config), down_policy="deny"
         )
-        resolver = CachingAclResolver(
-            self.caller, config.datacenter, settings, config.primary_datacenter
-        )
-        found = resolver.get_authorizer(token)
-        return found if isinstance(found, Authorizer) else await found
+
+        async def resolve_in(home: str) -> Authorizer:
+            resolver = CachingAclResolver(
+                self.caller, config.datacenter, settings, home
+            )
+            found = resolver.get_authorizer(token)
+            return found if isinstance(found, Authorizer) else await found
+
+        if config.primary_datacenter not in ("", config.datacenter):
+            with suppress(AclNotFoundError):  # The primary knows no local token.
+                return await resolve_in(config.primary_datacenter)
+        return await resolve_in(config.datacenter)
 
     def authorizer_in(
         self, token: str, datacenter: str

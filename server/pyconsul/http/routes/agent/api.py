@@ -64,9 +64,9 @@ class AgentApi(Protocol):
         ...
 
     async def current_authorizer(self, token: str) -> Authorizer:
-        """Resolve a token in the primary datacenter, without any cache.
+        """Resolve a token in the primary datacenter or else here, without any cache.
 
-        Raises ``PermissionDeniedError`` if it is unknown there, or no server responds.
+        Raises ``PermissionDeniedError`` if it is unknown, or no server responds.
         """
         ...
 
