@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -141,3 +142,33 @@ def test_a_start_during_a_halt_reads_the_released_version_of_the_secret(
         assert "start bad" not in process.text()
     finally:
         process.end()
+
+
+def test_wait_accepts_a_host_that_pins_an_earlier_version_of_a_secret(
+    tmp_path, consul, vault, configure
+):
+    path, prefix = "kv2/data/app/pinned", "rollouts/pinned"
+    vault.ask("PUT", path, data={"password": "first"})
+    environ = {"CONSUL_HTTP_ADDR": consul.url, "CONSUL_HTTP_TOKEN": consul.token}
+    with ExitStack() as stack:
+
+        def start(host, query):
+            top = {
+                "rollout": {"lock": prefix, "host": host, "healthy": {"stable": "1s"}},
+                "exec": {"command": CHILD},
+                "secret": {"path": f"{path}?{query}", "no_prefix": True},
+            }
+            option = configure(top=top)
+            (folder := tmp_path / host).mkdir()
+            (tmp_path / "c.json").rename(folder / "c.json")
+            process = Process(folder, (BIN / "envconsul", option), environ)
+            stack.callback(process.end)
+            process.said("start first")
+            return process
+
+        start("pinned", "version=1")
+        latest = start("latest", "refresh=1s")
+        vault.ask("PUT", path, data={"password": "second"})
+        latest.said("start second")
+        words = BIN / "pyconsul", "rollout", "wait", "-timeout=60s", prefix
+        assert subprocess.run(words, env=os.environ | environ).returncode == 0
