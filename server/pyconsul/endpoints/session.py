@@ -51,7 +51,9 @@ def get(server: Context, args: SessionSpecificRequest, authz: Authorizer) -> Rea
 
 def list_sessions(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Session.List``: return all sessions that the token may read."""
-    return _readable(server.state.sessions(), authz)
+    if args.only_sessions is None:
+        return _readable(server.state.sessions(), authz)
+    return _readable(server.state.sessions_among(args.only_sessions), authz)
 
 
 def node_sessions(

@@ -939,6 +939,11 @@ class StateStore:
         """Read all sessions, sorted by ID."""
         return self._session_table.list()
 
+    def sessions_among(self, ids: Iterable[str]) -> Read:
+        """Read the known sessions among ``ids``, with the index of all sessions."""
+        table = self._session_table
+        return table.as_read([*filter(None, map(table.find, sorted({*ids})))])
+
     def node_sessions(self, node: NodeKey) -> Read:
         """Read a node's sessions, sorted by ID."""
         return self._session_table.select("node", node)

@@ -134,6 +134,8 @@ class DCSpecificRequest(CatalogQuery, frozen=True, kw_only=True):
     """The service that ``Internal.ServiceDump`` must return, with its neighbours."""
     only_nodes: Annotated[list[str] | None, Trait.NEWER] = None
     """The nodes that are all that ``Coordinate.ListNodes`` needs to return."""
+    only_sessions: Annotated[list[str] | None, Trait.NEWER] = None
+    """The IDs of the sessions that are all that ``Session.List`` needs to return."""
 
 
 class NodeSpecificRequest(CatalogQuery, frozen=True, kw_only=True):

@@ -43,7 +43,6 @@ PARTS = {
     "Operator.ReplicationStatus": "replication status",
     "Operator.ServerHealth": "health of the servers",
     "Override.List": "overrides",
-    "Session.Get": "lock holders",
     "Session.List": "sessions",
     "Session.NodeSessions": "sessions",
 }

@@ -266,7 +266,7 @@ VARIANTS = {
     "PreparedQuery.Get": [{"query_id": uuid(1)}],
     "PreparedQuery.List": [PLAIN],
     "Session.Get": [{"session_id": uuid(1)}],
-    "Session.List": [PLAIN],
+    "Session.List": [PLAIN, {"only_sessions": [uuid(1)]}],
     "Session.NodeSessions": NODES,
     "Txn.Read": [{"ops": [GET_TREE]}],
 }

@@ -144,15 +144,20 @@ def test_the_locks_are_unknown_if_the_token_cannot_list_keys():
     assert "holds no locks" not in text
 
 
-def test_deleting_a_prefix_reads_only_the_lock_holders_that_it_shows():
+def test_one_read_returns_only_the_lock_holders_that_a_page_shows():
     async def test(agent):
         for number in range(15):
             agent.fill(f"host{number}")
             agent.apply(lock(f"host{number}", f"fleet/{number}"))
-        methods, call = [], agent.call
-        agent.call = lambda method, args: methods.append(method) or call(method, args)
-        assert "5 other locked keys" in await agent.text("kv/fleet/?do=delete")
-        assert methods.count("Session.Get") == 10
+        sent, call = [], agent.call
+        agent.call = lambda *request: sent.append(request) or call(*request)
+        # One read for each holder would exceed a low rpc_rate.
+        for page, count in (("kv/fleet/", 15), ("kv/fleet/?do=delete", 10)):
+            sent.clear()
+            text = await agent.text(page)
+            [args] = [args for method, args in sent if method.startswith("Session.")]
+            assert len(args.only_sessions) == count
+        assert "5 other locked keys" in text
 
     with_agent(test)
 

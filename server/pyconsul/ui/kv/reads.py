@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from time import time_ns
@@ -73,10 +72,13 @@ async def holders(
     visit: PageRequest, entries: Iterable[DirEntry | None]
 ) -> Mapping[str, Session]:
     """Return the sessions that have locked ``entries``, by ID."""
-    read = partial(visit.read_or, list[Session](), "Session.Get", follow=False)
     ids = {entry.session for entry in entries if entry is not None and entry.session}
-    found = await asyncio.gather(*(read(session_id=one) for one in ids))
-    return {session.id: session for some in found for session in some}
+    if not ids:
+        return {}
+    found = await visit.read_or(
+        list[Session](), "Session.List", follow=False, only_sessions=sorted(ids)
+    )
+    return {session.id: session for session in found if session.id in ids}
 
 
 class KeyAges:
