@@ -56,6 +56,12 @@ def open_descriptor(
         return os.open(path, flags if follow_symlinks else flags | os.O_NOFOLLOW, mode)
 
 
+def make_blocking(descriptor: int) -> None:
+    """Remove the flag ``NON_BLOCKING`` from an open file."""
+    if sys.platform != "win32":
+        os.set_blocking(descriptor, True)
+
+
 def replace(source: Path, destination: Path) -> None:
     """Rename like ``os.replace``. On Windows, this can wait, so call it in a thread."""
     retry_while_held_open(lambda: os.replace(source, destination))

@@ -15,6 +15,7 @@ from pathlib import Path
 from pyconsul_support.platform.files import (
     NON_BLOCKING,
     is_writable_now,
+    make_blocking,
     open_descriptor,
 )
 
@@ -54,6 +55,6 @@ def _reopen(main_pid: int) -> int:
         # A socket cannot be opened, and a file would get a second offset.
         if stat.S_ISFIFO(os.stat(path).st_mode):
             descriptor = open_descriptor(path, os.O_WRONLY | NON_BLOCKING)
-            os.set_blocking(descriptor, True)
+            make_blocking(descriptor)
             return descriptor
     return os.dup(1)
