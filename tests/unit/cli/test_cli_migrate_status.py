@@ -464,17 +464,19 @@ PORTS = [{"Name": "http", "Port": 80, "Default": True}]
 
 
 @pytest.mark.parametrize(
-    ("service", "check", "code", "text"),
+    ("service", "check", "build", "code", "text"),
     [
-        ({"Port": 80, "Ports": PORTS}, {}, 3, "Consul would not start"),
-        ({"Ports": PORTS}, {}, 0, "Consul before 1.22 ignores Ports"),
-        ({"Proxy": {"MutualTLSMode": "strict"}}, {}, 0, "Consul drops a service"),
-        ({}, {"AllowedTags": ["a"]}, 0, "Consul drops a check"),
-        ({}, {"AllowedWeights": [1]}, 0, "Consul drops a check"),
+        ({"Port": 80, "Ports": PORTS}, {}, "1.22.0", 3, "Consul would not start"),
+        ({"Ports": PORTS}, {}, "1.22.0", 0, "Consul before 1.22 ignores Ports"),
+        ({"Ports": PORTS}, {}, "1.21.5", 3, "Consul before 1.22 ignores Ports"),
+        ({"Proxy": {"MutualTLSMode": "strict"}}, {}, "1.20.0", 0, "Consul drops a s"),
+        ({}, {"AllowedTags": ["a"]}, "1.20.0", 0, "Consul drops a check"),
+        ({}, {"AllowedWeights": [1]}, "1.20.0", 0, "Consul drops a check"),
+        ({}, {"OSService": "sshd"}, "1.20.0", 0, "Consul drops an OSService check"),
     ],
 )
 def test_a_rollback_names_the_registrations_that_do_not_carry_over(
-    agent, run, tmp_path, service, check, code, text
+    agent, run, tmp_path, service, check, build, code, text
 ):
     (tmp_path / "node-id").write_text(SECRET)
     files = {
@@ -484,7 +486,7 @@ def test_a_rollback_names_the_registrations_that_do_not_carry_over(
     for kind, body in files.items():
         (tmp_path / kind).mkdir()
         (tmp_path / kind / sha256(b"web").hexdigest()).write_text(json.dumps(body))
-    cluster(agent, "go1 py-client")
+    cluster(agent, "go1 py-client", build=f"{build}:abc")
     about = {"Config": {"NodeID": SECRET}, "DebugConfig": {"DataDir": str(tmp_path)}}
     agent.answer("GET /v1/agent/self", about)
     actual, report = status(run, "-rollback")

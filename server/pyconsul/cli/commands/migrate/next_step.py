@@ -100,7 +100,7 @@ def _client_steps(
             "absent-clients",
         )
     if any(finding.severity != Severity.NOTE for finding in evidence.restart):
-        message = f"Repair the unreadable files of {datacenter.queried}."
+        message = f"Repair the files of {datacenter.queried}, as the Restart lines say."
         yield _stop(message, "unreadable-files", datacenter.queried)
     if remaining := [agent for agent in datacenter.agents if agent.program != target]:
         name, more = remaining[0].name, len(remaining) - 1

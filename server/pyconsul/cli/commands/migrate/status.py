@@ -85,7 +85,7 @@ def _status(flags: Flags) -> int:
     target = CONSUL if flags.switch("rollback") else PYCONSUL
     restart = [*check_running_agent(datacenter.about, datacenter.members, target)]
     if target == CONSUL:
-        restart += check_for_consul(datacenter.about)
+        restart += check_for_consul(datacenter)
     evidence = _gather(client, datacenter)._replace(restart=restart)
     step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
     if target == CONSUL and step.action == "add-server":
