@@ -665,7 +665,7 @@ _TABLE = (
     _write("Intention.Apply", IntentionRequest, str, INTENTION_WRITE, PRIMARY),
     _read("Intention.Check", IntentionQueryRequest, Custom("bool"), SERVICE_READ),
     _read("Intention.Get", IntentionQueryRequest, WithMeta(Intentions), INTENTION_READ),
-    _read("Intention.List", IntentionListRequest, WithMeta(Intentions), BY_INTENTION),
+    _read("Intention.List", IntentionListRequest, Custom("Intentions"), BY_INTENTION),
     _read(
         "Intention.Match",
         IntentionQueryRequest,
@@ -1005,7 +1005,7 @@ _TABLE = (
         public("it returns 16 KiB of padding, with which agents test the network"),
         LOCAL,
     ),
-    _read("Status.Leader", EmptyRequest, str, _AS_IN_CONSUL, LOCAL),
+    _read("Status.Leader", EmptyRequest, str, _AS_IN_CONSUL, LOCAL | IGNORES_TOKEN),
     _read(
         "Status.LogRules",
         EmptyRequest,
@@ -1013,7 +1013,9 @@ _TABLE = (
         public("a joining server needs it, and it returns only version numbers"),
         LOCAL,
     ),
-    _read("Status.Peers", EmptyRequest, list[str], _AS_IN_CONSUL, LOCAL),
+    _read(
+        "Status.Peers", EmptyRequest, list[str], _AS_IN_CONSUL, LOCAL | IGNORES_TOKEN
+    ),
     _read("Status.Ping", EmptyRequest, Empty(), _AS_IN_CONSUL, LOCAL),
     _read("Status.RaftStats", EmptyRequest, RaftStats, _AS_IN_CONSUL, LOCAL),
     _write(

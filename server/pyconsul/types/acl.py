@@ -162,6 +162,8 @@ class ACLTokenGetRequest(QueryOptions, frozen=True, kw_only=True):
     token_id: str = msgspec.field(name="TokenID", default="")
     token_id_type: str = msgspec.field(name="TokenIDType", default="")
     expanded: bool = False
+    use_cache: bool | None = None
+    """Consul's agents always send this field (observed), and pyconsul never."""
 
 
 class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):

@@ -411,6 +411,9 @@ def test_zero_arguments_as_go_writes_them_are_read_as_ours(name: str):
     if name in UNSUPPORTED:
         assert pack(method.args_to_plain(args)).hex() == zero
         args = replace(args, plain={})
+    if name == "ACL.TokenRead":  # The presence of this field marks a Consul agent.
+        assert args.use_cache is False
+        args = replace(args, use_cache=None)
     assert args == method.kind()
     assert opened(unpack(pack(method.args_to_plain(args)))) == {}
 

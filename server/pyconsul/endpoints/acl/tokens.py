@@ -159,6 +159,9 @@ def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     else:
         check_id(args.token_id, "token")
         item, stored = table.item(args.token_id), find_token(server, args.token_id)
+        if stored is None and args.use_cache is not None:
+            # Without this error, a Consul agent responds with 404 instead of 403.
+            raise AclNotFoundError(NO_SUCH_TOKEN)
         token = None if stored is None else _for_response(server, stored, authz)
     redacted = token is not None and token.secret_id == REDACTED_SECRET
     response = TokenResponse(

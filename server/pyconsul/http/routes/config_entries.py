@@ -235,11 +235,24 @@ def entry_json(entry: ConfigEntry) -> bytes:
         shown["Kind"] = entry.kind  # Not every kind stores it in the entry.
         if kind is IngressGateway and "Defaults" in shown:
             shown["Defaults"] = _UNSET_LIMITS | shown["Defaults"]
+        if kind is IngressGateway and HASH in entry.fields:
+            _omit_unset_limits(shown)
         if not kind.IS_COMPUTED:
             shown[HASH] = entry_hash(entry)
     shown["CreateIndex"] = entry.create_index
     shown["ModifyIndex"] = entry.modify_index
     return encode(shown)
+
+
+def _omit_unset_limits(gateway: Plain) -> None:
+    """Omit the zeros that Consul stores for a service without limits (observed)."""
+    listeners: list[Plain] = gateway["Listeners"] or []
+    for listener in listeners:
+        services: list[Plain] = listener["Services"] or []
+        for service in services:
+            for name in _UNSET_LIMITS:
+                if service.get(name) == 0:
+                    del service[name]
 
 
 def shown_fields(fields: tuple[Field, ...], stored: Plain) -> Plain:

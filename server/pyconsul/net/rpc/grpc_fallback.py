@@ -230,8 +230,6 @@ def _reply(method: str, args: Any, response: _Response) -> SlicedWork[Reply]:
         if number == field and isinstance(body, bytes):
             records.append(decode_struct(body, record))
         yield
-    if method == "Peering.ExportedServices" and (peer := args.name.lower()):
-        records = [item for item in records if peer in (item.consumers.peers or ())]
     headers = response.headers
     return Reply(
         records,

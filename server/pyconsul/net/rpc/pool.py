@@ -12,6 +12,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -21,6 +22,7 @@ from pyconsul.lib.futures import EagerFuture, link_futures, succeed, then
 from pyconsul.lib.tasks import Tasks
 from pyconsul.net.rpc.codec.bodies import Body
 from pyconsul.net.rpc.codec.methods import RpcMethod
+from pyconsul.net.rpc.consul_exports import EXPORTED_SERVICES, read_consul_exports
 from pyconsul.net.rpc.errors import (
     STREAM_CLOSING_ERRORS,
     UNKNOWN_METHOD_PREFIX,
@@ -242,7 +244,11 @@ class RpcPool:
             if not is_unknown or self._closed:
                 return error
             # The gRPC request names no datacenter, so it would apply to the local one.
-            if self._datacenter not in ("", call.args.datacenter):
+            is_remote = self._datacenter not in ("", call.args.datacenter)
+            if call.name == EXPORTED_SERVICES and (is_remote or call.args.name):
+                send = partial(self.call, address, timeout_s=timeout_s)
+                return read_consul_exports(send, call.args)
+            if is_remote:
                 if call.name != TRANSFER_LEADER:
                     return error
                 return ConsulError(

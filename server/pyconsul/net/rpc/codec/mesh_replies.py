@@ -34,6 +34,7 @@ from pyconsul.net.rpc.codec.values import (
 )
 from pyconsul.state.tables.config_entries import wire_entry
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
+from pyconsul.types.intentions import Intentions
 from pyconsul.types.mesh import (
     ServiceConfig,
     ServiceInfo,
@@ -80,6 +81,8 @@ def _chain_to_plain(reply: Reply, args: Any) -> Plain:
     members = to_plain(chain)
     if chain.entries is None:  # Consul's servers omit the field.
         del members["Entries"]
+    if chain.chain is not None and chain.chain.auto_virtual_ips:
+        members["Chain"].setdefault("ManualVirtualIPs", [])
     return with_meta(reply, **members)
 
 
@@ -127,6 +130,15 @@ def _info_from_plain(plain: Any) -> ServiceInfo:
 # -- intentions
 
 
+_intentions = meta_record(Intentions)
+
+
+def _intentions_to_plain(reply: Reply, args: Any) -> Plain:
+    """A Consul agent would show a nil list as ``null``."""
+    plain: Plain = _intentions.write(reply, args)
+    return plain | {"Intentions": plain["Intentions"] or []}
+
+
 def _allowed_from_plain(plain: Any) -> bool:
     return as_bool(as_map(plain, "reply").get("Allowed"), "Allowed")
 
@@ -167,6 +179,7 @@ CUSTOM_FORMATS: dict[str, ReplyFormat] = {
     ),
     "FederationState.Apply": bare(identity, identity),
     "Intention.Check": bare(lambda value: {"Allowed": value}, _allowed_from_plain),
+    "Intention.List": ReplyFormat(_intentions_to_plain, _intentions.read),
     "Internal.CatalogOverview": bare(identity, identity),
     "Internal.IntentionUpstreams": _names,
     "Internal.IntentionUpstreamsDestination": _names,

@@ -34,6 +34,7 @@ from pyconsul.types.auto_config import AutoConfigRequest
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain, try_decode
+from pyconsul.types.intentions import IntentionQueryRequest
 from pyconsul.types.mesh import FederationStateQuery, ServiceConfigRequest
 from pyconsul.types.messages import (
     DCSpecificRequest,
@@ -288,6 +289,19 @@ def _state_query_from_plain(plain: Any) -> FederationStateQuery:
     return _swapped(args) if is_swapped else args
 
 
+# -- intentions
+
+_intention_query_fields = _set_fields(IntentionQueryRequest)
+
+
+def _intention_query_to_plain(args: IntentionQueryRequest) -> Plain:
+    """Keep a false ``WithSamenessGroups``, whose presence marks a current Consul."""
+    plain = _intention_query_fields(args)
+    if args.match is not None and args.match.with_sameness_groups is not None:
+        plain["Match"]["WithSamenessGroups"] = args.match.with_sameness_groups
+    return plain
+
+
 # -- methods without arguments
 
 
@@ -322,6 +336,12 @@ _BY_TYPE = {
         ),
         Arguments(ConfigEntryRequest, _config_entry_to_plain, _config_entry_from_plain),
         Arguments(FederationStateQuery, _state_query_to_plain, _state_query_from_plain),
+        Arguments(
+            IntentionQueryRequest,
+            _intention_query_to_plain,
+            _reader(IntentionQueryRequest),
+            _always,
+        ),
         Arguments(
             RegisterRequest, _register_to_plain, _reader(RegisterRequest), _always
         ),
