@@ -7,7 +7,7 @@ import re
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _VARYING = (
-    (re.compile(r"rpc(insecure)? error making call: "), ""),
+    (re.compile(r"rpc(insecure:?)? error making call: "), ""),
     (re.compile(r"(?s)-----BEGIN ([A-Z ]+)-----.*"), r"<\1>"),
     (re.compile(f"(?!00000000-){_UUID.pattern}"), "<UUID>"),
     (re.compile(r"\b20\d\d-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)"), "<time>"),
@@ -15,15 +15,18 @@ _VARYING = (
     (re.compile(r"\b127\.\d+\.([01]\.[1-9])\b(:\d+)?"), r"<agent \1>"),
     (re.compile(r"index:? \d+"), "index <number>"),
     (re.compile(r"\b240\.0\.0\.\d+"), "<virtual IP>"),
+    (re.compile(r"(?<=^1\.\d\d\.\d)dev$"), ""),  # Consul might not be a release build.
     # A Consul secondary words the error for an unknown token differently.
     (re.compile(r"ACL system must be bootstrapped .*: (?=ACL not found)"), ""),
 )
 _VARYING_FIELDS = re.compile(
-    r".*Index|LastContact|LastTerm|SerialNumber|Vec|Adjustment|Height|PeeringToken"
+    r".*Index|LastTerm|SerialNumber|Vec|Adjustment|Height|PeeringToken"
     r"|NotBefore|NotAfter|ValidAfter|ValidBefore|CreateTime|LTime|Hash"
     r"|ClockSteady|SystemTime|Error"
 )
 """The fields of which only the presence is compared."""
+_TIMING_FIELDS = {"LastContact", "LastError", "LastErrorMessage"}
+"""The fields that are not compared, because even their presence depends on timing."""
 _UNORDERED = re.compile(
     r"GET (acl/|query|operator/|coordinate/|status/)|.* operator/|Catalog.ServiceList"
     r"|Internal.IntentionUpstreams|AutoConfig"
@@ -42,6 +45,7 @@ def _normalized(value, is_unordered):
                     else _normalized(item, is_unordered),
                 )
                 for name, item in value.items()
+                if name not in _TIMING_FIELDS
             ),
             key=str,
         )
@@ -82,6 +86,9 @@ def _leaves(value, path):
 
 def fields(step, result):
     """Return a result's values by their paths, without those that vary between runs."""
+    if step == "GET coordinate/nodes" and result["status"] == 200:
+        # Each agent sends its first coordinate after a random delay.
+        result = result | {"body": [n for n in result["body"] if n["Node"] == "db"]}
     return dict(_leaves(_normalized(result, bool(_UNORDERED.match(step))), ""))
 
 
