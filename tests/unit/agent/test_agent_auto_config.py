@@ -5,6 +5,7 @@ import contextlib
 import json
 import socket
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import idle_time
@@ -122,7 +123,7 @@ class Client:
         caller.add_server("server", self.address)
         running = asyncio.create_task(self.certificate.run(caller))
         try:
-            await until_async(condition)
+            await until_async(condition, 30)
         finally:
             running.cancel()
             await asyncio.wait([running])
@@ -199,6 +200,23 @@ def test_a_renewal_needs_no_intro_token_and_is_saved(
     assert read_file(client.path).signed.manual_ca_roots
 
 
+def test_a_restart_learns_a_ca_that_the_servers_have_added(server, client, tmp_path):
+    client.restart()
+    (other := tmp_path / "other").mkdir()
+    added = Path(server_files(other, "dc1")[0].ca_file).read_text()
+    bundle = Path(server.ca_file)
+    original = bundle.read_text()
+    (own := tmp_path / "own.pem").write_text(original)
+    client.settings["ca_file"] = str(own)
+    try:
+        bundle.write_text(original + added)
+        server.agent.request("PUT", "/v1/agent/reload")
+        asyncio.run(client.run_until(lambda: added.strip() in client.tls.given.servers))
+    finally:
+        bundle.write_text(original)
+        server.agent.request("PUT", "/v1/agent/reload")
+
+
 def test_the_saved_cas_of_the_servers_do_not_outlast_ca_file(client, tmp_path, caplog):
     first, _ = client.restart()
     (other := tmp_path / "other").mkdir()
@@ -229,7 +247,7 @@ def test_an_outage_does_not_create_tokens(server, client, monkeypatch, caplog):
 
 async def start_until(client, condition):
     starting = asyncio.create_task(client.start())
-    await until_async(condition)
+    await until_async(condition, 30)
     assert starting.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await starting

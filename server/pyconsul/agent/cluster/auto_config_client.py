@@ -14,11 +14,9 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from random import Random
 from typing import Any
-from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -32,7 +30,6 @@ from pyconsul.agent.cluster.auto_config_file import (
     write_file,
 )
 from pyconsul.agent.cluster.auto_encrypt import (
-    LOCAL,
     AutoEncryptClient,
     lacks_auto_encrypt,
     make_request,
@@ -51,7 +48,6 @@ from pyconsul.agent.tls_files import RPC, AgentTls, tls_files
 from pyconsul.calls.forwarding import is_unreachable
 from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
-from pyconsul.config.tls import alternative_names
 from pyconsul.net.rpc.insecure_client import (
     TIMEOUT_S,
     call_without_certificate,
@@ -93,6 +89,8 @@ class AutoConfig:
         self.path = path
         """The file, or ``None`` if the agent has no ``data_dir``."""
         self.saved = saved
+        self.is_new = False
+        """Whether the response was requested at this start, instead of read."""
 
     @classmethod
     async def load(cls, config: AgentConfig) -> AutoConfig:
@@ -104,6 +102,7 @@ class AutoConfig:
         if path and (saved := await asyncio.to_thread(read_file, path)):
             return cls(path, saved)
         own = cls(path, await _first_response(config))
+        own.is_new = True
         try:
             await own.store(write_file, own.saved)
         except OSError as error:
@@ -211,14 +210,17 @@ class AutoConfigClient(AutoEncryptClient):
     async def fetch_initial(
         self, reload_token: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """Use the saved certificate while it is valid, and otherwise request one."""
+        """Use a valid saved certificate until ``run`` renews it, or request one."""
         signed, now = self._auto_config.saved.signed, time.time_ns()
         if not self.expires_at and signed and now < signed.issued_cert.valid_before:
-            is_current = await asyncio.to_thread(_is_current, self._config, signed)
+            # The servers' CAs and this agent's names can have changed since the save.
+            is_stale = not self._auto_config.is_new or await asyncio.to_thread(
+                has_unconfigured_cas, self._config, signed
+            )
             # A CA that the operator has since removed from ca_file must stay untrusted.
             own = replace(signed, manual_ca_roots=None)
             self._install(own, min(now, signed.issued_cert.valid_after))
-            if not is_current:
+            if is_stale:
                 self._renew_now.set()
         await super().fetch_initial(reload_token)
 
@@ -317,26 +319,6 @@ class AutoConfigClient(AutoEncryptClient):
             # The agent works with the new certificate, and the next renewal saves one.
             path, text = self._auto_config.path, format_os_error(error)
             log.error('cannot save the new certificate: file=%s error="%s"', path, text)
-
-
-def _is_current(config: AgentConfig, signed: SignedResponse) -> bool:
-    """Return whether a new request would give the same names and trusted CAs."""
-    from pyconsul.mesh.certificates import alternative_names_of, read_certificate
-
-    extensions = read_certificate(signed.issued_cert.cert_pem).extensions
-    uris, names, addresses = alternative_names_of(extensions)
-    wanted_names, wanted_addresses = alternative_names(config.raw)
-    try:
-        wanted = {str(ip_address(text)) for text in (*LOCAL, *wanted_addresses)}
-    except ValueError:
-        return False  # The renewal reports the invalid address.
-    identity = f"/dc/{config.datacenter}/id/{config.node_name}"
-    return (
-        any(unquote(uri).endswith(identity) for uri in uris)
-        and {*names} == {"localhost", *wanted_names}
-        and {*addresses} == wanted
-        and not has_unconfigured_cas(config, signed)
-    )
 
 
 def has_unconfigured_cas(config: AgentConfig, signed: SignedResponse) -> bool:
