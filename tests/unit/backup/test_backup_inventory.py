@@ -14,7 +14,11 @@ from pyconsul.backup.config import load
 from pyconsul.backup.errors import BackupError
 from pyconsul.backup.runner import Runner
 from pyconsul.backup.sources import open_archive
-from pyconsul.state.snapshot_archive import SnapshotMeta, read_archive_file
+from pyconsul.state.snapshot_archive import (
+    ArchiveError,
+    SnapshotMeta,
+    read_archive_file,
+)
 from pyconsul.types.gomsgpack import pack
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.logger import ToolLogger
@@ -124,6 +128,15 @@ def test_a_slow_clock_is_an_error_until_the_next_backup(backups):
         backups.latest()
     backups.take(4, retain=5)
     assert backups.latest()[0] == 4
+
+
+@pytest.mark.parametrize("kept", [0, 30, -10])
+def test_a_damaged_archive_is_not_replaced_by_an_older_one(backups, kept):
+    backups.take(1)
+    newest = backups.take(2)
+    newest.write_bytes(newest.read_bytes()[:kept])
+    with pytest.raises((ArchiveError, BackupError)):
+        backups.latest()
 
 
 def test_the_age_of_the_chosen_archive_is_reported(backups):

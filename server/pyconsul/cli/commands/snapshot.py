@@ -44,7 +44,7 @@ def _reason(error: OSError, path: str) -> str:
     "Usage: pyconsul snapshot save [options] FILE\n\n"
     "  Saves a snapshot of the server state: KV, catalog, sessions, prepared queries\n"
     "  and ACLs. The file contains secrets. With -stale, any server can provide the\n"
-    "  snapshot, even if the cluster has no leader.",
+    "  snapshot, even without a leader, if it has had one since its start.",
     Flag(
         "append-filename",
         "Comma-separated details of the agent to append to the file name: version, "
