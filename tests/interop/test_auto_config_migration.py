@@ -49,6 +49,17 @@ def findings_for_rollback(client):
     return [text for text in report["Restart"] if "auto-config.json" in text]
 
 
+def differences(server):
+    """Return the records for which the guide's check would stop the migration."""
+
+    def compared():
+        output = succeed(server, "pyconsul migrate status -format=json", (0, 2, 3))
+        data = json.loads(output)["Data"]
+        return data["Compared"] and data
+
+    return until(compared, "the comparison")["Differences"]
+
+
 def replace_client(datacenter, client, program):
     if program == "pyconsul":
         migrate_check(client)
@@ -95,6 +106,9 @@ def test_two_datacenters_move_from_consul_and_back(network):
             while server := datacenter.next_to_replace(program):
                 replace_server(datacenter, server, program)
                 paths |= datacenter.join_new_clients("consul", "pyconsul")
+                ours = [one for one in dc1.servers if one.program == "pyconsul"]
+                if datacenter is dc1 and ours:
+                    assert differences(ours[0]) == []
         if program == "pyconsul":
             rotate_ca(dc1, [*moving.values(), staying])
     assert paths == set(itertools.product(("consul", "pyconsul"), repeat=3))

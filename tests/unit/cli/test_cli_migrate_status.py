@@ -244,7 +244,9 @@ def test_private_and_derived_fields_are_not_differences(agent, run):
     ):
         stored = record(2, {"Key": "a", **stamp})
         defaults = entry("proxy-defaults", "global", **http, **derived)
-        same_data(agent, name, stored, defaults)
+        digest = b"digest" if derived else None
+        token = record(17, {"AccessorID": "a", "SecretID": "s", "Hash": digest})
+        same_data(agent, name, stored, defaults, token)
     assert outcome(run, "-rollback") == (0, "transfer-leader", [])
 
 
@@ -368,6 +370,8 @@ def test_a_snapshot_of_consul_equals_the_one_that_pyconsul_saves():
     ("archive", "text"),
     [
         (archive_of(), "Possible to Consul 1.7 or later."),
+        (archive_of(record(30, {"State": {"Datacenter": "dc1"}})), "1.8 or later"),
+        (archive_of(record(31, {"Key": "a", "Value": "b"})), "1.9 or later"),
         (archive_of(entry("mesh", "mesh")), "1.10 or later. Older versions cannot"),
         (archive_of(virtual_ip("web", 1)), "1.11 or later"),
         (archive_of(entry("service-defaults", "a", MaxInboundConnections=1)), "1.13"),
@@ -379,7 +383,7 @@ def test_a_snapshot_of_consul_equals_the_one_that_pyconsul_saves():
             "might not keep the virtual IPs",
         ),
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_the_data_limits_a_rollback(agent, run, archive, text):
     cluster(agent, "py1")

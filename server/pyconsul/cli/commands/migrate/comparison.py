@@ -28,6 +28,7 @@ from pyconsul.state.commands import (
 )
 from pyconsul.state.snapshot_inspect import Record, plain, records
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY
+from pyconsul.state.tables.declared import TOKENS
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.types.gomsgpack import Plain, from_plain
 from pyconsul.types.records import NodeService
@@ -235,7 +236,9 @@ def _identify(record: Record) -> tuple[Name, Plain]:
         field: [link.get("ID") for link in maps_in(fields.get(field))]
         for field in ("Policies", "Roles")
     }
-    return (kind, name), fields | links
+    # Consul hashes an auto_config token when it applies the log, and pyconsul does not.
+    derived = {"Hash": None} if number == TOKENS.number else {}
+    return (kind, name), fields | links | derived
 
 
 def _identify_registration(fields: Plain) -> tuple[Name, Plain]:

@@ -13,13 +13,14 @@ from pyconsul.endpoints.newer_fields import newer_names
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.entry_kinds.registry import KINDS
-from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER
+from pyconsul.state.commands import KVS, PREPARED_QUERY, REGISTER, SYSTEM_METADATA
 from pyconsul.state.consul_limits import unacceptable_records
 from pyconsul.state.features import OVERRIDES, ZERO_WEIGHTS, restored, stored_features
 from pyconsul.state.snapshot_records import split_state, unpack_for_display
 from pyconsul.state.snapshot_report import report_state
 from pyconsul.state.tables import virtual_ips
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, unpack_record
+from pyconsul.state.tables.declared import FEDERATION_STATES
 from pyconsul.types.catalog_keys import LOCAL
 from pyconsul.types.consul_versions import Version, field_since
 from pyconsul.types.gomsgpack import from_plain
@@ -31,6 +32,10 @@ _OLD_KINDS: dict[str, Version] = {
     "terminating-gateway": (1, 8),
     "service-intentions": (1, 9),
     "mesh": (1, 10),
+}
+_OLD_RECORDS: dict[int, tuple[str, Version]] = {
+    FEDERATION_STATES.number: ("federation states", (1, 8)),
+    SYSTEM_METADATA: ("system metadata", (1, 9)),
 }
 
 
@@ -90,6 +95,8 @@ def rollback_limits(
 
 
 def _needs(number: int, body: Any) -> Iterator[tuple[str, Version]]:
+    if number in _OLD_RECORDS:
+        yield _OLD_RECORDS[number]
     if number != CONFIG_ENTRY:
         for name in _newer_fields(number, as_map(body)):
             yield f"the field {name}", field_since(name)
