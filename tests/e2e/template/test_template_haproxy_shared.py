@@ -190,7 +190,7 @@ def test_nothing_waits_for_the_check_or_needs_a_reload(site):
         assert site.health() == ""
     site.until("the file has the newest content", site.has_saved)
     assert site.reloads() == 0
-    assert site.tool.text().count("its command does not run: sh reload") == 1
+    assert site.tool.text().count("its command does not run: sh ...") == 1
     assert site.tool.end() == 0
     site.restart()
     site.until("the tool is healthy", lambda: site.health() == "")
