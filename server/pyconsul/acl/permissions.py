@@ -35,6 +35,8 @@ class Permission(msgspec.Struct, frozen=True, kw_only=True):
     """The permissions that the token must have for every request."""
     conditional: tuple[Access, ...] = ()
     """The permissions that only some requests need; ``note`` says which requests."""
+    additional: tuple[Access, ...] = ()
+    """The permissions that never suffice alone, and that only ``note`` describes."""
     filters: tuple[Access, ...] = ()
     """The permissions by which results are filtered.
 
@@ -63,14 +65,20 @@ class Permission(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def requires(
-    required: str = "", *, conditional: str = "", filters: str = "", note: str = ""
+    required: str = "",
+    *,
+    conditional: str = "",
+    additional: str = "",
+    filters: str = "",
+    note: str = "",
 ) -> Permission:
     """Return a declaration of the ACL permissions that an operation requires.
 
     The permissions in ``required`` are always needed. The permissions in
-    ``conditional`` are needed only in the cases that ``note`` describes. The
-    permissions in ``filters`` decide which results the client sees. Each argument
-    except ``note`` is a space-separated list, such as ``"node:read service:read"``.
+    ``conditional`` are needed only in the cases that ``note`` describes, and those in
+    ``additional`` only together with one of them. The permissions in ``filters`` decide
+    which results the client sees. Each argument except ``note`` is a space-separated
+    list, such as ``"node:read service:read"``.
     """
     if not (required or conditional or filters):
         raise ValueError("no permission is given; use public()")
@@ -81,6 +89,7 @@ def requires(
     return Permission(
         required=parse_accesses(required),
         conditional=parse_accesses(conditional),
+        additional=parse_accesses(additional),
         filters=parse_accesses(filters),
         note=note,
     )

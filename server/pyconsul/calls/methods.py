@@ -278,9 +278,10 @@ _ENTRY_READ = requires(
     note="depends on the kind; `proxy-defaults` and `mesh` are public",
 )
 _ENTRY_WRITE = requires(
-    conditional="service:write service:read intention:write mesh:write",
-    note="depends on the kind; `service:read` is for the services that a router, "
-    "splitter or resolver names",
+    conditional="service:write intention:write mesh:write",
+    additional="service:read",
+    note="depends on the kind; a router, splitter or resolver also needs "
+    "`service:read` on the services that it names",
 )
 _ENTRY_DELETE = requires(
     conditional="service:write intention:write mesh:write",

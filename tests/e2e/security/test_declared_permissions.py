@@ -89,7 +89,8 @@ def test_every_entry_declares_a_permission_and_has_a_case(interface_type, shared
         checked[interface.entry(case.request)].update(parse_accesses(case.needs))
     assert interface.table.keys() - checked.keys() == {*interface.checked_separately}
     for entry, accesses in checked.items():
-        assert accesses == set(interface.table[entry].conditional), entry
+        declared = interface.table[entry]
+        assert accesses == {*declared.conditional, *declared.additional}, entry
 
 
 def test_routes_of_other_configurations_declare_a_permission(tmp_path):
