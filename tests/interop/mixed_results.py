@@ -20,12 +20,12 @@ _VARYING = (
     (re.compile(r"ACL system must be bootstrapped .*: (?=ACL not found)"), ""),
 )
 _VARYING_FIELDS = re.compile(
-    r".*Index|LastTerm|SerialNumber|Vec|Adjustment|Height|PeeringToken"
+    r".*Index|LastTerm|SerialNumber|Vec|Height|PeeringToken"
     r"|NotBefore|NotAfter|ValidAfter|ValidBefore|CreateTime|LTime|Hash"
     r"|ClockSteady|SystemTime|Error"
 )
 """The fields of which only the presence is compared."""
-_TIMING_FIELDS = {"LastContact", "LastError", "LastErrorMessage"}
+_TIMING_FIELDS = {"Adjustment", "LastContact", "LastError", "LastErrorMessage"}
 """The fields that are not compared, because even their presence depends on timing."""
 _UNORDERED = re.compile(
     r"GET (acl/|query|operator/|coordinate/|status/)|.* operator/|Catalog.ServiceList"
@@ -87,8 +87,10 @@ def _leaves(value, path):
 def fields(step, result):
     """Return a result's values by their paths, without those that vary between runs."""
     if step == "GET coordinate/nodes" and result["status"] == 200:
-        # Each agent sends its first coordinate after a random delay.
-        result = result | {"body": [n for n in result["body"] if n["Node"] == "db"]}
+        # Each agent sends its first coordinate after a random delay, which also decides
+        # whether ACLs filter the list.
+        seeded = [one for one in result["body"] if one["Node"] == "db"]
+        result = {"status": 200, "body": seeded}
     return dict(_leaves(_normalized(result, bool(_UNORDERED.match(step))), ""))
 
 

@@ -115,6 +115,13 @@ def _seed(cluster):
     for server in (cluster.leader, cluster.remote):
         for path, is_ready in requests.SETTLED.items():
             server.eventually(f"/v1/{path}", is_ready, TIMEOUT_S)
+    # A server has another server's coordinate only after it has probed that server.
+    for server in (cluster.leader, cluster.follower, cluster.remote):
+        server.eventually(
+            "/v1/coordinate/datacenters",
+            lambda found: sum(len(one["Coordinates"]) for one in found) == 3,
+            TIMEOUT_S,
+        )
     return values
 
 
