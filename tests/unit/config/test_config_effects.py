@@ -30,7 +30,7 @@ from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.key_table import leaves
-from pyconsul.config.key_types import STRING, SUPPORTED, ListOf, Scalar
+from pyconsul.config.key_types import SUPPORTED, ListOf, Scalar
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names, grpc_requires_tls
 from pyconsul.config.virtual_ips import virtual_cidr
@@ -260,8 +260,10 @@ def sample(path: str) -> Any:
             return 7.5
         case Scalar("string"):
             return "9h" if isinstance(default, int) else "sample"
-        case ListOf(item):
-            return ["a"] if item == STRING else [{}]
+        case ListOf(Scalar("string")):
+            return ["a"]
+        case ListOf():
+            return [{}]
         case spec:
             raise AssertionError(f"no sample of {path}: {spec}")
 
