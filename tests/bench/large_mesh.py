@@ -39,7 +39,7 @@ SET_UPS = {
 }
 TICK_S = 0.5
 IDLE_S = 8
-QUIET_RATE = 0.04
+QUIET_RATE = 0.15
 """The share of a core that quiet agents can use, above 1.5 times their idle rate."""
 
 
