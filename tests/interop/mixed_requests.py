@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from mixed_cluster import GOSSIP_KEY, JWT_PUBLIC
+from mixed_path_cluster import GOSSIP_KEY, JWT_PUBLIC
 
 MISSING = "00000000-0000-4000-8000-00000000dead"
 WEAK = "00000000-0000-4000-8000-000000000001"

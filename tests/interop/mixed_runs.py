@@ -11,7 +11,7 @@ from typing import NamedTuple
 import jwt
 import mixed_requests as requests
 from differential.servers import ROOT
-from mixed_cluster import JWT_KEY, TIMEOUT_S
+from mixed_path_cluster import JWT_KEY, TIMEOUT_S
 
 from pyconsul.mesh.certificates import make_intermediate_request, make_request
 from pyconsul.mesh.settings import Settings

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from differential.servers import PROGRAMS, is_consul_1_22
-from mixed_cluster import MixedCluster
 from mixed_known import ALONE, MIXED
+from mixed_path_cluster import MixedCluster
 from mixed_requests import CONSUL_LACKS, READS, WRITES
 from mixed_results import differences
 from mixed_runs import observe
