@@ -40,6 +40,12 @@ from pyconsul.ui.switcher import PARENT_PAGES
 pytestmark = pytest.mark.anyio
 
 
+@pytest.fixture(autouse=True)
+def _no_diagnosis(monkeypatch):
+    """The fake caller cannot serve the checks that start beside a slow overview."""
+    monkeypatch.setattr("pyconsul.ui.diagnoses._DELAY_S", 3600)
+
+
 def dump(name: str = "web", status: str = "passing") -> ServiceDump:
     check = HealthCheck(node="n1", check_id="c", status=status, output="<b>ouch")
     node, service = Node(node="n1"), NodeService(id=name, service=name)
