@@ -37,9 +37,15 @@ def test_an_enforced_sink_on_standard_error_gets_each_event(site):
         statuses.append(site.client.request("PUT", "/v1/kv/audited", b"1", 60)[0])
     assert finish(command)[0] == 0
     assert set(statuses) == {200}
-    lines = [line for line in errors.read_text().splitlines() if "kv/audited" in line]
-    stages = [json.loads(line)["payload"]["stage"] for line in lines]
-    assert stages.count("OperationComplete") == len(statuses)
+
+    def count(stage):
+        *lines, _ = errors.read_text().split("\n")
+        events = [json.loads(line) for line in lines if "kv/audited" in line]
+        return sum(event["payload"]["stage"] == stage for event in events)
+
+    assert count("OperationStart") == len(statuses)
+    # A response does not wait for its second event.
+    polling.until(lambda: count("OperationComplete") == len(statuses), "the last event")
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
