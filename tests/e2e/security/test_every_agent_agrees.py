@@ -32,6 +32,7 @@ from pyconsul.ui.diagnoses import REFRESH_S
 
 WAIT_S = 2 * REFRESH_S + 10
 """The overview keeps a diagnosis that lacks a late report until its next refresh."""
+OVERVIEW = "/ui/dc1/overview"
 DIFFERENT = (
     # These describe the agent itself, or its own services and checks.
     "/debug/pprof/*",
@@ -71,12 +72,18 @@ MASKS = {
         r"<time .*?</time>",
         r'<svg class="track".*?</svg>',
         r"(?<=[?;]at=)\d+",
+        # A chart's period ends at the time at which the page was cached.
+        r'data-since="\d+"',
         # The CSRF token is random, and the index is a hash of the unmasked page.
         r'name="form" value="[^"]*"',
         r'data-index="\w*"',
     ],
-    # A server's time in its state grows between the requests.
-    "/ui/dc1/overview": [r'<td class="num soft">\d+ (s|min)\b'],
+    OVERVIEW: [
+        # A server's time in its state grows between the requests.
+        r'<td class="num soft">\d+ (s|min)\b',
+        # A client agent omits the checks that would download the catalog.
+        r'<details id="more-findings">.*?</details>',
+    ],
     "/ui/dc1/cluster*": [r'"healthy for">[^<]*'],
     # The log is the agent's own, and the last contact changes all the time.
     "/ui/dc1/cluster": [r'<h2 id="log">.*?</section>', r'"last contact">[^<]*'],
@@ -256,6 +263,18 @@ def give_coordinates(cluster):
     )
 
 
+def wait_for_diagnoses(world):
+    """The first overview of each agent only says that the checks are running."""
+    agents = [world.cluster.agent(kind) for kind in KINDS]
+
+    def have_all_finished():
+        pages = ["".join(response(world, agent, OVERVIEW)) for agent in agents]
+        return all("Cluster checks" in p and "are running" not in p for p in pages)
+
+    polling.until(have_all_finished, "the overview's checks", WAIT_S)
+
+
+@pytest.mark.timeout(300)  # A comparison can wait for two refreshes of the checks.
 def test_ui_pages(world):
     cluster, seeded, _ = world
     give_coordinates(cluster)
@@ -265,6 +284,7 @@ def test_ui_pages(world):
         "/ui/dc2/services",
     ]
     assert len(found) > 50
+    wait_for_diagnoses(world)
     assert_same(world, found)
     assert "Active" in "".join(
         response(world, cluster.agent("follower"), "/ui/dc1/peers")
