@@ -97,7 +97,9 @@ def until_passing(agent, count):
 
 
 def crash_records(agent):
-    return agent.get(CRASHES) if agent.request("GET", CRASHES)[0] == 200 else []
+    status, pairs = agent.request("GET", CRASHES)[:2]
+    assert status in (200, 404), pairs
+    return pairs if status == 200 else []
 
 
 @both_tools
