@@ -69,7 +69,9 @@ class Cluster:
 
 @contextmanager
 def running(kind, folder):
-    tokens = f'tokens {{ master = "{MANAGEMENT}" }}'
+    # Consul removes a service from the catalog only with the agent's token.
+    agent_token = f'agent = "{MANAGEMENT}"' if kind is NewConsul else ""
+    tokens = f'tokens {{ master = "{MANAGEMENT}" {agent_token} }}'
     acl = f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'
     agent = kind(folder, "-dev", acl)
     try:
