@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 import readme_examples
 from cluster import Namespaces
+from secure_site import page_blocks
 from typed_docs import ROOT, blocks, script, typed
 
 pytestmark = pytest.mark.skipif(
@@ -256,3 +258,58 @@ def test_a_timeout_ends_the_background_programs(tmp_path: Path) -> None:
     with pytest.raises(subprocess.TimeoutExpired):
         typed(tmp_path, "flock held sleep 60 & wait", timeout_s=1)
     subprocess.run(["flock", "--wait", "20", tmp_path / "held", "true"], check=True)
+
+
+def test_the_pipeline_releases_no_failed_or_older_version(tmp_path: Path) -> None:
+    """A file decides the deployment's result. The host tests run the real one."""
+    shown = page_blocks("docs/how-to/use/deployments.md", "sh shown")
+    [step] = [block for block in shown if block.startswith("export VERSION=1.4.2\n")]
+    step = step.replace("1.4.2", "$1")
+    step = re.sub("pyconsul exec .*deploy-web", "test -e works", step)
+    (tmp_path / "step").write_text(step)
+    text = """
+        pyconsul agent -dev > agent.log &
+        until_ok pyconsul lock ready true
+        deploy() {
+            status=0
+            sh step $1 >&2 || status=$?
+            echo $status $(pyconsul kv get -recurse deploy/web/ | grep -v lock)
+        }
+        touch exec.token works
+        deploy 1.10
+        deploy 1.9
+        rm works
+        deploy 1.11
+        """
+    done = typed(tmp_path, text)
+    assert done.stdout.replace("deploy/web/", "").splitlines()[-3:] == [
+        "0 released:1.10 version:1.10",
+        "2 released:1.10 version:1.10",
+        "2 released:1.10 version:failed",
+    ], done.stderr
+
+
+def test_the_restore_drill_needs_the_token_and_spares_production(
+    tmp_path: Path,
+) -> None:
+    [(_, drill)] = blocks("docs/how-to/operate/restore-drill.md", "Run the drill")
+    (tmp_path / "drill").write_text(drill)
+    text = """
+        mkdir -p shops/keep
+        export CONSUL_HTTP_TOKEN=5e1d2b0c-7f5e-4c58-9d0f-3b8b4b1c6a11
+        pyconsul agent -dev -datacenter=shops > agent.log -hcl="acl {
+            enabled = true, tokens { initial_management = \\"$CONSUL_HTTP_TOKEN\\" }
+        }" &
+        until_ok pyconsul kv put saved 1
+        pyconsul snapshot save backup.snap >&2
+        pyconsul kv put newer kept >&2
+        echo $CONSUL_HTTP_TOKEN > shops/keep/management.token
+        sh drill
+        echo unknown > shops/keep/management.token
+        sh drill || echo failed
+        pyconsul kv get newer
+        """
+    done = typed(tmp_path, text)
+    _, _, output = done.stdout.partition("Restored snapshot\n")
+    assert output.startswith("saved\n"), (done.stdout, done.stderr)
+    assert output.endswith("Restored snapshot\nfailed\nkept\n"), done.stderr
