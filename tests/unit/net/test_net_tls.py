@@ -17,6 +17,9 @@ from snapshot_fakes import ARCHIVE, REPLY, Port, whole
 from system_features import needs_loopback_range
 
 from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.addresses import HostFacts
+from pyconsul.config.builder import build
+from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
@@ -70,6 +73,23 @@ def test_who_has_another_name_is_not_asked(files: list[TlsFiles]) -> None:
             with pytest.raises(ConsulError, match=text):
                 await pool.call(there.address, "KVS.Get", {}, timeout_s=60)
             assert there.caller.calls == []
+            await pool.close()
+
+    run(scenario)
+
+
+def test_verify_server_hostname_rejects_a_server_of_another_datacenter(
+    files: list[TlsFiles],
+) -> None:
+    ours, theirs = files
+    settings = f'-hcl=ca_file = "{ours.ca_file}" verify_server_hostname = true'
+    config = build(parse_flags(["-dev", settings], AGENT_FLAGS), HostFacts("a", list))
+
+    async def scenario() -> None:
+        async with loopback(tls=theirs) as there:
+            pool = RpcPool(methods=METHODS, tls=AgentTls(config).outgoing())
+            with pytest.raises(ConsulError, match=r"not server\.dc1\.consul"):
+                await pool.call(there.address, "KVS.Get", {}, timeout_s=60)
             await pool.close()
 
     run(scenario)

@@ -238,6 +238,25 @@ def test_following(count: int) -> None:
     run(work())
 
 
+def test_a_daemon_neither_changes_nor_deletes_a_locked_copy() -> None:
+    async def work() -> None:
+        source, destination = two()
+        for name in "abcdef":
+            source.set(f"app/{name}", "1")
+        for name in "ab":
+            destination.set(f"app/{name}", "1", session="s")
+        job = make_job(source, destination)
+        await job.sync()
+        source.set("app/a", "2")
+        source.set("app/c", "2")
+        source.drop("app/b")
+        changed = (await job.source.entries("app/")).entries[:2]
+        assert await job.apply(changed, ["app/b"], source.index)
+        assert [destination.values("app/")[f"app/{name}"] for name in "abc"] == [*"112"]
+
+    run(work())
+
+
 def test_a_daemon_refuses_to_empty_the_destination() -> None:
     async def work() -> None:
         source, destination = two()

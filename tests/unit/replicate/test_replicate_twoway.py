@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -262,6 +263,42 @@ def test_large_values_and_many_keys() -> None:
         # The status keys stay small.
         marks = [row for key, row in here.rows.items() if key.startswith("status/")]
         assert [len(row.value) < 2000 for row in marks] == [True]
+
+    run(work())
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_crash_at_any_transaction_loses_no_edit(moment: str) -> None:
+    async def crashes_at(number: int) -> bool:
+        here, there = two()
+        for name in "abc":
+            here.set(f"app/{name}", "old")
+        await make_two_way(here, there, "source").sync()
+        here.set("app/a", "new")
+        there.set("app/b", "new")
+        here.set("app/new", "new")
+        there.drop("app/c")
+        count = itertools.count()
+        here.trouble = there.trouble = lambda target: (
+            moment if target.startswith("/v1/txn") and next(count) >= number else ""
+        )
+        try:
+            await make_two_way(here, there, "source").sync()
+        except ClientError:
+            here.trouble = there.trouble = lambda _: ""
+        else:
+            return False
+        await make_two_way(here, there, "source").sync()
+        wanted = dict.fromkeys(("app/a", "app/b", "app/new"), "new")
+        assert here.values("app/") == there.values("app/") == wanted
+        assert here.values(CONFLICT_DIR) == there.values(CONFLICT_DIR) == {}
+        return True
+
+    async def work() -> None:
+        number = 0
+        while await crashes_at(number):
+            number += 1
+        assert number >= 2  # Each side gets a transaction.
 
     run(work())
 

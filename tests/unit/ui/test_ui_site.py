@@ -333,7 +333,8 @@ async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
     done = await post(fields, cookie=own)
     assert done.status == 303
     assert b"Location: ./evil.example/a\r\n" in done.headers
-    assert b"consul-ui-token=secret; HttpOnly; SameSite=Strict; Secure" in done.headers
+    # With a Domain attribute, other host names would also get the token.
+    assert b"ui-token=secret; HttpOnly; SameSite=Strict; Secure\r\n" in done.headers
     await ask(app, "GET /ui/dc1/services", cookie="a=b; consul-ui-token=secret")
     assert caller.calls[-1][1].token == "secret"
     caller.answers["ACL.TokenRead"] = AclNotFoundError()
