@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import os
 import re
 import shutil
 import socket
@@ -185,8 +186,12 @@ def without_other_addresses(folder: Path, names: list[str]) -> list[str]:
 def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
     """Run the kit on some cases; tell whether all is as it should be."""
     start, cli, listings = f"{PYCONSUL} {START}", str(PYCONSUL), ["differences"]
+    environment = dict(os.environ)
     if options.agent:
         start = IN_CLUSTER.replace("AGENT", options.agent)
+        # A cluster that cannot be forked must find its module.
+        paths = str(HERE / "support"), os.environ.get("PYTHONPATH")
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         listings += ["cluster", options.agent]
     if options.consul:
         listings.append(f"consul_{options.consul}")
@@ -200,7 +205,9 @@ def run(folder: Path, names: list[str], options: argparse.Namespace) -> bool:
         is_timed = options.thorough or bool(options.agent)
         copy_cases(folder, names, Path(cases), is_timed=is_timed)
         command += ["--cases", cases, "--jobs", str(options.jobs)]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as kit:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, text=True, env=environment
+        ) as kit:
             assert kit.stdout is not None
             for line in shown(kit.stdout, len(names)):
                 print(line, flush=True)
