@@ -11,6 +11,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from stored_archives import extract
+
 DATA = Path(__file__).parents[1] / "data" / "consul-1.20"
 STORES = ("boltdb", "wal")
 
@@ -21,8 +23,7 @@ def _archive(store, version):
 
 def unpack(store, directory, version="1.20"):
     """Create ``directory/data``, and return it with each key's SHA-256."""
-    with tarfile.open(_archive(store, version)) as archive:
-        archive.extractall(directory, filter="data")
+    extract(_archive(store, version), directory)
     return directory / "data", json.loads((directory / "keys.json").read_text())
 
 

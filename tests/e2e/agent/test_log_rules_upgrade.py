@@ -5,11 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import signal
-import tarfile
 from pathlib import Path
 
 import polling
 import pytest
+from stored_archives import extract
 
 ARCHIVES = Path(__file__).parents[2] / "data" / "upgrade"
 FAST = "-hcl=performance { raft_multiplier = 1 }"
@@ -19,8 +19,7 @@ FAST = "-hcl=performance { raft_multiplier = 1 }"
 def open_archive(tmp_path, agents):
     def start(name, *extra_files):
         data = tmp_path / "old"
-        with tarfile.open(ARCHIVES / f"de10d50-{name}.tar.gz") as archive:
-            archive.extractall(data, filter="data")
+        extract(ARCHIVES / f"de10d50-{name}.tar.gz", data)
         for extra in extra_files:
             (data / extra).touch()
         return agents("-server", "-bootstrap", f"-data-dir={data}", FAST, node="a")

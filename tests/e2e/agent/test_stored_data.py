@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from collections.abc import Callable
 from hashlib import sha256
 from itertools import product
@@ -14,6 +13,7 @@ import polling
 import pytest
 from running_agent import RunningAgent
 from scale import sampled
+from stored_archives import extract
 from stored_data import (
     FAILED_WATCH,
     PENDING_COMMAND,
@@ -50,8 +50,7 @@ LATER += ("ship/", "rollouts/", "stock/", "held/")
     params=sampled(ARCHIVES, 0, -1), ids=lambda path: path.name.partition(".")[0]
 )
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    with tarfile.open(request.param) as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract(request.param, tmp_path)
     return tmp_path
 
 
