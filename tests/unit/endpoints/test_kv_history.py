@@ -112,6 +112,22 @@ def test_every_earlier_state_is_exact_or_unknown(seed, bounds, monkeypatch):
     test()
 
 
+def test_a_point_that_a_restore_has_undone_has_the_values_of_the_snapshot():
+    @with_history
+    async def test(cluster):
+        await cluster.enable()
+        await cluster.put("a/b", b"saved")
+        saved = b"".join(cluster.state.snapshot().chunks())
+        await cluster.put("a/b", b"undone")
+        index = cluster.log.index
+        cluster.state.restore([saved])
+        await cluster.put("a/b", b"later")
+        await cluster.roll_back(index)
+        assert cluster.values() == {"a/b": b"saved"}
+
+    test()
+
+
 def test_a_purge_removes_the_value_from_snapshots_and_blocks_a_rollback():
     @with_history
     async def test(cluster):

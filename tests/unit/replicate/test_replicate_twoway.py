@@ -91,6 +91,19 @@ def test_a_conflict_is_decided_and_the_loser_kept(policy: str) -> None:
     run(work())
 
 
+def test_a_later_conflict_replaces_the_saved_loser() -> None:
+    async def work() -> None:
+        here, there = two()
+        for number in "12":
+            here.set("app/a", f"left {number}")
+            there.set("app/a", f"right {number}")
+            await make_two_way(here, there, "source").sync()
+            saved = there.values(CONFLICT_DIR)
+            assert saved == {f"{CONFLICT_DIR}/app/a": f"right {number}"}
+
+    run(work())
+
+
 def test_a_conflict_that_is_refused_waits_for_another_write() -> None:
     async def work() -> None:
         here, there = two()
