@@ -276,7 +276,7 @@ def test_connections_to_aws_have_keepalives_unless_the_profile_differs(
 @pytest.mark.parametrize("protocol", ["http2", "oneshot"])
 def test_the_size_limit_applies_after_decompression(fetch, monkeypatch):
     for module in http2_connection, oneshot:
-        monkeypatch.setattr(module, "MAX_BODY", Limit(5000, "client_body_bytes"))
+        monkeypatch.setattr(module, "MAX_BODY", Limit(5000, "test"))
     with pytest.raises(ProtocolError, match="5000 bytes"):
         fetch([gzip.compress(bytes(5001))], headers=GZIP)
 

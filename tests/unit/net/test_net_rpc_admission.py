@@ -240,7 +240,7 @@ def test_a_gossip_pool_has_no_members_before_it_starts():
 
 def test_calls_are_rejected_when_the_request_queue_is_full(monkeypatch):
     monkeypatch.setattr(Limit, "known", {})
-    monkeypatch.setattr(dispatch, "DELAYED_MAX", Limit(5, "delayed_requests"))
+    monkeypatch.setattr(dispatch, "DELAYED_MAX", Limit(5, "test"))
 
     async def scenario():
         request_queue(asyncio.get_running_loop()).limit(0)
