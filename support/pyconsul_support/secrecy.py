@@ -37,7 +37,9 @@ Declared = Secrecy | Mapping[str, "Declared"] | None
 """
 
 _URL = r"(?s)([A-Za-z][\w+.-]*://)?([^/?#]*)(.*)"
-_URL_IN_TEXT = r"""://(?:[^\s"\\]|\\(?!"))*"""
+_URL_IN_TEXT = r"""://(?:[^\s"\\]|\\(?!")|"(?=[^\s"/]*@))*"""
+"""A quote ends a URL, as in JSON, unless it is part of a password."""
+_NESTED_CREDENTIALS = r"//[^/]*@"
 _BARE_HOST = r"(\w+://)?[\w.-]*(:\d*)?/?"
 _JOIN_SETTING = r'([^\s=]+)\s*=\s*("(?:\\.|[^"\\])*"?|(?:\\.|[^\s\\])*)|\S+'
 _PROGRAM = r"""\s*(?:"([^"]*)"|'([^']*)'|([^\s;&|<>]*))"""
@@ -55,7 +57,7 @@ def redact(value: Any, declared: Declared) -> Any:
     """Return a copy of configuration data with its shape, but without its secrets."""
     if isinstance(value, Mapping):
         return {
-            key: redact(inner, declared_for(declared, key) or _guess(key))
+            key: redact(inner, _secrecy_of(key, declared))
             for key, inner in cast("Mapping[str, Any]", value).items()
         }
     if isinstance(value, list | tuple):
@@ -77,6 +79,12 @@ def redact(value: Any, declared: Declared) -> Any:
             return redact_join_entry(value)
         case _:
             return redact_urls_in(value)
+
+
+def _secrecy_of(key: str, block: Declared) -> Declared:
+    if block is Secrecy.URL:  # A free-form block named "http" can have a password.
+        return _guess(key) or block
+    return declared_for(block, key) or _guess(key)
 
 
 def _guess(key: str) -> Secrecy | None:
@@ -133,8 +141,9 @@ def redact_url(url: str, *, keeps_path: bool = True, keeps_query: bool = False) 
     if not keeps_path:
         return scheme + host + (f"/{MASK}" if rest.strip("/") else rest)
     path, mark, query = rest.partition("?")
-    path = re.sub(r"//[^/]*@", "//***@", path)  # A list of URLs, or a nested one
+    path = re.sub(_NESTED_CREDENTIALS, "//***@", path)  # It can be a list of URLs.
     if keeps_query:
+        query = re.sub(_NESTED_CREDENTIALS, "//***@", query)
         return scheme + host + path + mark + query
     parameters = (one.partition("=") for one in query.split("&") if query)
     # A parameter without "=" counts as a value.

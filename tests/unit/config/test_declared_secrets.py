@@ -20,7 +20,7 @@ from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_replicate import config as replicate
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_support.errors import SettingsError
-from pyconsul_support.secrecy import Secrecy, redact_url
+from pyconsul_support.secrecy import Secrecy, redact, redact_url
 from pyconsul_support.system.command_names import describe_command
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.flags import FLAGS, settings_of
@@ -212,3 +212,22 @@ def test_a_log_keeps_the_name_of_a_program(argv, shown):
 )
 def test_a_url_keeps_its_host_and_path(url, shown):
     assert redact_url(url) == shown
+
+
+def test_a_kept_query_has_no_password():
+    url = "http://a/probe?module=b&target=https://me:secret@c/d&e=f@g"
+    shown = "http://a/probe?module=b&target=https://***@c/d&e=f@g"
+    assert redact_url(url, keeps_query=True) == shown
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"http": {"password": "marker"}},
+        {"url": [{"headers": {"a": "marker"}}]},
+        {"url": {"primary": "me:marker@a"}},
+        {"broker": 'amqp://me:a"marker@b/'},
+    ],
+)
+def test_a_free_form_map_hides_a_nested_secret(config):
+    assert "marker" not in str(redact(config, None))
