@@ -120,6 +120,22 @@ def test_a_child_that_fails_before_it_is_ready_is_registered(agent, start, tool)
     assert checks(agent) == {"a": ("critical", "the child exited with status 1")}
 
 
+@pytest.mark.parametrize("status", ["passing", "critical"])
+def test_a_failed_start_keeps_an_existing_instance(agent, start, status):
+    check = {"CheckID": "service:a", "TTL": "10m", "Status": "passing"}
+    serving = {"ID": "a", "Name": "web", "Port": 9001, "Check": check}
+    agent.put("/v1/agent/service/register", serving)
+    never_ready = CHILD.replace("echo $$ > pid; ", "")
+    host = start("a", has_rollout=False, command=["sh", "-c", never_ready])
+    until("the first report", lambda: checks(agent)["a"][0] == "critical")
+    # This is the heartbeat of another tool, or its expiry.
+    agent.put("/v1/agent/check/update/service:a", {"Status": status, "Output": "old"})
+    assert host.end_child(3) == 3
+    assert agent.get("/v1/agent/service/a")["Port"] == 9001
+    output = "old" if status == "passing" else "the child exited with status 3"
+    assert checks(agent) == {"a": (status, output)}
+
+
 @both_tools
 def test_a_child_that_cannot_be_started_again_has_crashed(agent, start, tmp_path, tool):
     (program := tmp_path / "app").write_text(f"#!/bin/sh\n{CHILD}\n")
