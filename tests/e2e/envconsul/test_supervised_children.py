@@ -22,7 +22,7 @@ import pytest
 from envconsul_process import put
 from running_agent import free_port
 from scale import scaled
-from supervised_scene import Scene
+from supervised_scene import RUN, Scene
 from template_process import until
 
 MANUAL = Path(__file__).parents[3] / "docs/how-to/tools/envconsul.md"
@@ -175,6 +175,19 @@ def test_a_change_waits_until_the_child_can_take_its_signal(scene):
     busy.unlink()
     scene.until("loaded-3")
     assert scene.events == ["started", "loaded-2", "loaded-3"]
+
+
+def test_a_helper_of_another_script_gets_the_reload_signal(scene):
+    scene.script("helper", {"helper": f"#!/bin/sh\n({RUN} &)\nexec {RUN}"})
+    (scene.folder / "out").write_text("x")
+    flags = "-prefix=app", "-on-change=signal:SIGUSR2"
+    process = scene.run("envconsul", *flags, "-exec=./start.sh")
+    scene.until("started", 2)
+    put(scene.agent, app__v="2")
+    scene.until("loaded-x", 2)
+    process.terminate()
+    process.wait(60)
+    assert scene.events.count("drained") == 2
 
 
 def test_a_failed_reload_command_is_retried_across_a_reload(scene):

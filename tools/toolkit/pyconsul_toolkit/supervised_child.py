@@ -211,6 +211,8 @@ class ChildProcess:
             return
         self._last_signal = number
         roots = self._sole_program(number)
+        if roots and self._group.has_orphans():
+            roots = []  # No master passes the signal on to them.
         is_routed = roots or self._target == "auto"
         recipients = self._group.recipients(number, roots) if is_routed else []
         if not recipients:

@@ -133,6 +133,13 @@ class ProcessGroup:
             case _:
                 return []
 
+    def has_orphans(self) -> bool:
+        """Return whether a member's parent has exited, as after ``(helper &)``."""
+        members = self.members()
+        pids = {each.pid for each in members}
+        others = (m for m in members if m not in self._roots and m.pid != self._id)
+        return any(each.parent_pid not in pids for each in others)
+
     def recipients(self, number: int, roots: list[Member]) -> list[Member]:
         """Return the processes that are known to expect a signal for the child.
 
