@@ -205,8 +205,8 @@ class Child:
         whole = whole and self._has_group
         others = self._find_other_groups() if whole and not self._is_released else ()
         processes.signal_child(self._popen, number, group=whole)
-        for group in others:
-            processes.send_signal(group, number, group=True)
+        if others:
+            self._tree.send(set(others), number)
 
     @cached_property
     def _tree(self) -> ChildTree:
@@ -292,10 +292,10 @@ class Child:
     async def stop(self, number: int = signal.SIGTERM, grace: float = GRACE) -> int:
         """Stop the child's process group, and return the child's exit status.
 
-        The group first gets the signal ``number``. It is killed once the child has
-        exited or ``grace`` seconds have passed. A command in another group, as under
-        ``timeout`` or ``su``, can use all of that time. This method completes even if
-        the task is cancelled, so that no child is left running.
+        The group first gets the signal ``number``. It is killed once the child and its
+        commands in other groups, as under ``timeout`` or ``su``, have exited, or after
+        ``grace`` seconds. This method completes even if the task is cancelled, so that
+        no child is left running.
         """
         status = -signals.SIGKILL
         try:
@@ -304,9 +304,7 @@ class Child:
                     self.send_signal(number)
                     with anyio.move_on_after(grace):
                         await self.wait()
-                        processes.signal_child(
-                            self._popen, signals.SIGKILL, group=self._has_group
-                        )
+                        # The group stays, because su must still forward the signal.
                         await self._wait_for_other_groups()
                 # Other processes in the group might have outlived the child.
                 self.send_signal(signals.SIGKILL)

@@ -24,6 +24,8 @@ TICK_S = 0.25
 CHUNK = 4096
 _SHELLS = (b"ash", b"bash", b"dash", b"ksh", b"sh", b"zsh")
 _USER_SWITCHES = (b"runuser", b"su")
+_FORWARDED = (2, 3, 15)
+"""SIGINT, SIGQUIT and SIGTERM, at which ``su`` stops a command in a new session."""
 _JOB_SIGNALS = 0b110
 """The mask of SIGINT and SIGQUIT, which a shell's background jobs ignore (POSIX)."""
 _SESSION, _START, _IGNORED = 3, 19, 30
@@ -134,6 +136,8 @@ class ChildTree:
         self._own = set(groups)
         self._found: set[int] = set()
         """The groups of the previous scan."""
+        self._members: dict[int, _Process] = {}
+        """The processes of the previous scan."""
         self._sessions = set(groups)
         self._decisions: dict[tuple[int, int], bool] = {}
         """Whether each process that has left its parent's group belongs."""
@@ -163,7 +167,28 @@ class ChildTree:
             self._own &= self._found  # The ID of an empty group can be reused.
             live = {each.start for each in table} & self._decisions.keys()
             self._decisions = {start: self._decisions[start] for start in live}
+            self._members = found
             return {pid: each.group for pid, each in found.items()}
+
+    def send(self, groups: set[int], number: int) -> None:
+        """Signal process groups of the previous scan.
+
+        The command of ``su`` gets a stop signal only from ``su``, because a second one
+        would abort its cleanup. The caller must also signal the group of ``su``.
+        """
+        commands = {
+            pid
+            for pid, each in self._members.items()
+            if number in _FORWARDED
+            and each.session == pid
+            and each.parent in self._members
+            and _name_of(each.parent) in _USER_SWITCHES
+        }
+        _send(groups - commands, number)
+        for pid, each in self._members.items():
+            if each.group in groups and each.group in commands and pid != each.group:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, number)
 
     def _search(
         self, table: list[_Process], groups: set[int], roots: set[int], own_group: int
@@ -189,8 +214,7 @@ class ChildTree:
 
 def _is_command(process: _Process, parent: _Process, table: list[_Process]) -> bool:
     """Return whether a shell or ``su`` runs the process, and has not detached it."""
-    path = _read(parent.pid, "cmdline").partition(b"\0")[0]
-    name = os.path.basename(path).lstrip(b"-")  # A login shell's name has a hyphen.
+    name = _name_of(parent.pid)
     if name not in _SHELLS + _USER_SWITCHES:
         return False
     if process.session == parent.session:
@@ -217,6 +241,11 @@ def _is_background_subshell(shell: _Process, table: list[_Process]) -> bool:
             return True
         shell = by_pid[shell.parent]
     return False
+
+
+def _name_of(pid: int) -> bytes:
+    path = _read(pid, "cmdline").partition(b"\0")[0]
+    return os.path.basename(path).lstrip(b"-")  # A login shell's name has a hyphen.
 
 
 def _read(pid: int, name: str) -> bytes:
@@ -305,8 +334,9 @@ def end(group: int, grace: float, *, whole_tree: bool = False) -> None:
     def extended(groups: set[int]) -> set[int]:
         return groups.union(tree.scan().values())
 
+    tree.send(groups := extended({group}), signal.SIGTERM)
     # A stopped child must be continued to handle SIGTERM.
-    groups = _send(_send(extended({group}), signal.SIGTERM), signal.SIGCONT)
+    groups = _send(groups, signal.SIGCONT)
     until = time.monotonic() + grace
     while groups and time.monotonic() < until:
         time.sleep(TICK_S / 5)

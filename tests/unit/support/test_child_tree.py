@@ -107,9 +107,18 @@ def test_the_orphan_of_a_finished_command_belongs_only_during_a_stop(run, is_sto
     assert (pid in tree.scan(is_stopping=is_stopping)) == is_stopping
 
 
-@pytest.mark.skipif(os.getuid() != 0, reason="su needs root")
-def test_the_command_of_su_belongs_although_bash_ignores_sigquit(run):
-    child, pid = run("su", "--shell", shutil.which("bash"), "-c", f"{HELPER}; exit")
+@pytest.fixture
+def under_su(run, tmp_path):
+    """Run a script as another user, because ``su`` gives root no new session."""
+    if os.getuid() != 0:
+        pytest.skip("su needs root")
+    tmp_path.chmod(0o777)
+    return run("su", "nobody", "--shell", shutil.which("bash"), "-c", f"{HELPER}; exit")
+
+
+def test_the_command_of_su_belongs_although_bash_ignores_sigquit(under_su):
+    child, pid = under_su
+    assert os.getsid(pid) != child.pid
     assert pid in ChildTree(child.pid).scan()
 
 
@@ -119,13 +128,31 @@ def test_only_the_group_is_known_without_proc(run, monkeypatch):
     assert ChildTree(child.pid).scan() == {}
 
 
-def test_a_step_in_another_group_can_finish_its_cleanup(tmp_path):
+@pytest.mark.parametrize(
+    "step", ["timeout 1h sh step", "su nobody -s /bin/sh -c '. ./step'"]
+)
+def test_a_step_in_another_group_can_finish_its_cleanup(tmp_path, step):
+    if step.startswith("su") and os.getuid() != 0:
+        pytest.skip("su needs root")
+    tmp_path.chmod(0o777)
     (tmp_path / "step").write_text(
         "trap 'trap \"\" TERM; sleep .3; : > cleaned; exit' TERM\n"
         ": > ready; while :; do sleep .05; done"
     )
-    argv = "sh", "-c", "timeout 1h sh step; exit"
+    argv = "sh", "-c", f"{step}; exit"
     child = Child(argv, cwd=str(tmp_path), stderr=subprocess.DEVNULL)
     polling.until((tmp_path / "ready").exists)
     assert anyio.run(child.stop, signal.SIGTERM, 60) == -signal.SIGTERM
     assert (tmp_path / "cleaned").exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_the_command_of_su_gets_no_signal_twice(under_su, monkeypatch, number):
+    child, pid = under_su
+    tree, command, sent = ChildTree(child.pid), os.getpgid(pid), []
+    assert command in tree.scan()
+    with monkeypatch.context() as patch:  # Two real signals can merge into one.
+        patch.setattr(os, "kill", lambda each, _: sent.append(each))
+        patch.setattr(os, "killpg", lambda each, _: sent.append(-each))
+        tree.send({child.pid, command}, number)
+    assert {*sent} == {-child.pid, pid if number == signal.SIGTERM else -command}
