@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from certificates import server_files
 
+from pyconsul.cli.main import main
 from pyconsul.mesh.server_names import is_server_name
 from pyconsul.testing import run_agent
 
@@ -73,3 +75,34 @@ def test_raft_rejects_a_mesh_leaf_even_without_hostname_verification(tmp_path: P
                 tls.sendall(b"\x01")
                 assert tls.recv(1) == b""
         assert "/svc/web, not for a server" in agent.log
+
+
+def test_only_a_local_server_can_open_a_raft_connection(tmp_path: Path):
+    files, _ = server_files(tmp_path, "dc1", "dc2")
+    with contextlib.chdir(tmp_path):
+        assert main(["tls", "cert", "create", "-client"]) == 0
+    settings = {
+        "ca_file": files.ca_file,
+        "cert_file": files.cert_file,
+        "key_file": files.key_file,
+        "verify_incoming_rpc": True,
+        "verify_outgoing": True,
+        "verify_server_hostname": True,
+    }
+
+    def first_byte(port: int, name: str, timeout_s: float) -> bytes:
+        stem = tmp_path / f"{name}-consul-0"
+        context = ssl.create_default_context(cafile=files.ca_file)
+        context.load_cert_chain(f"{stem}.pem", f"{stem}-key.pem")
+        with socket.create_connection(("127.0.0.1", port), 30) as raw:
+            raw.sendall(b"\x03")
+            with context.wrap_socket(raw, server_hostname="server.dc1.consul") as tls:
+                tls.sendall(b"\x01")
+                tls.settimeout(timeout_s)
+                return tls.recv(1)
+
+    with run_agent(settings=settings) as agent:
+        for name in ("dc1-client", "dc2-server"):
+            assert first_byte(agent.ports["server"], name, 30) == b""
+        with pytest.raises(TimeoutError):  # The server waits for a request.
+            first_byte(agent.ports["server"], "dc1-server", 0.5)
