@@ -255,6 +255,21 @@ def test_a_template_follows_a_grant_and_survives_a_revocation(tenant, start, tmp
     expect("3 2")
 
 
+def test_a_reload_does_not_take_a_denied_list_for_an_empty_one(tenant, start, tmp_path):
+    def log():
+        return (tmp_path / "log").read_text()
+
+    (tmp_path / "in.ctmpl").write_text(f'{{{{ len (ls "{tenant.name}") }}}}')
+    (tmp_path / "file").write_text("2")
+    tenant.allow("", without="key")
+    tool = start("pyconsul-template", "-template=in.ctmpl:file")
+    until(lambda: "ACLs hide all results" in log())
+    tenant.token_file.write_text(str(uuid.uuid4()))
+    tool.send_signal(signal.SIGHUP)
+    until(lambda: "ACL not found" in log().partition("reloaded")[2])
+    assert (tmp_path / "file").read_text() == "2"
+
+
 def test_a_follower_does_not_write_what_its_leader_is_denied(tenant, start, tmp_path):
     kinds = ("key", "session", "agent", "node")
     tenant.grant(" ".join(f'{kind}_prefix "" {{ policy = "write" }}' for kind in kinds))

@@ -117,7 +117,13 @@ class Connection:
         own = self.client.options
         names = ("url", "socket_path", "namespace")
         is_same = all(getattr(own, name) == getattr(options, name) for name in names)
-        return self.views.results() if is_same else {}
+        results = self.views.results() if is_same else {}
+        # The new connection would take a denied list for an empty one.
+        return {
+            query: data
+            for query, data in results.items()
+            if not self.views.get(query).core.is_denied
+        }
 
     async def read(self, query: Query) -> tuple[Any, int]:
         """Read a KV query's data and index from the leader; raises ``ClientError``."""
