@@ -129,6 +129,25 @@ def test_for_each_keeps_to_its_folder_and_believes_no_sudden_end(
     assert not (tmp_path / "b-c").exists()
 
 
+@pytest.mark.parametrize(("link", "refused"), [("..", "link/x"), ("../mine", "link")])
+def test_for_each_forgets_an_item_that_a_link_led_outside(
+    tmp_path: Path, agent: RunningAgent, link: str, refused: str
+) -> None:
+    (tmp_path / "made").mkdir()
+    (tmp_path / "mine").touch()
+    (tmp_path / "made/link").symlink_to(link)
+    block = {
+        "contents": "{{ item }}",
+        "for_each": "key('names') | parseJSON",
+        "destination": "made/{{ item }}",
+    }
+    config = write(tmp_path, block)
+    for items, status in ((["a"], 0), (["a", refused], 14), (["b"], 0)):
+        agent.put("/v1/kv/names", json.dumps(items).encode())
+        assert once(tmp_path, agent, config)[0] == status
+    assert names(tmp_path / "made") == ["b", "link"]
+
+
 def test_a_held_item_holds_no_other(
     tmp_path: Path, start: Start, agent: RunningAgent
 ) -> None:

@@ -115,11 +115,16 @@ def _fix_mode(file: int | Path, now: os.stat_result, target: Target) -> None:
         permissions.set_mode(file, target.mode)
 
 
+def final_path(target: Target) -> Path:
+    """Return the file that a write replaces, after following symbolic links."""
+    if target.replaces_links and target.path.is_symlink():
+        return real_path(target.path.parent) / target.path.name
+    return real_path(target.path)
+
+
 def stage(target: Target, content: bytes) -> TemporaryOutput:
     """Write ``content`` to a synced temporary file; raises ``OutputError``."""
-    final = real_path(target.path)
-    if target.replaces_links and target.path.is_symlink():
-        final = real_path(target.path.parent) / target.path.name
+    final = final_path(target)
     check_inside(target.path, final, target.root)
     with file_errors(target.path):
         if _is_stream(target.path):

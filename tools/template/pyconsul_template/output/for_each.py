@@ -13,6 +13,7 @@ from pyconsul_template.errors import RejectedOutputError
 from pyconsul_template.output.files import (
     check_inside,
     commit,
+    final_path,
     real_path,
     stage,
 )
@@ -98,6 +99,15 @@ class Ledger:
                 if can_store(str(name))
             )
         return self._known
+
+    def writable(self, pattern: Target, names: frozenset[Path]) -> frozenset[Path]:
+        """Return ``names`` without the new ones that a link leads outside."""
+        root = real_path(self.directory)
+        return names.difference(
+            path
+            for path in names - self.known()
+            if not final_path(self.target_of(pattern, path)).is_relative_to(root)
+        )
 
     def save(self, files: frozenset[Path]) -> None:
         """Replace the list with ``files``; raises ``OutputError``."""
