@@ -109,7 +109,8 @@ def test_a_token_that_has_not_reached_the_secondary_is_accepted():
                 assert "ACL not found" in denial(agent, body, ROOT)
 
 
-def test_a_cached_local_token_gets_its_new_policy_in_a_secondary():
+@pytest.mark.parametrize("has_primary", [True, False])
+def test_a_cached_local_token_gets_its_new_policy_in_a_secondary(has_primary):
     acl = {"enable_token_replication": True, "tokens": {"replication": ROOT}}
     acl["token_ttl"] = "1h"
     settings = {"datacenter": "dc2", "primary_datacenter": "dc1", "acl": acl}
@@ -128,6 +129,10 @@ def test_a_cached_local_token_gets_its_new_policy_in_a_secondary():
             client.request("GET", "/v1/agent/services", token=secret)  # Cache it.
             token["Policies"] = [{"Name": "web"}]
             server.request("PUT", f"/v1/acl/token/{token['AccessorID']}", token)
+            if not has_primary:
+                client.request("GET", "/v1/agent/services")  # Cache the caller.
+                primary.kill()
             client.request("PUT", REGISTER, {"Name": "web", "Token": secret})
-            assert '"db"' in denial(client, {"Name": "db", "Token": secret}, ROOT)
+            if has_primary:
+                assert '"db"' in denial(client, {"Name": "db", "Token": secret}, ROOT)
             client.wait_for("/v1/catalog/service/web", seconds=100)

@@ -199,29 +199,31 @@ async def _verified(
 ) -> dict[str, Authorizer | None]:
     """Return a server's result for each token; ``None`` marks an unknown token.
 
-    A token is omitted if no server has resolved it in time.
+    A token is omitted if no server has resolved it, or confirmed its denial, in time.
     """
     verified: dict[str, Authorizer | None] = {}
 
     async def look_up(token: str) -> None:
-        try:
+        with suppress(AclNotFoundError):
             authz = agent.get_authorizer(token)
             if not isinstance(authz, Authorizer):
                 authz = await asyncio.wait_for(asyncio.shield(authz), _LOOKUP_S)
-        except AclNotFoundError:
-            verified[token] = None
-        except (ConsulError, TimeoutError):
-            return  # This includes the denial by ``down_policy = "deny"``.
-        else:
             if isinstance(authz, UnresolvedAuthorizer):
                 return
-            verified[token] = authz
             if all(need.is_met(authz) for need in needs if need.token == token):
+                verified[token] = authz
                 return
         # A cache or a secondary datacenter can lack a new token or a changed policy.
-        with suppress(ConsulError, TimeoutError):
+        try:
             current = agent.current_authorizer(token)
             verified[token] = await asyncio.wait_for(current, _LOOKUP_S)
+        except AclNotFoundError:
+            verified[token] = None
 
-    await asyncio.gather(*map(look_up, {need.token for need in needs}))
+    async def verify(token: str) -> None:
+        # This includes the denial by ``down_policy = "deny"``.
+        with suppress(ConsulError, TimeoutError):
+            await look_up(token)
+
+    await asyncio.gather(*map(verify, {need.token for need in needs}))
     return verified
