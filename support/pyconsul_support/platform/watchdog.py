@@ -173,22 +173,19 @@ class ChildTree:
     def send(self, groups: set[int], number: int) -> None:
         """Signal process groups of the previous scan.
 
-        The command of ``su`` gets a stop signal only from ``su``, because a second one
+        A program under ``su`` gets a stop signal only from ``su``, because a second one
         would abort its cleanup. The caller must also signal the group of ``su``.
         """
-        commands = {
-            pid
-            for pid, each in self._members.items()
-            if number in _FORWARDED
-            and each.session == pid
-            and each.parent in self._members
-            and _name_of(each.parent) in _USER_SWITCHES
-        }
-        _send(groups - commands, number)
-        for pid, each in self._members.items():
-            if each.group in groups and each.group in commands and pid != each.group:
-                with suppress(ProcessLookupError, PermissionError):
-                    os.kill(pid, number)
+        if number in _FORWARDED and not self.is_whole:
+            groups = groups - {
+                pid
+                for pid, each in self._members.items()
+                if each.session == pid
+                and each.parent in self._members
+                and _name_of(each.parent) in _USER_SWITCHES
+                and _name_of(pid) not in _SHELLS  # A shell would not pass it on.
+            }
+        _send(groups, number)
 
     def _search(
         self, table: list[_Process], groups: set[int], roots: set[int], own_group: int

@@ -113,11 +113,11 @@ def under_su(run, tmp_path):
     if os.getuid() != 0:
         pytest.skip("su needs root")
     tmp_path.chmod(0o777)
-    return run("su", "nobody", "--shell", shutil.which("bash"), "-c", f"{HELPER}; exit")
+    return lambda text: run("su", "nobody", "--shell", shutil.which("bash"), "-c", text)
 
 
 def test_the_command_of_su_belongs_although_bash_ignores_sigquit(under_su):
-    child, pid = under_su
+    child, pid = under_su(f"{HELPER}; exit")
     assert os.getsid(pid) != child.pid
     assert pid in ChildTree(child.pid).scan()
 
@@ -146,13 +146,23 @@ def test_a_step_in_another_group_can_finish_its_cleanup(tmp_path, step):
     assert (tmp_path / "cleaned").exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_the_command_of_su_gets_no_signal_twice(under_su, monkeypatch, number):
-    child, pid = under_su
-    tree, command, sent = ChildTree(child.pid), os.getpgid(pid), []
-    assert command in tree.scan()
+@pytest.mark.parametrize(
+    ("script", "number", "is_whole", "is_sent"),
+    [
+        (RECORD, signal.SIGTERM, False, False),
+        (RECORD, signal.SIGTERM, True, True),
+        (RECORD, signal.SIGHUP, False, True),
+        (f"{HELPER}; exit", signal.SIGTERM, False, True),
+    ],
+)
+def test_a_program_gets_a_stop_signal_only_from_su(
+    under_su, monkeypatch, script, number, is_whole, is_sent
+):
+    child, pid = under_su(script)
+    polling.until(lambda: psutil.Process(pid).cmdline()[:1] == ["sleep"])
+    tree, sent = ChildTree(child.pid, is_whole=is_whole), []
+    groups = set(tree.scan().values())
     with monkeypatch.context() as patch:  # Two real signals can merge into one.
-        patch.setattr(os, "kill", lambda each, _: sent.append(each))
-        patch.setattr(os, "killpg", lambda each, _: sent.append(-each))
-        tree.send({child.pid, command}, number)
-    assert {*sent} == {-child.pid, pid if number == signal.SIGTERM else -command}
+        patch.setattr(os, "killpg", lambda group, _: sent.append(group))
+        tree.send(groups, number)
+    assert (child.pid in sent, os.getpgid(pid) in sent) == (True, is_sent)
