@@ -23,6 +23,7 @@ from envconsul_process import put
 from running_agent import free_port
 from scale import scaled
 from supervised_scene import RUN, Scene
+from system_features import is_gone
 from template_process import until
 
 MANUAL = Path(__file__).parents[3] / "docs/how-to/tools/envconsul.md"
@@ -178,13 +179,15 @@ def test_a_change_waits_until_the_child_can_take_its_signal(scene):
 
 
 def test_a_helper_of_another_script_gets_the_reload_signal(scene):
-    scene.script("helper", {"helper": f"#!/bin/sh\n({RUN} &)\nexec {RUN}"})
+    job = "(sleep 120 & echo $! > job)"  # The reload signal would end it.
+    scene.script("helper", {"helper": f"#!/bin/sh\n({RUN} &)\n{job}\nexec {RUN}"})
     (scene.folder / "out").write_text("x")
     flags = "-prefix=app", "-on-change=signal:SIGUSR2"
     process = scene.run("envconsul", *flags, "-exec=./start.sh")
     scene.until("started", 2)
     put(scene.agent, app__v="2")
     scene.until("loaded-x", 2)
+    assert not is_gone(int((scene.folder / "job").read_text()))
     process.terminate()
     process.wait(60)
     assert scene.events.count("drained") == 2

@@ -211,8 +211,6 @@ class ChildProcess:
             return
         self._last_signal = number
         roots = self._sole_program(number)
-        if roots and self._group.has_orphans():
-            roots = []  # No master passes the signal on to them.
         is_routed = roots or self._target == "auto"
         recipients = self._group.recipients(number, roots) if is_routed else []
         if not recipients:
@@ -220,6 +218,9 @@ class ChildProcess:
             if self.signals_group and not self._group.includes_descendants:
                 recipients = self._group.detached_steps(number)
             self._send(number, to_all=self.signals_group)
+        elif roots and (orphans := self._group.orphans()):
+            # No master passes the signal on to them.
+            recipients += self._group.recipients(number, orphans)
         for each in recipients:
             each.send(number)
 

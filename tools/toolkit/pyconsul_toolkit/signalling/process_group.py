@@ -133,12 +133,12 @@ class ProcessGroup:
             case _:
                 return []
 
-    def has_orphans(self) -> bool:
-        """Return whether a member's parent has exited, as after ``(helper &)``."""
+    def orphans(self) -> list[Member]:
+        """Return the members whose parent has exited, as after ``(helper &)``."""
         members = self.members()
         pids = {each.pid for each in members}
         others = (m for m in members if m not in self._roots and m.pid != self._id)
-        return any(each.parent_pid not in pids for each in others)
+        return [each for each in others if each.parent_pid not in pids]
 
     def recipients(self, number: int, roots: list[Member]) -> list[Member]:
         """Return the processes that are known to expect a signal for the child.
