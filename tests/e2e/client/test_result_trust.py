@@ -268,6 +268,7 @@ def test_a_reload_does_not_take_a_denied_list_for_an_empty_one(tenant, start, tm
     tool.send_signal(signal.SIGHUP)
     until(lambda: "ACL not found" in log().partition("reloaded")[2])
     assert (tmp_path / "file").read_text() == "2"
+    assert "hide all" not in log().partition("reloaded")[2]
 
 
 def test_a_follower_does_not_write_what_its_leader_is_denied(tenant, start, tmp_path):

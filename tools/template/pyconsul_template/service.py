@@ -513,9 +513,11 @@ class Service:
         """Return the connection to Consul, recreated if its settings changed."""
         conn = self._connection
         results: dict[Query, object] = {}
+        denials: dict[Query, str] = {}
         if conn is not None and conn.key != connection_key(settings):
             # An unreachable datacenter must not block the other lookups' changes.
             results = conn.results_for(settings.options)
+            denials = conn.denials(results)
             await conn.aclose()
             conn = None
         if conn is None:
@@ -523,6 +525,8 @@ class Service:
             conn.transport.responses = self._handover.responses
             conn.views.inherit(results)
             await conn.wait_open()
+            for query, kind in denials.items():  # The list must not count as empty.
+                conn.views.get(query).omission = kind
         return conn
 
     def failed(

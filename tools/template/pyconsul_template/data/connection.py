@@ -10,11 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from pyconsul_client.advice import OmissionWarnings
+from pyconsul_client.advice import (
+    ANONYMOUS_DENIED,
+    DENIED,
+    UNREADABLE,
+    OmissionWarnings,
+)
 from pyconsul_client.client import Client
 from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
@@ -31,6 +36,7 @@ log = logging.getLogger("pyconsul_template")
 RESERVED_CONNECTIONS = 8
 """Maximum number of connections reserved for non-blocking requests."""
 READ_TIMEOUT_S = 60.0
+_DENIALS = (ANONYMOUS_DENIED, DENIED, UNREADABLE)
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
@@ -117,13 +123,12 @@ class Connection:
         own = self.client.options
         names = ("url", "socket_path", "namespace")
         is_same = all(getattr(own, name) == getattr(options, name) for name in names)
-        results = self.views.results() if is_same else {}
-        # The new connection would take a denied list for an empty one.
-        return {
-            query: data
-            for query, data in results.items()
-            if not self.views.get(query).core.is_denied
-        }
+        return self.views.results() if is_same else {}
+
+    def denials(self, queries: Iterable[Query]) -> dict[Query, str]:
+        """Return the omission of each list that is empty because ACLs deny it."""
+        found = ((query, self.views.get(query).omission) for query in queries)
+        return {query: kind for query, kind in found if kind in _DENIALS}
 
     async def read(self, query: Query) -> tuple[Any, int]:
         """Read a KV query's data and index from the leader; raises ``ClientError``."""

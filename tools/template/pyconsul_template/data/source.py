@@ -132,6 +132,12 @@ class Entry:
         return getattr(self.view, "omission", "")
 
     @property
+    def is_inherited(self) -> bool:
+        """Whether the result is still that of the connection before a reload."""
+        core = getattr(self.view, "core", None)
+        return core is not None and not core.ready
+
+    @property
     def converters(self) -> set[Callable[[Any], Any]]:
         """The functions through which templates have read the data."""
         return set(self._cache)
