@@ -246,7 +246,10 @@ def test_private_and_derived_fields_are_not_differences(agent, run):
         defaults = entry("proxy-defaults", "global", **http, **derived)
         digest = b"digest" if derived else None
         token = record(17, {"AccessorID": "a", "SecretID": "s", "Hash": digest})
-        same_data(agent, name, stored, defaults, token)
+        checks = {"Checks": ["c"], "NodeChecks": ["serfHealth"]}
+        checks = checks if derived else {"NodeChecks": ["serfHealth", "c"]}
+        session = record(3, {"ID": "a" * 36, **checks})
+        same_data(agent, name, stored, defaults, token, session)
     assert outcome(run, "-rollback") == (0, "transfer-leader", [])
 
 

@@ -23,6 +23,7 @@ from pyconsul.state.commands import (
     KVS,
     RECORD_NAMES,
     REGISTER,
+    SESSION,
     SKIPPED_TYPES,
     SYSTEM_METADATA,
 )
@@ -31,7 +32,7 @@ from pyconsul.state.tables.config_entries import CONFIG_ENTRY
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.state.tables.peerings import PEERING_SECRETS, PEERINGS, TRUST_BUNDLES
 from pyconsul.types.gomsgpack import Plain, from_plain
-from pyconsul.types.records import NodeService
+from pyconsul.types.records import NodeService, Session
 
 Name = tuple[str, str]
 """The kind of a record, and a name for it that is not a secret."""
@@ -228,6 +229,9 @@ def _identify(record: Record) -> tuple[Name, Plain]:
         # Resources and legacy tokens have no name that is safe to show.
         content = repr(_without_defaults(body, _INDEXES)).encode()
         return (kind, f"with hash {hashlib.sha256(content).hexdigest()[:16]}"), {}
+    if number == SESSION:  # pyconsul merges the legacy Checks into NodeChecks.
+        checks = from_plain(fields, Session).node_checks or ()
+        fields = fields | {"Checks": None, "NodeChecks": sorted(set(checks))}
     name = str(fields.get(key, ""))
     if number in _SHORTENED:
         name = f"{name[:_SHORT_ID]}...{name[-4:]}"
