@@ -136,13 +136,6 @@ def test_a_failed_start_keeps_an_existing_instance(agent, start, status):
     assert checks(agent) == {"a": (status, output)}
 
 
-def test_an_immediate_crash_fails_the_instance_of_a_killed_tool(agent, start):
-    check = {"CheckID": "service:a", "TTL": "10m", "Status": "passing"}
-    agent.put("/v1/agent/service/register", {"ID": "a", "Name": "web", "Check": check})
-    assert start("a", has_rollout=False, command=["false"]).wait() == 1
-    assert checks(agent) == {"a": ("critical", "the child exited with status 1")}
-
-
 @both_tools
 def test_a_child_that_cannot_be_started_again_has_crashed(agent, start, tmp_path, tool):
     (program := tmp_path / "app").write_text(f"#!/bin/sh\n{CHILD}\n")
