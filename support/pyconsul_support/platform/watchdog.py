@@ -183,7 +183,8 @@ class ChildTree:
                 if each.session == pid
                 and each.parent in self._members
                 and _name_of(each.parent) in _USER_SWITCHES
-                and _name_of(pid) not in _SHELLS  # A shell would not pass it on.
+                # A shell would not pass it on, and an exited process has no name.
+                and _name_of(pid) not in (b"", *_SHELLS)
             }
         _send(groups, number)
 

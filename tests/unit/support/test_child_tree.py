@@ -166,3 +166,14 @@ def test_a_program_gets_a_stop_signal_only_from_su(
         patch.setattr(os, "killpg", lambda group, _: sent.append(group))
         tree.send(groups, number)
     assert (child.pid in sent, os.getpgid(pid) in sent) == (True, is_sent)
+
+
+def test_a_step_gets_the_signal_if_su_has_already_ended_its_shell(under_su):
+    child, pid = under_su(f"{HELPER}; exit")
+    tree, shell = ChildTree(child.pid), psutil.Process(os.getpgid(pid))
+    groups = set(tree.scan().values()) - {child.pid}
+    child.suspend()  # It must not exit with its shell.
+    shell.kill()
+    polling.until(lambda: is_gone(shell.pid))
+    tree.send(groups, signal.SIGTERM)
+    polling.until(lambda: is_gone(pid))
