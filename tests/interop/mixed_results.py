@@ -15,7 +15,7 @@ _VARYING = (
     (re.compile(r"\b127\.\d+\.([01]\.[1-9])\b(:\d+)?"), r"<agent \1>"),
     (re.compile(r"index:? \d+"), "index <number>"),
     (re.compile(r"\b240\.0\.0\.\d+"), "<virtual IP>"),
-    (re.compile(r"(?<=^1\.\d\d\.\d)dev$"), ""),  # Consul might not be a release build.
+    (re.compile(r"^1\.2\d\.\d+(dev)?$"), "<version>"),  # It depends on CONSUL_NEW.
     # A Consul secondary words the error for an unknown token differently.
     (re.compile(r"ACL system must be bootstrapped .*: (?=ACL not found)"), ""),
 )
