@@ -95,10 +95,14 @@ def _can_be_forked(given: dict[str, Any], env: dict[str, str]) -> bool:
             name.startswith(("LD_", "PYTHON")) and os.environ.get(name) != value
             for name, value in env.items()
         )
-        # Without a locale, as in a container, Python sets LC_CTYPE to this value.
+        # Without a locale, as in a container, Python has set our own LC_CTYPE.
         and (
             env.get("LC_ALL") == "C.UTF-8"
-            or all(env[name] == "C.UTF-8" for name in env if name.startswith("LC_"))
+            or all(
+                value == os.environ.get(name) == "C.UTF-8"
+                for name, value in env.items()
+                if name.startswith("LC_")
+            )
         )
         and env.get("LANG", "C.UTF-8").upper().endswith(("UTF-8", "UTF8"))
     )
