@@ -40,6 +40,7 @@ class RefreshBudget:
         The process's clock includes the worker threads, time slices and decoding of
         replies. It also includes other requests, so a busy agent refreshes less often.
         """
+        loop = asyncio.get_running_loop()  # The block can outlast a stopped agent.
         began_s = self._split_cpu_time()
         self._running += 1
         try:
@@ -47,7 +48,7 @@ class RefreshBudget:
         finally:
             cost_s = self._split_cpu_time() - began_s
             self._running -= 1
-            self._pay()
+            self._pay(loop.time())
             self._debts_s[hash(key)] = max(cost_s, 0.0)
 
     def add_remote_work(self, key: Hashable, servers_s: float) -> None:
@@ -61,7 +62,7 @@ class RefreshBudget:
 
     def wait_s(self, key: Hashable) -> float:
         """Return the seconds until a page's debt is paid, if no others are added."""
-        self._pay()
+        self._pay(asyncio.get_running_loop().time())
         debt_s = self._debts_s.get(hash(key), 0.0)
         seconds = sum(min(each, debt_s) for each in self._debts_s.values()) / CPU_SHARE
         return seconds if seconds > _TIMER_PRECISION_S else 0.0
@@ -77,8 +78,8 @@ class RefreshBudget:
             self._share_s += (self._cpu_s - before_s) / self._running
         return self._share_s
 
-    def _pay(self) -> None:
-        before, self._paid_at = self._paid_at, asyncio.get_running_loop().time()
+    def _pay(self, now: float) -> None:
+        before, self._paid_at = self._paid_at, now
         left_s = (self._paid_at - before) * CPU_SHARE
         debts = sorted(self._debts_s.items(), key=lambda item: item[1])
         for at, (key, debt_s) in enumerate(debts):

@@ -140,3 +140,14 @@ def test_a_busy_host_does_not_count_as_the_servers_time(
         assert budget.wait_s("key") == pytest.approx(expected_s)
 
     jumping_time.run(main)
+
+
+def test_a_render_can_end_after_its_event_loop():
+    budget = RefreshBudget()
+    block = budget.rendering("key")
+
+    async def begin():
+        block.__enter__()
+
+    asyncio.run(begin())
+    assert not block.__exit__(None, None, None)
