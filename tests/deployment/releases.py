@@ -18,6 +18,7 @@ RELEASES = {
     "0.9": "da07a6f6",
     "0.10": "90861731",
     "0.11": "f6e2e2aa",
+    "0.12": "36a24550e",
 }
 """The commit of each release, oldest first."""
 PREVIOUS = list(RELEASES)[-1]
