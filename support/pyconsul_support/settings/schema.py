@@ -14,8 +14,9 @@ another name, or ``flag=""`` for no flag. Repeatable blocks have no flags.
 
 Until they are wrapped in a ``Block``, values are dicts that contain only the keys that
 were set, so that files, environment and flags can be merged. Later scalars override
-earlier ones, and ``Many`` blocks are appended. This module avoids msgspec, whose import
-would use half of the startup time budget.
+earlier ones, unless the key declares another rule from ``meanings.py``, and ``Many``
+blocks are appended. This module avoids msgspec, whose import would use half of the
+startup time budget.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from pyconsul_support.formats.govalues import parse_bool
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.system.text_file import read_text
 
-from . import config_files
+from . import config_files, meanings
+from .meanings import LITERAL, UNSET
 from .values import BareSeconds, Choice
 from .values import as_list as as_list
 from .values import boolean as boolean
@@ -46,6 +48,8 @@ from .values import wait_times as wait_times
 from .values import words as words
 
 if TYPE_CHECKING:
+    from .meanings import Merge
+
     T = TypeVar("T")
     B = TypeVar("B", bound="Block")
     Values = dict[str, Any]
@@ -82,6 +86,7 @@ class Key(Entry):
     """A schema entry for a key that holds a value instead of a nested block.
 
     ``default`` is written as in a configuration file, such as ``"250ms"``.
+    ``meanings.py`` describes ``zero`` and ``merge``.
     """
 
     def __init__(
@@ -91,8 +96,10 @@ class Key(Entry):
         text: str = "",
         offers: Offers = (),
         secrecy: Secrecy = Secrecy.PUBLIC,
+        zero: object = LITERAL,
+        merge: Merge = meanings.replace,
     ) -> None:
-        self.read = read
+        self.read, self.zero, self.merge = read, zero, merge
         self.secrecy = Secrecy.COMMAND if read is words else secrecy
         """The part of the value that errors and logs must not show."""
         self.offers = read.known if isinstance(read, Choice) else offers
@@ -106,6 +113,15 @@ class Key(Entry):
     def __call__(self, value: object) -> Any:
         """Parse a raw value; raise ValueError with the reason if it is invalid."""
         return self.read(value)
+
+    def is_unset(self, value: object) -> bool:
+        """Return whether a parsed value counts as not given."""
+        return self.zero is UNSET and meanings.is_zero(value)
+
+    def to_attribute(self, value: object) -> object:
+        """Return a parsed value, or the value that its zero stands for."""
+        is_replaced = self.zero not in (LITERAL, UNSET) and meanings.is_zero(value)
+        return self.zero if is_replaced else value
 
 
 class Blocks(Entry):
@@ -153,14 +169,17 @@ class Block:
     An attribute has the configured value, or the key's default if it was not set.
     """
 
+    # The slot keeps ``given`` out of ``vars``, which callers use to compare blocks.
+    __slots__ = ("__dict__", "given")
     keys: ClassVar[Schema] = {}
 
-    def __init_subclass__(cls, group: str = "") -> None:
+    def __init_subclass__(cls, group: str = "", empty: object = LITERAL) -> None:
         """Collect a subclass's configuration keys in its class attribute ``keys``.
 
         Inherited keys are included. A key that overrides an inherited key keeps the
         inherited command-line flag, unless it declares its own. ``group`` is the
         section of the command's help in which the subclass's flags are listed.
+        ``empty`` declares ``zero`` for all of the subclass's strings.
         """
         own = {
             name: at for name, at in vars(cls).items() if isinstance(at, Key | Blocks)
@@ -171,21 +190,31 @@ class Block:
                 at.flag = old.flag if at.flag is None else at.flag
                 at.group = at.group or old.group
             at.group = at.group or group
+            if isinstance(at, Key) and at.read is text and at.zero is LITERAL:
+                at.zero = empty
         cls.keys = cls.keys | own
 
     def __init__(self, values: Values | None = None) -> None:
+        values = without_unset(values, self.keys) if values else {}
+        self.given = frozenset(values)
+        """The keys that the configuration has set."""
         for name, at in self.keys.items():
-            value: Any = getattr(at, "default", None)
-            if values and name in values:
-                value = values[name]
-                value = at.to_attribute(value) if isinstance(at, Blocks) else value
+            value: Any = values.get(name, getattr(at, "default", None))
+            if isinstance(at, Key) or (isinstance(at, Blocks) and name in values):
+                value = at.to_attribute(value)
             setattr(self, name, value)
 
     def with_changes(self, **changes: object) -> Self:
         """Return a copy of the block with the given attributes changed."""
         result = type(self)()
         vars(result).update(vars(self) | changes)
+        result.given = self.given.union(changes)
         return result
+
+    def with_defaults(self, **defaults: object) -> Self:
+        """Return a copy of the block with these values for the keys that are unset."""
+        unset = {key: defaults[key] for key in defaults.keys() - self.given}
+        return self.with_changes(**unset)
 
 
 def field(
@@ -197,6 +226,8 @@ def field(
     group: str = "",
     offers: Offers = (),
     secrecy: Secrecy = Secrecy.PUBLIC,
+    zero: object = LITERAL,
+    merge: Merge = meanings.replace,
 ) -> T:
     """Declare a configuration key of a :class:`Block`.
 
@@ -206,8 +237,9 @@ def field(
     ``flag`` overrides the name of the key's command-line flag, ``group`` is the flag's
     section in the help, and ``offers`` supplies its shell completions. ``secrecy`` is
     the secret part of the value; a key that ``words`` parses is always a command.
+    ``meanings.py`` describes ``zero`` and ``merge``.
     """
-    return _marked(Key(read, default, text, offers, secrecy), flag, group)
+    return _marked(Key(read, default, text, offers, secrecy, zero, merge), flag, group)
 
 
 def maybe(
@@ -218,14 +250,13 @@ def maybe(
     group: str = "",
     offers: Offers = (),
     secrecy: Secrecy = Secrecy.PUBLIC,
+    zero: object = LITERAL,
 ) -> T | None:
     """Declare an optional configuration key, whose value is ``None`` if it is not set.
 
-    ``read`` parses the value, and ``text`` is the key's description. ``flag`` overrides
-    the name of the key's command-line flag, ``group`` is the flag's section in the
-    help, and ``offers`` supplies its shell completions.
+    The arguments are those of ``field``.
     """
-    return _marked(Key(read, None, text, offers, secrecy), flag, group)
+    return _marked(Key(read, None, text, offers, secrecy, zero), flag, group)
 
 
 def nested(kind: type[B], *, flag: str | None = None, group: str = "") -> B:
@@ -272,8 +303,15 @@ def keep_raw_values(values: Values, text: str, name: str) -> Values:
     return values
 
 
+def _ignore(_message: str) -> None:
+    pass
+
+
 def read(
-    paths: list[str], schema: Schema, arrange: Arrange = keep_raw_values
+    paths: list[str],
+    schema: Schema,
+    arrange: Arrange = keep_raw_values,
+    warn: Callable[[str], object] = _ignore,
 ) -> Values:
     """Read and merge configuration files and directories; later files take precedence.
 
@@ -281,15 +319,14 @@ def read(
     SettingsError with the file, line and key of any problem.
 
     The callback ``arrange`` can normalize each file's values before they are validated
-    against ``schema``.
+    against ``schema``. ``warn`` gets the warnings of ``merge``.
     """
     merged: Values = {}
     for count, path in enumerate(expand(paths, schema, arrange)):
         if count >= MAX_FILES:
             raise SettingsError(f"more than {MAX_FILES} configuration files")
-        merged = merge(
-            merged, load_text(read_text(path), schema, path, arrange), schema
-        )
+        values = load_text(read_text(path), schema, path, arrange)
+        merged = merge(merged, values, schema, warn)
     return merged
 
 
@@ -441,19 +478,33 @@ def _line_of(text: str, key: str) -> str:
     return "" if match is None else f":{text.count(chr(10), 0, match.end()) + 1}"
 
 
-def merge(left: Values, right: Values, schema: Schema) -> Values:
-    """Merge two sets of values, with ``right`` taking precedence."""
-    merged = dict(left)
-    for key, value in right.items():
-        at = schema[key]
-        if key not in merged or not isinstance(at, Blocks):
-            merged[key] = value
-        elif isinstance(at, Many):
-            merged[key] = [*merged[key], *value]
-        elif isinstance(at, Named):
-            merged[key] = merge(merged[key], value, _by_name(value, at))
-        else:
-            merged[key] = merge(merged[key], value, at.schema)
+def merge(
+    left: Values,
+    right: Values,
+    schema: Schema,
+    warn: Callable[[str], object] = _ignore,
+    where: str = "",
+) -> Values:
+    """Merge two sets of values, with ``right`` taking precedence.
+
+    ``warn`` gets a message for each list that loses items, and ``where`` is the prefix
+    of the keys' paths in it.
+    """
+    merged = left | right
+    for key in filter(left.__contains__, right):
+        at, earlier, later = schema[key], left[key], right[key]
+        if isinstance(at, Many):
+            merged[key] = [*earlier, *later]
+        elif isinstance(at, Blocks):
+            inner = _by_name(later, at) if isinstance(at, Named) else at.schema
+            merged[key] = merge(earlier, later, inner, warn, f"{where}{key}.")
+        elif isinstance(at, Key):
+            kept = merged[key] = at.merge(earlier, later)
+            if at.merge is meanings.replace_unless_empty and {*earlier} - {*kept}:
+                warn(
+                    f"{where}{key}: a later file or flag replaces the earlier list; "
+                    "to keep its items, repeat them in the later list"
+                )
     return merged
 
 
@@ -520,7 +571,7 @@ def expand(
     paths: Iterable[str],
     schema: Schema,
     arrange: Arrange = keep_raw_values,
-    warn: Callable[[str], object] = lambda _: None,
+    warn: Callable[[str], object] = _ignore,
     *,
     walk: Callable[[str], Iterable[str]] = config_files.walk,
     is_required: Callable[[str], bool] = config_files.is_regular,
@@ -607,13 +658,13 @@ def from_environment(
     return values
 
 
-def without_empty(values: Values) -> Values:
-    """Return the configuration values without the keys set to an empty string.
-
-    Existing configuration files use an empty string to mean "not set".
-    """
-    return {
-        key: without_empty(values[key]) if type(value) is dict else value
-        for key, value in values.items()
-        if value != ""
-    }
+def without_unset(values: Values, schema: Schema) -> Values:
+    """Return the configuration values without the zeros that count as not given."""
+    kept: Values = {}
+    for key, value in values.items():
+        at = schema.get(key)
+        if isinstance(at, One):
+            kept[key] = without_unset(value, at.schema)
+        elif not (isinstance(at, Key) and at.is_unset(value)):
+            kept[key] = value
+    return kept

@@ -129,14 +129,14 @@ def tool_reload_signal(value: object) -> int:
     return catchable_signal(value)
 
 
-def child_reload_signal(value: object) -> int:
-    """Parse the name of the signal that makes a child reload."""
+def child_reload_signal(value: object) -> int | None:
+    """Parse a child's reload signal; ``SIGNULL`` gives 0, and ``""`` gives ``None``."""
     _require_reload_signals(
         value,
         "remove the setting to restart the child, or run a command instead "
         "(reload_command in pyconsul-template, on_change in envconsul)",
     )
-    return signal_name(value)
+    return None if value == "" else signal_name(value)
 
 
 def _require_reload_signals(value: object, alternative: str) -> None:

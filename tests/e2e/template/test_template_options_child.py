@@ -306,3 +306,24 @@ def test_a_thousand_dependencies_settle_under_an_agents_limit(
     assert connections(one.process.pid) <= 200
     assert "fail" not in one.text()
     assert one.end() == 0
+
+
+@pytest.mark.parametrize(("value", "starts"), [("SIGNULL", 1), ("", 2)])
+def test_only_signull_leaves_the_child_alone(
+    tmp_path: Path, start: Start, agent: RunningAgent, value: str, starts: int
+) -> None:
+    child = {"command": ["sh", "child.sh"], "reload_signal": value}
+    forced = {"contents": "{{ key('b') }}", "destination": "b", "on_change": "restart"}
+    agent.put("/v1/kv/b", b"1")
+    block = ONE | {"command": "echo ran $(cat out)"}
+    one = start(write(tmp_path, block, forced, exec=child))
+    one.said("start 1")
+    agent.put("/v1/kv/a", b"2")
+    one.said("ran 2" if value else "start 2")
+    agent.put("/v1/kv/a", b"3")
+    one.said("ran 3")
+    # This restart comes after any that the first change has caused.
+    agent.put("/v1/kv/b", b"2")
+    one.said("start 3")
+    assert one.text().count("start 1") + one.text().count("start 2") == starts
+    assert ('reload_signal = "" restarts' in one.text()) == (not value)

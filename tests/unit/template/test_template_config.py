@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from template_settings import settings_from_dict
 
 from pyconsul_support.settings import schema
 from pyconsul_template import cli
+from pyconsul_template.actions import processes
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, ConfigError
 from pyconsul_template.settings.build import parse_template_flag
@@ -167,6 +169,17 @@ async def test_a_failed_command_says_why(
 ) -> None:
     with pytest.raises(CommandError, match=text):
         await run_command(Command(argv, timeout_s), {})
+
+
+def test_a_command_without_a_timeout_is_reported_and_finishes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    warned = tmp_path / "warned"
+    monkeypatch.setattr(processes, "DEFAULT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(processes.log, "warning", lambda *_: warned.touch())
+    text = f"until [ -e {warned} ]; do sleep 0.01; done; > {tmp_path}/finished"
+    idle_time.run(run_command(Command(("/bin/sh", "-c", text), math.inf), {}))
+    assert (tmp_path / "finished").exists()
 
 
 def test_a_timeout_ends_the_whole_process_group(tmp_path: Path) -> None:

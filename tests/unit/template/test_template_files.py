@@ -165,7 +165,7 @@ def test_a_check_names_the_new_file_and_no_name_is_shell_text(
         {"deduplicate": {"ttl": "5s"}},
         {"exec": {"command": "x", "env": {"custom": ["novalue"]}}},
         {"consul": {"namespace": "a\nb"}},
-        {"consul": {"retry": {"attempts": -1}}},
+        {"consul": {"retry": {"attempts": "many"}}},
     ],
 )
 def test_wrong_values_are_refused(content: dict[str, object]) -> None:

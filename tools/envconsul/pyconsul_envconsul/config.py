@@ -38,6 +38,7 @@ from pyconsul_toolkit.supervisor_rules import ChildRules
 from pyconsul_toolkit.vault_settings import (
     interval,
 )
+from pyconsul_toolkit.wait_setting import merge_waits, read_wait
 from pyconsul_toolkit.workload_settings import WorkloadSettings
 
 from . import legacy
@@ -212,10 +213,11 @@ class Settings(WorkloadSettings, group="Command Options"):
         boolean, False, "Convert variable names to upper case.", group=OPTIONS
     )
     wait = field(
-        common.read_wait,
+        read_wait,
         "250ms:2s",
         "Delay before acting on a change, as MIN or MIN:MAX. envconsul waits until "
         "nothing has changed for the duration MIN, but no longer than MAX.",
+        merge=merge_waits,
     )
     with_prefix = maybe(
         boolean, "Prepend the KV path to variable names.", group=OPTIONS
@@ -247,8 +249,7 @@ class Config(Settings):
             )
         self.vault.wrap_ttl = ""
         child = self.exec or common.SupervisedChild()
-        kill_signal = child.kill_signal or int(signal.SIGINT)
-        self.rules = ChildRules(kill_signal, child.kill_timeout, child.splay)
+        self.rules = ChildRules(child.kill_signal, child.kill_timeout, child.splay)
         program = _program(child, direct=direct)
         self.program = program._replace(signal_target=child.signal_target)
         self.filter = child.env.filter()

@@ -104,7 +104,7 @@ class Watch:
             on_denied_without_token="keep"
             if config.needs_readable_source
             else "accept",
-            wait=config.block_query_wait or 60.0,
+            wait=config.block_query_wait,
             stale=config.max_stale > 0,
             max_stale=config.max_stale or math.inf,
         )

@@ -14,6 +14,7 @@ from pyconsul_client.options import Options
 from pyconsul_replicate.model import compile_patterns
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
+from pyconsul_support.settings.meanings import NO_LIMIT, UNSET
 from pyconsul_support.settings.schema import (
     Block,
     boolean,
@@ -214,7 +215,10 @@ class Keys(VaultKeys, group=GROUP):
         "Read from the agent at -consul-addr and write to the agents at -dest-addr.",
     )  # fmt: skip
     reconcile_interval = field(
-        duration, "60s", "Time between full comparisons. Use 0 to disable them."
+        duration,
+        "60s",
+        "Time between full comparisons. Use 0 to disable them.",
+        zero=NO_LIMIT,
     )
     rewrite = many(RewriteBlock)
     source = maybe_nested(SourceBlock)
@@ -226,6 +230,7 @@ class Keys(VaultKeys, group=GROUP):
         DEFAULT_STATUS_DIR,
         "KV prefix of the keys in which the tool records its replication status.",
         offers="keys",
+        zero=UNSET,
     )
     verify = field(
         boolean, False,
@@ -310,7 +315,8 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     """
     values = common.load(call.many("config"), environ, _flag_values(call), KEYS)
     for layer in (values.get("source", {}), *values.get("destination", [])):
-        if "ssl" in layer:
+        tls = layer.get("ssl")
+        if tls == {} or common.Tls(tls).given:
             layer["ssl"].setdefault("enabled", True)
     config = Config(values)
     config.vault = vault_settings(values, environ)
@@ -322,13 +328,12 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     pairs += [_flag_pair(word, addressed) for word in call.many("prefix")]
     _check_overlaps(pairs)
     election = _election(config, pairs)
-    status_dir = config.status_dir or DEFAULT_STATUS_DIR
     rules = Rules(
         excludes=tuple(filter(None, (key_path(r.source) for r in config.exclude))),
         patterns=tuple(
             key_path(rule.pattern, is_pattern=True) for rule in config.exclude_matches
         ),
-        status_dir=status_dir,
+        status_dir=config.status_dir,
         max_deletes=config.max_deletes,
         allow_mass_delete=config.allow_mass_delete,
         delete=config.delete,
@@ -361,15 +366,15 @@ def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     config.destinations = _destinations(values, push=config.push)
     config.election = None if compare_only else election
     config.job = JobSettings(
-        status_dir=status_dir,
+        status_dir=config.status_dir,
         dry_run=config.dry_run,
         verify=config.verify,
         compare_only=compare_only,
         allow_loop=config.allow_loop,
         addressed=addressed,
-        reconcile_s=config.reconcile_interval or 1e9,
+        reconcile_s=config.reconcile_interval,
         block_s=max(1, int(config.block_query_wait)),
-        has_default_intervals=values.keys().isdisjoint(
+        has_default_intervals=config.given.isdisjoint(
             ("reconcile_interval", "block_query_wait")
         ),
         settle=(0.0, 0.0) if config.once else config.wait,

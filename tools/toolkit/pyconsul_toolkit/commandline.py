@@ -31,7 +31,7 @@ from pyconsul_support.secret_values import quotable
 from pyconsul_support.settings import schema
 from pyconsul_support.settings.values import duration, integer, number
 
-from .common import AGENT, basic_auth
+from .common import AGENT, attempt_limit, basic_auth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -50,6 +50,7 @@ STATUS_FORMAT = Flag(
 )
 """The ``-format`` flag for tools in which it applies only to the status output."""
 _PLACEHOLDERS: dict[object, str] = {
+    attempt_limit: "int",
     duration: "duration",
     integer: "int",
     number: "uint",

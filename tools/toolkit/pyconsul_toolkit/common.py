@@ -27,13 +27,19 @@ from pyconsul_support.runtime.logger import (
 )
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
+from pyconsul_support.settings.meanings import (
+    NO_LIMIT,
+    UNSET,
+    join,
+    replace_unless_empty,
+)
 from pyconsul_support.settings.schema import (
     Block,
-    One,
     boolean,
     catchable_signal,
     duration,
     field,
+    integer,
     maybe,
     maybe_nested,
     nested,
@@ -51,9 +57,14 @@ from pyconsul_support.settings.values import (
 )
 
 from .environ import EnvironmentFilter
+from .wait_setting import merge_waits, read_wait
 
 DEFAULT_ATTEMPTS = 12
 BACKOFF_MAX_S = 24 * 3600.0
+RETRY_MIN_S = 0.05
+"""The first retry delay if ``backoff`` is 0, which must not flood a failing server."""
+RETRY_MAX_S = 3600.0
+"""The delay at which the backoff stops doubling if ``max_backoff`` is 0."""
 if TYPE_CHECKING:
     from pyconsul_support.settings.schema import Arrange, Schema, Values
 
@@ -66,34 +77,13 @@ Its settings override the settings from configuration files.
 """
 
 
-def read_wait(value: object) -> tuple[float, float]:
-    """Parse a ``wait`` setting into ``(min, max)`` seconds; 0 disables waiting.
-
-    The setting is either a string such as ``"5s:10s"`` or a ``wait`` block.
-    """
-    if isinstance(value, str):
-        return schema.wait_times(value)
-    wait = Wait(schema.check({"wait": value}, {"wait": One(Wait)}, "wait")["wait"])
-    if not wait.enabled:
-        return 0.0, 0.0
-    most = 4 * wait.min if wait.max is None else wait.max
-    if most < wait.min:
-        raise ValueError("the maximum is below the minimum")
-    return wait.min, most
+def attempt_limit(value: object) -> int:
+    """Parse ``attempts``. A negative number means no limit, as 0 does."""
+    return max(integer(value), 0)
 
 
 def _level(value: object) -> int:
     return level_of(text(value))
-
-
-class Wait(Block):
-    """The ``wait`` block: how long to wait for changes to settle (quiescence)."""
-
-    min = field(duration, "0s")
-    max = maybe(
-        duration, "Maximum time to wait. The default is four times the minimum."
-    )
-    enabled = field(boolean, True)
 
 
 class Retry(Block):
@@ -101,15 +91,18 @@ class Retry(Block):
 
     enabled = field(boolean, True, "Retry requests that fail.", flag="consul-retry")
     attempts = maybe(
-        number,
+        attempt_limit,
         "Maximum number of retries. Use 0 to retry indefinitely. The default is 12.",
     )
     backoff = field(
         duration,
         "250ms",
         "Delay before the first retry; it doubles after each failure.",
+        zero=RETRY_MIN_S,
     )
-    max_backoff = field(duration, "1m", "Maximum delay between retries.")
+    max_backoff = field(
+        duration, "1m", "Maximum delay between retries; 0 means 1h.", zero=RETRY_MAX_S
+    )
 
     def max_attempts(self, *, once: bool) -> int:
         """Return ``attempts`` with its default, or 1 if retries are disabled.
@@ -141,10 +134,10 @@ class Retry(Block):
         return Retries(backoff, timer)
 
 
-class Tls(Block):
+class Tls(Block, empty=UNSET):
     """The ``consul { ssl }`` block: TLS settings for the connection to the agent.
 
-    Setting any of its keys in a file or with a flag enables TLS.
+    Any key that a file or a flag sets to more than an empty string enables TLS.
     """
 
     enabled = field(boolean, False, "Connect to the agent over TLS.", flag="consul-ssl")
@@ -165,7 +158,7 @@ class Tls(Block):
 class Transport(Block):
     """The ``consul { transport }`` block: HTTP connection settings."""
 
-    dial_keep_alive = maybe(duration, "Interval of TCP keepalives. Default: 15s.")
+    dial_keep_alive = field(duration, "15s", "Interval of TCP keepalives.", zero=UNSET)
     dial_timeout = maybe(duration, "Ignored; accepted for compatibility.")
     disable_keep_alives = maybe(boolean, "Ignored; accepted for compatibility.")
     idle_conn_timeout = maybe(duration, "Ignored; accepted for compatibility.", flag="")
@@ -238,13 +231,21 @@ class Environment(Block):
         [],
         "Variable to set, as NAME=VALUE. It overrides all other variables.",
         secrecy=Secrecy.SECRET,
+        merge=replace_unless_empty,
     )
-    allowlist = field(strings, [], "Pattern of variable names to pass to the child.")
+    allowlist = field(
+        strings,
+        [],
+        "Pattern of variable names to pass to the child.",
+        merge=replace_unless_empty,
+    )
     denylist = field(
-        strings, [], "Pattern of variable names to withhold from the child."
+        strings, [], "Pattern of variable names to withhold from the child.", merge=join
     )
-    whitelist = field(strings, [], "Deprecated name of allowlist.", flag="")
-    blacklist = field(strings, [], "Deprecated name of denylist.", flag="")
+    whitelist = field(
+        strings, [], "Old name of allowlist.", flag="", merge=replace_unless_empty
+    )
+    blacklist = field(strings, [], "Old name of denylist.", flag="", merge=join)
 
     def filter(self) -> EnvironmentFilter:
         """Return the rules that these keys describe."""
@@ -262,14 +263,17 @@ class Child(Block):
     enabled = field(boolean, True, flag="")
     env = nested(Environment)
     kill_signal = field(
-        signal_name, "SIGINT", "Signal that stops the child gracefully.", offers=SIGNALS
+        signal_name,
+        "SIGINT",
+        "Signal that stops the child gracefully.",
+        offers=SIGNALS,
+        zero=UNSET,
     )
     kill_timeout = field(
         duration, "30s", "Time to wait for the child to exit before sending SIGKILL."
     )
-    reload_signal = field(
+    reload_signal = maybe(
         child_reload_signal,
-        "",
         "Signal to send to the child on a change, instead of restarting it.",
         flag="",
     )
@@ -283,6 +287,7 @@ class Child(Block):
         "0s",
         "Time after which the child is stopped. Use 0 for no limit.",
         flag="",
+        zero=NO_LIMIT,
     )
 
 
@@ -319,7 +324,7 @@ class Common(Block, group="General Options"):
     """
 
     block_query_wait = field(
-        duration, "60s", "Maximum duration of a blocking query.", flag=""
+        duration, "60s", "Maximum duration of a blocking query.", flag="", zero=UNSET
     )
     consul = nested(Consul, group=AGENT)
     kill_signal = field(
@@ -349,6 +354,7 @@ class Common(Block, group="General Options"):
         "0s",
         "Delay after a change, as MIN or MIN:MAX. The tool waits until the data has "
         "been unchanged for MIN, but no longer than MAX.",
+        merge=merge_waits,
     )
 
 
@@ -389,11 +395,18 @@ class LoadedValues(dict[str, "Any"]):
     """The merged configuration values, plus the warnings from loading them."""
 
     warnings: tuple[str, ...] = ()
+    flags: Values = {}  # noqa: RUF012 - replaced for each instance
+    """The values that the flags have set."""
 
 
 def warnings_of(values: Values) -> tuple[str, ...]:
     """Return the warnings that ``load`` attached to these configuration values."""
     return values.warnings if isinstance(values, LoadedValues) else ()
+
+
+def flags_of(values: Values) -> Values:
+    """Return the part of these configuration values that flags have set."""
+    return values.flags if isinstance(values, LoadedValues) else {}
 
 
 def load(
@@ -412,17 +425,17 @@ def load(
     """
     warnings: list[str] = []
     files = schema.expand(files, keys, arrange, warnings.append)
-    from_files = schema.read(files, keys, arrange)
+    from_files = schema.read(files, keys, arrange, warnings.append)
     if local := environ.get(LOCAL_CONFIG):
         own = schema.load_text(local, keys, LOCAL_CONFIG, arrange)
-        from_files = schema.merge(from_files, own, keys)
+        from_files = schema.merge(from_files, own, keys, warnings.append)
     try:
         variables = environment_values(environ)
     except ValueError as error:
         raise SettingsError(str(error)) from error
     warnings += _overridden(from_files, environ, flags)
-    values = LoadedValues(layered(from_files, variables, flags, keys))
-    values.warnings = tuple(warnings)
+    values = LoadedValues(layered(from_files, variables, flags, keys, warnings.append))
+    values.warnings, values.flags = tuple(dict.fromkeys(warnings)), flags
     return values
 
 
@@ -464,21 +477,28 @@ def _comparable(value: object) -> str:
     return str(value).removeprefix("http://")
 
 
-def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Values:
+def layered(
+    file: Values,
+    environ: Values,
+    flags: Values,
+    keys: Schema,
+    warn: Callable[[str], object] = lambda _: None,
+) -> Values:
     """Merge the configuration values from files, the environment and flags.
 
     Flags override the environment, and the environment overrides files.
     """
-    for layer in (file, flags):
-        tls = schema.get(layer, "consul.ssl")
-        if tls:
+    blocks = [schema.get(layer, "consul.ssl", {}) for layer in (file, flags)]
+    given = Tls(blocks[0] | blocks[1]).given
+    for tls in blocks:
+        if given.intersection(tls):
             tls.setdefault("enabled", True)
     merged: Values = {}
     for layer in (file, environ, flags):
         consul = layer.get("consul", {})
         if "token" in consul and "token_file" not in consul:
             merged.get("consul", {}).pop("token_file", None)
-        merged = schema.merge(merged, layer, keys)
+        merged = schema.merge(merged, layer, keys, warn)
     return merged
 
 
@@ -525,7 +545,7 @@ def connection(
         raise OptionsError(f"invalid namespace {consul.namespace!r}")
     # Only Consul Enterprise accepts a namespace, even the default one.
     options.namespace = "" if consul.namespace == "default" else consul.namespace
-    options.keepalive = consul.transport.dial_keep_alive or 0.0
+    options.keepalive = consul.transport.dial_keep_alive
     if not options.ca_file:
         options.ca_data = tls.ca_cert_bytes
     if obtains_token:

@@ -47,8 +47,8 @@ class ChildRules(NamedTuple):
     """The time between the kill signal and SIGKILL."""
     splay: float = 0.0
     """The maximum random delay before a restart."""
-    reload_signal: int = 0
-    """The signal to send the child on a change; 0 restarts the child instead."""
+    reload_signal: int | None = None
+    """The signal to send on a change; 0 sends none, and ``None`` restarts the child."""
     restart: str = "never"
     """Whether to restart a child that exits: ``never``, ``on-failure`` or ``always``.
 
@@ -64,7 +64,7 @@ class ChildRules(NamedTuple):
     @property
     def restarts_on_change(self) -> bool:
         """Whether a change restarts the child, instead of reloading it."""
-        return not (self.reload_signal or self.runs_command)
+        return self.reload_signal is None and not self.runs_command
 
 
 class Supervision:
@@ -258,6 +258,8 @@ class Supervision:
             return [(SEND, self.rules.reload_signal)]
         if self.rules.runs_command and not restart:
             return [(RUN, 0)]
+        if not (restart or self.rules.restarts_on_change):
+            return []
         self._splaying = False
         self._stopping = True
         self.deadline = None

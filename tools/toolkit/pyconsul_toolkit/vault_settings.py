@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
+from pyconsul_support.settings.meanings import NO_LIMIT, UNSET
 from pyconsul_support.settings.schema import (
     Block,
     boolean,
@@ -117,7 +118,7 @@ class VaultRetry(common.Retry):
 
     enabled = field(boolean, True, "Retry failed Vault requests.", flag="vault-retry")
     attempts = maybe(
-        number,
+        common.attempt_limit,
         "Attempts to get the first value of a secret; 0 is unlimited. The default is "
         "12 for pyconsul-template -once and while envconsul starts, and otherwise 0. "
         "If set, it also ends a tool whose only token has become invalid.",
@@ -125,13 +126,18 @@ class VaultRetry(common.Retry):
     num_retries = maybe(integer, "Vault Agent's name for attempts.", flag="")
 
 
-class VaultTls(Block):
+class VaultTls(Block, empty=UNSET):
     """The ``vault { ssl }`` block: TLS settings for the connection to Vault.
 
     The scheme of the Vault address decides whether TLS is used.
     """
 
-    enabled = field(boolean, True, "Apply the TLS options.", flag="vault-ssl")
+    enabled = field(
+        boolean,
+        True,
+        "Apply the TLS options. A file cannot turn them off for an https address.",
+        flag="vault-ssl",
+    )
     verify = field(boolean, True, "Verify Vault's certificate.")
     ca_cert = field(text, "", "CA certificate file.", offers="files")
     ca_cert_bytes = field(text, "", "CA certificates in PEM format.", flag="")
@@ -146,8 +152,10 @@ class VaultTls(Block):
 class VaultTransport(Block):
     """The ``vault { transport }`` block: HTTP connection settings for Vault."""
 
-    dial_keep_alive = maybe(duration, "Interval of TCP keepalives. Default: 15s.")
-    dial_timeout = field(duration, "10s", "Timeout for opening a connection.")
+    dial_keep_alive = field(duration, "15s", "Interval of TCP keepalives.", zero=UNSET)
+    dial_timeout = field(
+        duration, "10s", "Timeout for opening a connection.", zero=NO_LIMIT
+    )
     disable_keep_alives = field(boolean, False, "Use a new connection per request.")
     idle_conn_timeout = field(
         duration, "5s", "How long an idle connection stays open.", flag=""
@@ -158,7 +166,7 @@ class VaultTransport(Block):
     tls_handshake_timeout = maybe(duration, "Accepted without effect.")
 
 
-class AppRole(Block):
+class AppRole(Block, empty=UNSET):
     """``vault { approle }``: log in with the AppRole auth method."""
 
     role_id = field(text, "", "AppRole role ID.")
@@ -174,7 +182,7 @@ class AppRole(Block):
     mount_path = field(text, "approle", "Mount path of the AppRole auth method.")
 
 
-class Jwt(Block):
+class Jwt(Block, empty=UNSET):
     """``vault { jwt }``: log in with the JWT auth method."""
 
     role = field(text, "", "Role of the JWT auth method.")
@@ -182,14 +190,14 @@ class Jwt(Block):
     mount_path = field(text, "jwt", "Mount path of the JWT auth method.")
 
 
-class CertLogin(Block):
+class CertLogin(Block, empty=UNSET):
     """``vault { cert }``: log in with the client certificate of the ``ssl`` block."""
 
     name = field(text, "", "Role of the TLS certificate auth method.")
     mount_path = field(text, "cert", "Mount path of the TLS certificate auth method.")
 
 
-class Aws(Block):
+class Aws(Block, empty=UNSET):
     """``vault { aws }``: log in with the IAM type of the AWS auth method."""
 
     role = field(text, "", "Role of the AWS auth method.")
@@ -222,7 +230,7 @@ class TemplateConfig(Block):
     exit_on_retry_failure = maybe(boolean, "If true, vault.retry.attempts is 12.")
 
 
-class VaultSettings(Block):
+class VaultSettings(Block, empty=UNSET):
     """``vault``: how to reach Vault, authenticate and refresh secrets."""
 
     address = field(
@@ -259,6 +267,7 @@ class VaultSettings(Block):
         duration,
         "5m",
         "How often to read secrets that have no lease, if no refresh interval is set.",
+        zero=UNSET,
     )
     refresh_interval = maybe(
         interval, "How often to read secrets that have no lease, such as KV secrets."
@@ -293,6 +302,7 @@ class VaultSettings(Block):
         "Command that prints a Vault token; it runs when one is needed. It can "
         "also print JSON with token or auth.client_token. It must finish within "
         "60 seconds, and its error output is not logged.",
+        zero=UNSET,
     )
     state_file = field(
         text, "", "Encrypted file that keeps leases across restarts.", offers="files"
@@ -355,7 +365,7 @@ def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
 
     As in consul-template, files and flags override ``VAULT_*`` variables.
     """
-    given = schema.without_empty(values.get("vault", {}))
+    given = schema.without_unset(values.get("vault", {}), VaultSettings.keys)
     defaults = schema.from_environment(VaultSettings.keys, _VARIABLES, environ)
     method = dict(values.get("auto_auth", {}))
     sinks, removes = method.pop("sinks", ()), method.pop("removes_login_file", False)
@@ -366,6 +376,11 @@ def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
         method["renew_token"] = True
     for layer in (method, _from_agent_names(values)):
         given = schema.merge(layer, given, VaultSettings.keys)
+    address = (defaults | given).get("address", DEFAULT_ADDRESS).strip().lower()
+    is_flag = schema.get(common.flags_of(values), "vault.ssl.enabled") is not None
+    if address.startswith("https://") and not is_flag:
+        # Observed: the originals ignore this key in a file, so many files have it.
+        given.get("ssl", {}).pop("enabled", None)
     settings = VaultSettings(schema.merge(defaults, given, VaultSettings.keys))
     settings.sinks = tuple(Sink(*sink) for sink in sinks)
     settings.removes_login_file, settings.reauthenticates = removes, reauthenticates

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Mapping
 
@@ -74,8 +75,7 @@ class Child(Supervisor):
         if variables == self._variables:
             return action
         self._variables = dict(variables)
-        rules = self.core.rules
-        can_reload = rules.reload_signal or rules.runs_command
+        can_reload = not self.core.rules.restarts_on_change
         return RESTART if can_reload or action == RESTART else RELOAD
 
     def _open(self) -> ChildProcess:
@@ -93,7 +93,7 @@ class Child(Supervisor):
             text = f"child {command}: {start_failure(argv[0], error)}"
             raise ToolError(FAILED, text) from error
         log.info("started the child %s, process %d", command, process.pid)
-        if command.timeout_s:
+        if command.timeout_s < math.inf:
             self._begin("timeout", self._time_out)
         if group and processes.LEAVES_ORPHANS:
             self._begin("watchdog", lambda: self._run_watchdog(process.pid))

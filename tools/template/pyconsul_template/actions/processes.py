@@ -9,13 +9,17 @@ group. Daemons that a successful command starts (``haproxy -D``) keep running.
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 from collections.abc import Mapping
 
 from pyconsul_support.platform.signals import name_of
 from pyconsul_support.runtime.notify import socket_variable
 from pyconsul_template.errors import CommandError
-from pyconsul_template.settings.plans import Command
+from pyconsul_template.settings.plans import DEFAULT_TIMEOUT_S, Command
+
+log = logging.getLogger("pyconsul_template")
 
 
 async def run_command(command: Command, environment: Mapping[str, str]) -> None:
@@ -31,6 +35,14 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
     except StartError as error:
         raise CommandError(f"{command}: {error}") from error
     async with child:
+        has_limit = command.timeout_s < math.inf
+        if not has_limit and await child.finish(within=DEFAULT_TIMEOUT_S) is None:
+            log.warning(
+                "command %s has run for %gs without a timeout, and later updates wait "
+                "for it; start a server in the background or with an exec block",
+                command,
+                DEFAULT_TIMEOUT_S,
+            )
         status = await child.finish(within=command.timeout_s)
         if status is None:
             grace = command.kill_timeout_s if command.kill_signal else 0.0

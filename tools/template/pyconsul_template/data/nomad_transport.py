@@ -21,7 +21,6 @@ from pyconsul_client.options import Options, resolve
 from pyconsul_client.transport import HttpTransport
 from pyconsul_template.settings.nomad import (
     DEFAULT_ADDRESS,
-    DEFAULT_CONNECTIONS,
     VARIABLES,
     NomadSettings,
 )
@@ -83,7 +82,7 @@ def connection_options(nomad: NomadSettings) -> Options:
         options = resolve(
             {}, address=address, token=nomad.token, token_file=nomad.token_file
         )
-    options.keepalive = nomad.transport.dial_keep_alive or 0.0
+    options.keepalive = nomad.transport.dial_keep_alive
     options.token_header = "X-Nomad-Token"
     if nomad.auth_username:
         options.auth = f"{nomad.auth_username}:{nomad.auth_password}"
@@ -113,7 +112,7 @@ class NomadTransport(HttpTransport):
         If ``blocks`` is false, queries are polled instead of blocking.
         """
         options = connection_options(nomad)
-        lanes = nomad.transport.max_conns_per_host or DEFAULT_CONNECTIONS
+        lanes = nomad.transport.max_conns_per_host
         super().__init__(
             options,
             lanes if blocks else 0,

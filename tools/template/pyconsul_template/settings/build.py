@@ -82,7 +82,7 @@ def build(
     consul-template's flag does.
     """
     if values.get("exit_after_auth"):
-        values = {"once": True, **values}
+        values.setdefault("once", True)
     settings = Settings(values, environ)
     has_work = (
         settings.template or settings.exec or settings.execs or settings.env_template
@@ -120,11 +120,26 @@ def build(
             f'{key}: {time:g} is taken as seconds; write "{time:g}s"'
             for key, time in schema.bare_numbers(values)
         ),
+        *_empty_reload_signals(settings),
         *_decimal_modes(located),
         *_blind_checks(located),
         *_shared_files(blocks, plans),
     )
     return settings
+
+
+def _empty_reload_signals(file: FileConfig) -> Iterator[str]:
+    """Yield a warning for each child that consul-template would not restart."""
+    for name, block in {"": file.exec, **file.execs}.items():
+        if block is None or not block.command or block.reload_command:
+            continue
+        if "reload_signal" in block.given and block.reload_signal is None:
+            where = f"exec {name!r}" if name else "exec"
+            yield (
+                f'{where}: reload_signal = "" restarts the child after each change; '
+                'write "SIGNULL" to leave it running, as consul-template does, or '
+                "remove the key"
+            )
 
 
 def _decimal_modes(blocks: _Located) -> Iterator[str]:
@@ -213,12 +228,15 @@ def _plan(
         other = "for_each" if block.for_each else "atomic_dir"
         raise ConfigError(f"{where}: give either keep_last_good or {other}")
     fatal = file.error_fatal, block.error_fatal, file.template_error_fatal
-    run = block.exec or _command(block.command, block.command_timeout)
+    run = (block.exec or ExecBlock()).with_defaults(
+        command=block.command, timeout=block.command_timeout
+    )
     notify, haproxy = _notify_targets(where, block)
     group = file.notify.get(notify)
     if group is not None and not run.command:
-        run = _command(group.command, group.command_timeout)
-    timeout_s = run.timeout or DEFAULT_TIMEOUT_S
+        run = ExecBlock().with_changes(
+            command=group.command, timeout=group.command_timeout
+        )
     syntax = block.syntax or block.engine or file.syntax
     if syntax not in SYNTAXES:
         raise ConfigError(f"{where}: syntax {syntax!r} is not one of {list(SYNTAXES)}")
@@ -247,8 +265,8 @@ def _plan(
         source=source,
         target=_target(where, block, root) if block.destination else None,
         wait=Wait(*wait) if wait[0] and not file.once else None,
-        command=exec_command(run, timeout_s, once=file.once),
-        check=parse_check(block.check, timeout_s),
+        command=exec_command(run, once=file.once),
+        check=parse_check(block.check, run.timeout),
         error_fatal=file.once or next((own for own in fatal if own is not None), None),
         command_error_fatal=on_error == "exit",
         rolls_back=on_error == "rollback",
@@ -275,10 +293,6 @@ def _tool_environment(consul: common.Consul) -> tuple[tuple[str, str], ...]:
         ("CONSUL_NAMESPACE", consul.namespace),
     )
     return tuple((name, value) for name, value in variables if value)
-
-
-def _command(command: str | list[str], timeout_s: float) -> ExecBlock:
-    return ExecBlock().with_changes(command=command, timeout=timeout_s)
 
 
 def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Mapping, Sequence
-
-from msgspec.structs import replace
 
 from pyconsul_support.platform import shell
 from pyconsul_template.errors import ConfigError
@@ -43,7 +40,7 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
 
     Returns ``None`` if the block is disabled or has no command.
     """
-    command = block and exec_command(block, block.timeout, once=False)
+    command = block and exec_command(block, once=False)
     if block is None or command is None:
         return None
     reload_command = parse_command(block.reload_command)
@@ -54,7 +51,7 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
         restart=block.restart,
         reload_command=reload_command,
         health=health("exec", block.healthy),
-        command=replace(command, kill_signal=block.kill_signal or signal.SIGINT),
+        command=command,
         reload_signal=block.reload_signal,
         signal_target=block.signal_target,
         has_arguments=has_arguments(block.command),
@@ -90,17 +87,17 @@ def _filter(block: Child) -> EnvironmentFilter:
     return block.env.filter()
 
 
-def exec_command(block: Child, timeout_s: float, *, once: bool) -> Command | None:
+def exec_command(block: Child, *, once: bool) -> Command | None:
     """Build the command of an ``exec`` block.
 
     Returns ``None`` if the block is disabled or has no command.
     """
-    command = parse_command(block.command, timeout_s)
+    command = parse_command(block.command)
     if command is None or not block.enabled:
         return None
     return Command(
         command.argv,
-        timeout_s,
+        block.timeout,
         block.kill_signal,
         block.kill_timeout,
         0.0 if once else block.splay,

@@ -49,7 +49,7 @@ class _Value(Kind):
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Any:
         """Parse the flag's value."""
-        if self.read in (integer, number):
+        if self.read in (integer, number, common.attempt_limit):
             return super().convert(value, param, ctx)
         try:
             return self.read(value)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema
+from pyconsul_support.settings.meanings import UNSET
 from pyconsul_support.settings.schema import (
     Block,
     boolean,
@@ -53,7 +54,7 @@ class NomadRetry(common.Retry):
 
     enabled = field(boolean, True, "Retry failed Nomad requests.", flag="nomad-retry")
     attempts = maybe(
-        number,
+        common.attempt_limit,
         "Maximum number of attempts to get the first result of a lookup; 0 is "
         "unlimited. The default is 12 with -once, and otherwise unlimited.",
     )
@@ -82,10 +83,11 @@ class NomadTransport(common.Transport):
         0,
         f"Maximum connections for blocking queries; 0 means {DEFAULT_CONNECTIONS}.",
         flag="nomad-transport-max-conns-per-host",
+        zero=DEFAULT_CONNECTIONS,
     )
 
 
-class NomadSettings(Block):
+class NomadSettings(Block, empty=UNSET):
     """The ``nomad`` block, which holds the address and credentials of Nomad's API."""
 
     address = field(
@@ -128,7 +130,7 @@ def nomad_settings(values: Values, environ: Mapping[str, str]) -> NomadSettings:
 
     As in consul-template, files and flags override ``NOMAD_*`` variables.
     """
-    given = schema.without_empty(values.get("nomad", {}))
+    given = schema.without_unset(values.get("nomad", {}), NomadSettings.keys)
     if given.get("ssl"):
         given["ssl"].setdefault("enabled", True)
     defaults = schema.from_environment(NomadSettings.keys, VARIABLES, environ)

@@ -218,7 +218,7 @@ def _open(settings: VaultSettings, size: int) -> httpx.AsyncClient:
     )
     # A standby without TLS can redirect to an active node with TLS.
     context = _tls_context(settings.ssl)
-    timeout = httpx.Timeout(None, connect=transport.dial_timeout or None)
+    timeout = httpx.Timeout(None, connect=min(transport.dial_timeout, TIMEOUT_S))
     # ``_send`` follows a standby's redirect, which takes the token to another host.
     client = http_client(
         context,

@@ -13,15 +13,11 @@ from typing import Literal
 
 from pyconsul_client.backoff import Backoff
 
+from ..common import RETRY_MIN_S
 from ..vault_settings import VaultSettings
 from .connection import Connection
 
 Log = Callable[[Literal["debug", "info", "warn"], str], None]
-
-RETRY_MIN_S = 0.05
-"""The minimum retry delay in seconds, regardless of the retry settings."""
-RETRY_MAX_S = 3600.0
-"""The maximum retry delay in seconds if ``max_backoff`` is 0."""
 
 
 @dataclass(slots=True)
@@ -47,7 +43,7 @@ class Context:
         retry = self.settings.retry
         return Backoff(
             max(retry.backoff, RETRY_MIN_S),
-            max(retry.max_backoff or RETRY_MAX_S, RETRY_MIN_S),
+            max(retry.max_backoff, RETRY_MIN_S),
             self.random.random,
         )
 

@@ -97,7 +97,7 @@ class Subscription:
 
     def _policy(self) -> Policy:
         settings = self._context.settings
-        default = settings.refresh_interval or settings.default_lease_duration or 300.0
+        default = settings.refresh_interval or settings.default_lease_duration
         return Policy(
             settings.lease_renewal_threshold,
             self.interval_s or default,
