@@ -48,7 +48,7 @@ from pyconsul_support.system.terminal import hint
 from pyconsul_toolkit.watches.payload import shape
 from pyconsul_toolkit.watches.spec import Spec, make_spec
 
-from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of
+from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of, timeouts_of
 from .messages import (
     fail,
     fail_to_connect,
@@ -82,8 +82,6 @@ Usage: pyconsul watch [options] [child...]
 
   To pass an ACL token, use -token-file=PATH or set CONSUL_HTTP_TOKEN."""
 
-POST_TIMEOUT = 10.0
-"""Consul's default timeout for HTTP handlers, in seconds."""
 FIRST_READ_S = 10.0
 """Seconds after which ``-once`` leaves a slow read to the runner, which retries it."""
 
@@ -153,7 +151,7 @@ def _run_single(
             from .once import run_once
 
         read = partial(_send, options, (plan.path, plan.params), FIRST_READ_S)
-        timeout = flags.seconds("handler-timeout")
+        timeout = timeouts_of(flags).command
         status = run_once(plan, read, timeout, diff=flags.switch("diff"))
         if status is not None:
             return status
@@ -218,9 +216,7 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
     if argv and joined:
         argv = tuple(shell.user_argv(shell.join_operands(argv)))
     if url := flags.text("http-handler"):
-        chosen = "handler-timeout" in flags.given
-        within = flags.seconds("handler-timeout") if chosen else POST_TIMEOUT
-        http = HttpHandler(path=url, timeout=within)
+        http = HttpHandler(path=url, timeout=timeouts_of(flags).http)
     given = dict(params)
     if flags.text("datacenter"):
         given["datacenter"] = flags.text("datacenter")
@@ -376,7 +372,7 @@ def _watch(
     setup = Setup(
         options=options,
         how=how,
-        timeout=flags.seconds("handler-timeout"),
+        timeout=timeouts_of(flags).command,
         named=reload is not None,
         poll_interval=flags.seconds("poll-interval"),
         seen=seen,

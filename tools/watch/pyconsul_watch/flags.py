@@ -22,7 +22,10 @@ from pyconsul_client.commandline import (
 )
 from pyconsul_client.errors import OptionsError
 
-DEFAULT_TIMEOUT = 60.0
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul_toolkit.watches.plans import HandlerTimeouts
+
 STATES = ("any", "passing", "warning", "critical")
 PARAMETERS = ("key", "prefix", "service", "state", "name", "filter", "query", "peer")
 TYPES = [
@@ -184,9 +187,8 @@ FLAGS = (
     Flag(
         "handler-timeout",
         "How long a run of the child may take before it is killed; 0 for no limit. "
-        "The default is 1m; 10s for -http-handler.",
+        "By default, a command has no limit, and -http-handler has 10s.",
         DURATION,
-        DEFAULT_TIMEOUT,
     ),
     *_SOURCES,
     *_HANDLING,
@@ -203,6 +205,14 @@ def output_of(flags: Flags) -> str:
     if len(chosen) > 1:
         raise OptionsError("-output and -format are aliases but have different values")
     return chosen.pop() if chosen else "json"
+
+
+def timeouts_of(flags: Flags) -> HandlerTimeouts:
+    """Return the time limits of the handlers."""
+    from pyconsul_toolkit.watches.plans import HandlerTimeouts
+
+    keys = HandlerTimeouts.keys if "handler-timeout" in flags.given else ()
+    return HandlerTimeouts({key: flags.seconds("handler-timeout") for key in keys})
 
 
 def check(flags: Flags) -> None:

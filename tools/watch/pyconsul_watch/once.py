@@ -44,7 +44,7 @@ def run_once(
     """Pass the result of ``read`` to the plan's command, and return the exit status.
 
     Returns ``None`` if the command was not run. ``timeout`` is the command's time limit
-    in seconds, or 0 for no limit.
+    in seconds.
     """
     try:
         with signals.handling(_STOPS, signal.default_int_handler):
@@ -54,7 +54,7 @@ def run_once(
             reap_orphans()
             with Lifecycle() as lifecycle, _waking() as wakeup:
                 lifecycle.systemd.ready()
-                status = _handle(plan, call, timeout or math.inf, wakeup)
+                status = _handle(plan, call, timeout, wakeup)
                 lifecycle.systemd.stopping()
             return status
     except ClientError:

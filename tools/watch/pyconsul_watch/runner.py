@@ -50,7 +50,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """
     how: WatchOptions
     timeout: float
-    """The timeout of a handler command in seconds, or 0 for no limit."""
+    """The timeout of a handler command in seconds."""
     named: bool = False
     """Whether messages include the name of their watch."""
     poll_interval: float = 10.0

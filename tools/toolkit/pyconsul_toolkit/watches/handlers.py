@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Protocol
 
 import msgspec
@@ -48,13 +49,13 @@ class Handler(Protocol):
 class CommandHandler:
     """A watch handler that runs a command with the JSON payload on its stdin.
 
-    The constructor's ``timeout`` is in seconds, and 0 means no limit. By default, the
+    The constructor's ``timeout`` is in seconds. By default, the
     command inherits stdout and stderr. If the constructor's ``capture`` is true, the
     output is captured instead. Processes that the command leaves behind keep running.
     """
 
     def __init__(
-        self, argv: tuple[str, ...], timeout: float = 0.0, *, capture: bool = False
+        self, argv: tuple[str, ...], timeout: float = math.inf, *, capture: bool = False
     ) -> None:
         self._argv = argv
         self._timeout = timeout
@@ -68,7 +69,7 @@ class CommandHandler:
             self._argv,
             stdin=call.input(),
             env=call.environment(),
-            timeout=self._timeout or None,
+            timeout=self._timeout,
             output=tail,
             sweep=False,
             started=self._on_start,

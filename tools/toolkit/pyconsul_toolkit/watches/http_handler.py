@@ -73,7 +73,7 @@ class RequestHandler:
         headers.append(("X-Consul-Index", str(call.index)))
         if call.event:
             headers.append(("X-Consul-Event", call.event))
-        limit = options.timeout or None
+        limit = options.timeout
         tail = Tail()
         try:
             with anyio.fail_after(limit):

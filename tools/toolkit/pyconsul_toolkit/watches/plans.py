@@ -16,6 +16,8 @@ from pyconsul_support.formats.durations import parse_seconds
 from pyconsul_support.limits import Limit
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.secrecy import MASK, Declared, Secrecy, redact
+from pyconsul_support.settings.meanings import NO_LIMIT, UNSET
+from pyconsul_support.settings.schema import Block, duration, field, text
 
 from .secrecy import WATCH_SECRECY
 from .spec import AGENT_ONLY, make_spec
@@ -36,13 +38,27 @@ _MOST_WATCHES = Limit(1000, "watches")
 
 
 class HttpHandler(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of an HTTP handler; ``timeout`` is in seconds, or 0 for no limit."""
+    """The settings of an HTTP handler; ``timeout`` is in seconds."""
 
     path: str
     method: str = "POST"
     timeout: float = 10.0
     header: tuple[tuple[str, str], ...] = ()
     tls_skip_verify: bool = False
+
+
+class _HttpKeys(Block):
+    """The keys of ``http_handler_config`` whose zero is the default, as in Consul."""
+
+    method = field(text, "POST", zero=UNSET)
+    timeout = field(duration, "10s", zero=UNSET)
+
+
+class HandlerTimeouts(Block):
+    """The time limits that ``pyconsul watch -handler-timeout`` replaces."""
+
+    command = field(duration, "0s", zero=NO_LIMIT)
+    http = field(duration, "10s", zero=NO_LIMIT)
 
 
 @hide_secrets
@@ -206,9 +222,8 @@ def _http(raw: Any) -> HttpHandler:
     path = given.get("path", "")
     if not isinstance(path, str) or not path:
         raise OptionsError("Requires 'path' to be set")
-    timeout = given.get("timeout", "10s")
     try:
-        seconds = parse_seconds(str(timeout))
+        seconds = parse_seconds(str(given.get("timeout", 0)))
     except ValueError as error:
         raise OptionsError(
             f"Failed to parse 'http_handler_config': timeout: {error}"
@@ -225,10 +240,11 @@ def _http(raw: Any) -> HttpHandler:
             cast("list[Any]", values) if isinstance(values, list) else [values]
         )
     ]
+    keys = _HttpKeys({"method": str(given.get("method") or ""), "timeout": seconds})
     return HttpHandler(
         path=path,
-        method=str(given.get("method") or "POST").upper(),
-        timeout=seconds or 10.0,
+        method=keys.method.upper(),
+        timeout=keys.timeout,
         header=tuple(pairs),
         tls_skip_verify=given.get("tls_skip_verify") is True,
     )
