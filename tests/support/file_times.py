@@ -22,7 +22,11 @@ FAST_CPU_S = 0.4
 FAST_WALL_S = 4.0
 """This excludes files that mostly wait. It allows for a recording on a busy machine."""
 QUICK = ("tests/unit/", "tests/simulation/", "tests/smoke/")
-ALWAYS_FAST = ("tests/smoke/", "tests/unit/repository/test_layering.py")
+ALWAYS_FAST = (
+    "tests/smoke/",
+    "tests/unit/repository/test_layering.py",
+    "tests/unit/toolkit/test_settings_replay.py",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
