@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, TypeVar
 from pyconsul_support.keepalive import enable_keepalive
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
+from .http import not_found
 from .options import Options, resolve
 
 T = TypeVar("T")
@@ -131,6 +132,19 @@ def stream(
         if status == 403 and isinstance(body, bytes) and options.has_newer_token(token):
             chunks.close()
             continue
+        if (
+            method == "GET"
+            and options.confirms_not_found
+            and not_found.is_unconfirmed(target, status, response_headers)
+        ):
+            chunks.close()
+            rest = body, headers or {}, options, timeout, pool
+            status, probed, chunks = _exchange(
+                "GET", not_found.probe_for(target), *rest
+            )
+            chunks.close()
+            not_found.check_probe(status, probed)
+            return _exchange("GET", target, *rest)
         location = response_headers.get("location", "")
         if method not in ("GET", "HEAD") or status not in _REDIRECTS or not location:
             return status, response_headers, chunks

@@ -55,6 +55,7 @@ class Options:
         "ca_path",
         "client_cert",
         "client_key",
+        "confirms_not_found",
         "datacenter",
         "host",
         "implied_port",
@@ -98,6 +99,8 @@ class Options:
         self.namespace = ""
         """The Consul Enterprise namespace of requests that do not specify one."""
         self.stale = False
+        self.confirms_not_found = False
+        """Whether a KV 404 without an index needs a further response from the agent."""
         self.verify = True
         self.ca_data = ""
         """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""

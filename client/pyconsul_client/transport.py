@@ -38,6 +38,7 @@ from .errors import (
     UnansweredError,
     system_error,
 )
+from .http import not_found
 from .http.anyio_connection import Connection, stream_connector
 from .http.asyncio_connection import (
     FastConnection,
@@ -507,6 +508,12 @@ class HttpTransport:
                 response.status, response.body, token
             ):
                 continue
+            if (
+                redirects
+                and options.confirms_not_found
+                and not_found.is_unconfirmed(target, response.status, response.headers)
+            ):
+                return await _confirm(get, options.prefix + target, within)
             if not (redirects and response.status in REDIRECTS):
                 return response
             next_target = redirect_target(response, options.url, target)
@@ -582,6 +589,19 @@ class HttpTransport:
         self._limit_check_at = anyio.current_time() + self._limit_check_s
         for lane in open_lanes[self.max_lanes :]:
             lane.give_up()
+
+
+async def _confirm(
+    get: Callable[[str, float], Awaitable[Response]], target: str, within: float
+) -> Response:
+    """Repeat a read whose 404 had no index, if the agent responds to a probe."""
+    if _BLOCKING(target):
+        await anyio.sleep(not_found.POLL_S)
+        # The second 404 has no probe after it, so it must follow immediately.
+        target = re.sub(r"(?<=[?&]index=)\d+", "0", target)
+    probe = await get(not_found.probe_for(target), within)
+    not_found.check_probe(probe.status, probe.headers)
+    return await get(target, within)
 
 
 def _reason(error: Exception, options: Options) -> str:

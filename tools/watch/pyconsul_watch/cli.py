@@ -111,6 +111,12 @@ def _run(flags: Flags) -> int:
     return _run_single(flags, spec, params)
 
 
+def _options(flags: Flags) -> Options:
+    options = from_flags(flags)
+    options.confirms_not_found = True
+    return options
+
+
 def _check_agent(options: Options) -> int:
     """Return status 1 if the first request is denied; raise any other ClientError."""
     path = "/v1/status/leader"
@@ -128,7 +134,7 @@ def _run_single(
     flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]
 ) -> int:
     try:
-        options = from_flags(flags)
+        options = _options(flags)
     except OptionsError as error:
         return fail_to_connect(error)
     handled = flags.operands or flags.text("http-handler")
@@ -169,7 +175,7 @@ def _run_files(flags: Flags) -> int:
 def _start_from_files(flags: Flags) -> int:
     plans = _from_files(flags)
     try:
-        options = from_flags(flags)
+        options = _options(flags)
         if status := _check_agent(options):
             return status
     except OptionsError as error:

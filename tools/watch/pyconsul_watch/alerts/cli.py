@@ -227,6 +227,7 @@ async def _send_alerts(
     from .sender import Sender, Settings
 
     options, logger = from_flags(flags), ToolLogger(LEVELS["info"], "alerts")
+    options.confirms_not_found = True
     settings = Settings(
         prefix=flags.text("kv-prefix").strip("/"),
         duration=flags.seconds("for"),
