@@ -546,6 +546,7 @@ def connection(
     # Only Consul Enterprise accepts a namespace, even the default one.
     options.namespace = "" if consul.namespace == "default" else consul.namespace
     options.keepalive = consul.transport.dial_keep_alive
+    options.confirms_not_found = True
     if not options.ca_file:
         options.ca_data = tls.ca_cert_bytes
     if obtains_token:
