@@ -306,6 +306,21 @@ def test_jobs():
         job(["-"], stdin=b"x" * (MAX_SCRIPT + 1))
 
 
+@pytest.mark.parametrize(
+    ("words", "shell", "stdin"),
+    [
+        ([""], True, b""),
+        (["", " "], True, b""),
+        ([""], False, b""),
+        (["-"], True, b""),
+        (["-"], True, b"\n"),
+    ],
+)
+def test_an_empty_job_is_rejected(words, shell, stdin):
+    with pytest.raises(ValueError, match="is empty"):
+        make_job(words, shell, io.BytesIO(stdin))
+
+
 def test_answers_and_sums():
     parse = NodeResponse.parse
     assert parse("n", "other", b"") is None
