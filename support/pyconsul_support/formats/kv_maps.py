@@ -98,22 +98,9 @@ def parse_yaml_map(text: str) -> object:
 
     Raises ValueError, with the line, if any part of the text would be lost.
     """
-    from .yaml_load import YamlError, parse_yaml
+    from .yaml_load import parse_yaml
 
-    try:
-        return parse_yaml(text, source_scalar, strict=True)
-    except YamlError as error:
-        reason = str(error)
-    number = int(reason.removeprefix("yaml: line ").partition(":")[0])
-    line = "".join(text.split("\n")[number - 1 : number])
-    if line.lstrip(" ").startswith("\t"):
-        reason += "; indent with spaces instead of tabs"
-    elif line.startswith("```"):
-        reason += "; remove the Markdown code fence"
-    elif "\xa0" in text:
-        number = text.count("\n", 0, text.index("\xa0")) + 1
-        reason += f"; line {number} has a non-breaking space"
-    raise ValueError(reason)
+    return parse_yaml(text, source_scalar, strict=True)
 
 
 class _AmbiguousJsonError(Exception):

@@ -70,14 +70,32 @@ def parse_yaml(
         if strict:
             reader.expect_end()
     except yaml.MarkedYAMLError as error:
-        raise _error(error.problem_mark or error.context_mark, error.problem) from None
+        failure = _error(error.problem_mark or error.context_mark, error.problem)
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        raise YamlError(f"yaml: line {line}: {error.reason}") from None
+        failure = YamlError(f"yaml: line {line}: {error.reason}")
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
-        raise YamlError(f"yaml: line {line}: invalid Unicode character") from None
-    return {} if value is None and not strict else value
+        failure = YamlError(f"yaml: line {line}: invalid Unicode character")
+    except YamlError as error:
+        failure = error
+    else:
+        return {} if value is None and not strict else value
+    line = int(str(failure).removeprefix("yaml: line ").partition(":")[0])
+    raise YamlError(f"{failure}{hint_for(text, line)}")
+
+
+def hint_for(text: str, number: int) -> str:
+    """Return the end of the message for an error in the line ``number``, or ``""``."""
+    line = "".join(text.split("\n")[number - 1 : number])
+    if line.lstrip(" ").startswith("\t"):
+        return "; indent with spaces instead of tabs"
+    if line.startswith("```"):
+        return "; remove the Markdown code fence"
+    if "\xa0" in text:
+        number = text.count("\n", 0, text.index("\xa0")) + 1
+        return f"; line {number} has a non-breaking space"
+    return ""
 
 
 def _error(mark: Any, what: str | None) -> YamlError:

@@ -11,7 +11,7 @@ import msgspec
 import yaml
 from jinja2 import Undefined
 
-from pyconsul_support.formats.yaml_load import DEPTH_MAX, NODES_MAX
+from pyconsul_support.formats.yaml_load import DEPTH_MAX, NODES_MAX, hint_for
 from pyconsul_template.functions.helpers import parse_json
 
 INDENT_MAX = 16
@@ -71,8 +71,13 @@ def from_yaml_all(value: Any) -> Any:
     """Parse all documents of a YAML text. Other values are returned unchanged."""
     if not isinstance(value, str):
         return value
-    _check_size(str(value))
-    return list(_yaml.load_all(str(value), _LOADER))
+    try:
+        _check_size(str(value))
+        return list(_yaml.load_all(str(value), _LOADER))
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else 1
+        error.problem = f"{error.problem}{hint_for(value, line)}"
+        raise
 
 
 def from_yaml(value: Any) -> Any:
