@@ -96,13 +96,13 @@ class Coordination:
             return
         plans = self._plans = runner.settings.templates
 
-        def read() -> None:
-            held.edited(read_texts(plans, held.newest_texts))
+        def read(*, is_edit: bool = False) -> None:
+            held.edited(read_texts(plans, held.newest_texts, is_edit=is_edit))
             own = filter(None, (plan.source.path for plan in plans))
             runner.watch_sources({*own, *included_files(held.newest_texts)})
 
         def edited() -> None:
-            read()
+            read(is_edit=True)
             if held.shown is None and self._is_valid(held.newest_texts):
                 held.uses_cached_texts = False
                 self._recompile()

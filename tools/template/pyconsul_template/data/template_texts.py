@@ -1,7 +1,8 @@
-"""Read the texts of all templates at once, so that a rollout can hold them back."""
+"""Read the templates' texts, which a rollout or an emptied file can hold back."""
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from pyconsul_template.settings.plans import TemplatePlan, TemplateSource
+
+log = logging.getLogger("pyconsul_template")
 
 Texts = Mapping[str, bytes]
 """Each template's text by its destination, and each included file's by its path."""
@@ -19,11 +22,43 @@ _INCLUDED = re.compile(
 _OWN = "to "
 
 
-def read_texts(plans: Iterable[TemplatePlan], before: Texts) -> Texts:
+class LastTexts:
+    """The text of each template's own file, which an emptied file does not replace."""
+
+    def __init__(self) -> None:
+        self._texts: dict[Path, bytes] = {}
+
+    def source_of(self, plan: TemplatePlan) -> TemplateSource:
+        """Return the plan's source with the text that is to be compiled."""
+        path = plan.source.path
+        if path is None or (text := _read(path, None)) is None:
+            return plan.source
+        if not _is_emptied(path, text, self._texts.get(path)):
+            self._texts[path] = text
+        return replace(plan.source, held_texts=((str(path), self._texts[path]),))
+
+    def is_emptied(self, path: Path) -> bool:
+        """Return whether a template's own file has become empty, and warn if so."""
+        before = self._texts.get(path)
+        return before is not None and _is_emptied(path, _read(path, before), before)
+
+
+def _is_emptied(path: Path, text: bytes | None, before: bytes | None) -> bool:
+    if text is None or text.strip() or not (before and before.strip()):
+        return False
+    log.warning(
+        "%s is empty; keeping its previous text until a reload or an edit", path
+    )
+    return True
+
+
+def read_texts(
+    plans: Iterable[TemplatePlan], before: Texts, *, is_edit: bool = False
+) -> Texts:
     """Read the templates, and the files that they include by a literal name.
 
     A file that cannot be read keeps its text from ``before``, because editors replace
-    files in several steps.
+    files in several steps. With ``is_edit``, so does a template that has become empty.
     """
     texts: dict[str, bytes] = {}
     for plan in plans:
@@ -35,6 +70,8 @@ def read_texts(plans: Iterable[TemplatePlan], before: Texts) -> Texts:
             and (text := _read(source.path, before.get(key))) is None
         ):
             continue
+        if is_edit and source.path and _is_emptied(source.path, text, before.get(key)):
+            text = before[key]
         texts[key] = text
         names = _INCLUDED.findall(text)
         while names:
