@@ -54,6 +54,10 @@ LAUNCHERS = [
     (("yarn", "start"), "SIGTERM"),
     (("yarn", "direct"), "SIGINT"),
     (("yarn", "direct"), "SIGTERM"),
+    (("pnpm", "start"), "SIGINT"),
+    (("pnpm", "start"), "SIGTERM"),
+    (("pnpm", "run", "direct"), "SIGINT"),
+    (("pnpm", "run", "direct"), "SIGTERM"),
 ]
 
 

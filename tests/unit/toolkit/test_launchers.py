@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_toolkit.signalling.launchers import LAUNCHERS, launcher_of
 
-NPM, YARN, MAKE, RUNUSER = LAUNCHERS
+NPM, PNPM, YARN, MAKE, RUNUSER = LAUNCHERS
 
 
 @pytest.mark.parametrize(
@@ -13,6 +13,9 @@ NPM, YARN, MAKE, RUNUSER = LAUNCHERS
         (["npm start", "", ""], NPM),
         (["npm", "run", "serve"], NPM),
         (["npm exec vite --root a/b", ""], NPM),
+        (["node", "/usr/local/bin/pnpm", "start"], PNPM),
+        (["/usr/bin/node", "/opt/pnpm/bin/pnpm.cjs", "run", "serve"], PNPM),
+        (["/root/.local/share/pnpm/pnpm", "start"], PNPM),
         (["node", "/usr/local/bin/yarn", "start"], YARN),
         (["/usr/bin/node", "/app/.yarn/releases/yarn-4.19.0.cjs", "start"], YARN),
         (["/usr/bin/make", "run"], MAKE),

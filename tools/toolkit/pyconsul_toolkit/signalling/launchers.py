@@ -1,7 +1,8 @@
 """The programs that start an application, but do not deliver every stop signal to it.
 
-Observed with npm 11, Yarn 1.22 and 4.19, GNU Make 4.3 and util-linux 2.38. None of them
-signals more than its direct child, which is usually a shell that forwards nothing.
+Observed with npm 11, pnpm 10, Yarn 1.22 and 4.19, GNU Make 4.3 and util-linux 2.38.
+None of them signals more than its direct child, which is usually a shell that forwards
+nothing.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class Launcher(NamedTuple):
 LAUNCHERS = (
     # A bypass does not depend on which signals a version of npm forwards.
     Launcher(r"npm( (start|run|exec|test).*)?", is_bypassed=True),
+    Launcher(r"pnpm(\.[cm]?js)?", is_bypassed=True),
     Launcher(r"yarn(pkg|-[\d.]+)?(\.c?js)?"),
     Launcher(r"g?make"),
     Launcher(r"runuser|su", detaches=True),
