@@ -62,6 +62,11 @@ class Service:
             lambda text: state.log_at("error", text),
         )
         self.child.on_slow_stop = lambda text: state.config.logger.warn(text)
+        self.child.on_shared_stop = lambda: state.warn_once(
+            "the stop signal also reached other programs in the command's process "
+            "group; to signal only the application, give the command as a list, as in "
+            'exec { command = ["PROGRAM"] }'
+        )
         self._report = Report(state, self.child)
         self.coordinator: Coordinator | None = None
         self._coordinated = state.config.coordination

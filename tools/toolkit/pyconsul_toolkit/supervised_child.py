@@ -103,6 +103,8 @@ class ChildProcess:
         """Returns whether processes can get more time than the kill timeout."""
         self.on_late_signal: Callable[[], None] = lambda: None
         """Called when a process gets its stop signal only at the kill timeout."""
+        self.on_shared_stop: Callable[[], None] = lambda: None
+        """Called when a one-word command's stop signal reaches several programs."""
 
     @property
     def signals_group(self) -> bool:
@@ -195,13 +197,18 @@ class ChildProcess:
         is_wrapped &= not self._program.executable
         return self._group.handling(number, is_wrapped=is_wrapped)
 
+    @property
+    def _is_default_word(self) -> bool:
+        """Whether only the command's form as one word makes signals go to the group."""
+        is_default = self.signals_group and self._program.signal_target == "auto"
+        return is_default and self._program.is_word
+
     def _sole_program(self, number: int) -> list[Member]:
         """Return what a one-word string runs, if its workers must get no signal.
 
         Programs expect SIGINT to reach their whole group, as it does on a terminal.
         """
-        is_default = self.signals_group and self._program.signal_target == "auto"
-        if is_default and number != signal.SIGINT and self._program.is_word:
+        if number != signal.SIGINT and self._is_default_word:
             return self._group.sole_program(number)
         return []
 
@@ -249,10 +256,13 @@ class ChildProcess:
             self._group.note_signalled(number, to_all=to_all)
             # Programs and traps that can forward the signal get the time to do so.
             steps = self._group.detached_steps(number) if to_all else ()
+            is_shared = self._is_default_word and self._group.count_programs() > 1
             # A stopped process must be continued to handle the signal.
             for each in (number, signals.SIGCONT):
                 self._send(each, to_all=to_all)
             self._group.ask(steps, number)
+            if is_shared:
+                self.on_shared_stop()
         self._last_signal = self._stop_signal = number
 
     async def finish_stop(self) -> None:

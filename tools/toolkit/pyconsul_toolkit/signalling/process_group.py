@@ -133,6 +133,10 @@ class ProcessGroup:
             case _:
                 return []
 
+    def count_programs(self) -> int:
+        """Return how many processes in the child's process group are not shells."""
+        return sum(not each.is_shell for each in self.attached())
+
     def orphans(self) -> list[Member]:
         """Return the members whose parent has exited, as after ``(helper &)``."""
         members = self.members()
