@@ -15,7 +15,7 @@ _os: Any = os  # Its stubs have these functions only for Linux.
 _YEAR_2037 = 2_114_380_800
 
 
-def add(path: os.PathLike[str], name: str) -> bool:
+def add(path: int | os.PathLike[str], name: str) -> bool:
     """Add the attribute, and return whether that succeeded."""
     if ARE_SUPPORTED:
         with suppress(OSError):
@@ -40,7 +40,7 @@ def remove(path: os.PathLike[str], name: str) -> None:
             _os.removexattr(path, f"user.{name}")
 
 
-def copy(old: os.PathLike[str], descriptor: int) -> None:
+def copy(old: int | os.PathLike[str], descriptor: int) -> None:
     """Copy a file's attributes to an open file, where permitted."""
     if ARE_SUPPORTED:
         with suppress(OSError):
@@ -49,7 +49,7 @@ def copy(old: os.PathLike[str], descriptor: int) -> None:
                     _os.setxattr(descriptor, name, _os.getxattr(old, name))
 
 
-def add_time_mark(path: os.PathLike[str], name: str) -> bool:
+def add_time_mark(path: int | os.PathLike[str], name: str) -> bool:
     """Mark a path by its access time, and return whether that outlasts a read.
 
     With the usual mount options, a read does not replace an access time in the future.
@@ -64,7 +64,7 @@ def add_time_mark(path: os.PathLike[str], name: str) -> bool:
     return False
 
 
-def has_time_mark(path: os.PathLike[str], name: str) -> bool:
+def has_time_mark(path: int | os.PathLike[str], name: str) -> bool:
     """Return whether the path has this mark in its access time."""
     with suppress(OSError):
         return os.stat(path).st_atime_ns == _time_of(name)
@@ -82,10 +82,10 @@ def _time_of(name: str) -> int:
     return (_YEAR_2037 + zlib.crc32(name.encode()) % 30_000_000) * 10**9
 
 
-def _read(path: os.PathLike[str]) -> None:
+def _read(path: int | os.PathLike[str]) -> None:
     if os.path.isdir(path):
         with os.scandir(path) as entries:
             next(entries, None)
     else:
-        with open(path, "rb") as file:
+        with open(path, "rb", closefd=not isinstance(path, int)) as file:
             file.read(1)

@@ -21,7 +21,7 @@ def is_held_open(error: OSError) -> bool:
     return getattr(error, "winerror", None) in (_ACCESS_DENIED, _SHARING_VIOLATION)
 
 
-def copy_attributes(old: os.PathLike[str], descriptor: int) -> None:
+def copy_attributes(old: int | os.PathLike[str], descriptor: int) -> None:
     """Copy extended attributes, such as the security label, where permitted."""
     attributes.copy(old, descriptor)
 

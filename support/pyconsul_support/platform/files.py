@@ -29,7 +29,7 @@ _HELD_OPEN_ERRORS = (_ERROR_ACCESS_DENIED, 32, 33)  # Sharing and lock violation
 _position_lock = allocate_lock()
 
 if sys.platform == "win32":
-    WRITE_THROUGH = NON_BLOCKING = 0
+    WRITE_THROUGH = NON_BLOCKING = NO_FOLLOW = ONLY_DIRECTORY = ONLY_PATH = 0
 else:
     import fcntl
 
@@ -38,6 +38,9 @@ else:
     """The flag that syncs every write. Windows has none, and runs no durable server."""
     NON_BLOCKING = os.O_NONBLOCK
     """The flag that keeps a FIFO from blocking. Windows has no FIFOs."""
+    NO_FOLLOW, ONLY_DIRECTORY = os.O_NOFOLLOW, os.O_DIRECTORY
+    ONLY_PATH: int = getattr(os, "O_PATH", 0)
+    """Linux's flag that opens a directory or a link without reading it."""
 
 
 def open_descriptor(
@@ -111,18 +114,18 @@ def flush_drive(descriptor: int) -> None:
                 raise
 
 
-def open_directory(path: Path) -> int:
+def open_directory(path: Path, *, dir_fd: int | None = None) -> int:
     """Open a directory to sync it repeatedly. This fails on Windows."""
-    return os.open(path, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0))
+    return os.open(path, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0), dir_fd=dir_fd)
 
 
-def sync_directory(path: Path) -> None:
+def sync_directory(path: Path, *, dir_fd: int | None = None) -> None:
     """Sync a directory to disk, so that new and renamed entries are durable.
 
     Windows has no such operation, so this function does nothing there.
     """
     if sys.platform != "win32":
-        descriptor = open_directory(path or ".")
+        descriptor = open_directory(path or ".", dir_fd=dir_fd)
         try:
             sync_file(descriptor)
         finally:

@@ -131,6 +131,11 @@ def effective_user_id() -> int:
         return os.geteuid()
 
 
+def is_root() -> bool:
+    """Return whether this process runs as root, which Windows lacks."""
+    return HAS_OWNERS and effective_user_id() == 0
+
+
 def user_id(name: str) -> int:
     """Return a user's ID. Raises KeyError if unknown, and ValueError on Windows."""
     if sys.platform == "win32":

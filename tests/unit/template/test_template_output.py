@@ -105,10 +105,10 @@ def test_a_file_that_cannot_be_renamed_onto_is_written_in_place(
     path.write_bytes(b"old and longer")
     inode = path.stat().st_ino
 
-    def busy(_self: Path, _target: Path) -> Path:
+    def busy(*_names: str, **_directories: int | None) -> None:
         raise OSError(errno.EBUSY, "Device or resource busy")
 
-    monkeypatch.setattr(Path, "replace", busy)
+    monkeypatch.setattr(os, "replace", busy)
     write(Target(path=path), b"new")
     assert (path.read_bytes(), path.stat().st_ino) == (b"new", inode)
     assert os.listdir(tmp_path) == ["f"]

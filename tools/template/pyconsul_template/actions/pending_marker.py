@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_support.platform import attributes
+from pyconsul_support.platform.links.trusted import Location, pinned
 from pyconsul_template.settings.plans import TemplatePlan, fixed_directory
 from pyconsul_toolkit.state_directory import (
     is_assigned,
@@ -154,20 +155,25 @@ def is_new_container(plan: TemplatePlan) -> bool:
 
 def _store(marker: _Marker, level: int, *, has_failed: bool) -> None:
     is_stored = marker.create_state_file()
-    if attributes.add(marker.directory, marker.attribute):
-        with suppress(OSError):  # An attribute has no time of its own.
-            now = b"%.3f" % time.time()
-            _os.setxattr(marker.directory, f"user.{marker.attribute}", now)
-        return
+    with suppress(OSError), pinned(marker.directory) as directory:
+        if attributes.add(directory, marker.attribute):
+            with suppress(OSError):  # An attribute has no time of its own.
+                now = b"%.3f" % time.time()
+                _os.setxattr(directory, f"user.{marker.attribute}", now)
+            return
     # On Linux, a home directory might be a container's, which does not last.
     if is_stored and (is_assigned(os.environ) or not attributes.ARE_SUPPORTED):
         return
     if not has_failed and marker.has_lasting_state_file():
         return
-    if attributes.add_time_mark(marker.output, marker.attribute) or not has_failed:
+    with suppress(OSError), pinned(marker.output) as output:
+        if attributes.add_time_mark(output, marker.attribute):
+            return
+    if not has_failed:
         return
     try:
-        marker.subdirectory.mkdir(exist_ok=True)
+        with Location(marker.subdirectory) as found, suppress(FileExistsError):
+            os.mkdir(found.name, dir_fd=found.directory)
     except OSError as error:
         if not is_stored:
             text = "a restart would forget the pending command: %s; set STATE_DIRECTORY"

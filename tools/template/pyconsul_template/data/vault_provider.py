@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from pyconsul_client.queries import Query
+from pyconsul_support.platform.links.trusted import open_trusted
 from pyconsul_template.data.providers import Listener
 from pyconsul_template.data.source import StoredResult
 from pyconsul_template.data.vault_lookups import VaultQuery
@@ -147,7 +148,7 @@ def _cached_certificate(
     needs_ca = False
     for plan in plans:
         source = plan.source
-        text = _read(source.path) if source.path else source.contents
+        text = _read(source.path, is_output=False) if source.path else source.contents
         is_own = source.destination == query.certificate_file
         if source.destination and (is_own or query.request.path in text):
             files = [source.destination, *_WRITTEN.findall(text)]
@@ -158,11 +159,11 @@ def _cached_certificate(
     )
 
 
-def _read(path: str | Path) -> str:
+def _read(path: str | Path, *, is_output: bool = True) -> str:
     if not os.path.isfile(path):
         return ""  # Opening a pipe or a device could block.
     try:
-        with open(path, "rb") as file:
+        with open(path, "rb", opener=open_trusted if is_output else None) as file:
             return file.read(PEM_FILE_BYTES).decode("utf-8", "replace")
     except OSError:
         return ""

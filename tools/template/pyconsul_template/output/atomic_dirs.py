@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pyconsul_support.platform.links.trusted import read_bytes
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.quiescence import Quiescence, Timers
 from pyconsul_template.data.result import Output, RenderedFiles, Write
@@ -287,7 +288,7 @@ def _old_bytes(
     if before is not None:
         return before[name].content if name in before else None
     try:
-        return live[name].read_bytes() if live and name in live else None
+        return read_bytes(live[name]) if live and name in live else None
     except OSError:
         return None
 

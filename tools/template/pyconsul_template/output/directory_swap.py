@@ -19,17 +19,20 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from pyconsul_support.platform.files import open_descriptor
+from pyconsul_support.platform.files import ONLY_DIRECTORY, sync_file
+from pyconsul_support.platform.links.trusted import Location, open_trusted, read_bytes
 from pyconsul_support.platform.permissions import set_mode
-from pyconsul_support.system.atomic_files import sync_directory
 from pyconsul_template.errors import OutputError, WriteError
 from pyconsul_template.output.files import (
     NEW_DIRECTORY_MODE,
+    NEW_FILE,
     check_inside,
     file_errors,
     mode_of,
     real_path,
+    remove,
     set_owner,
+    status_of,
 )
 from pyconsul_template.settings.plans import Target
 
@@ -49,7 +52,7 @@ class FileContent(Struct, frozen=True):
 def live_files(path: Path) -> dict[str, Path] | None:
     """Return the files in the directory that the symbolic link ``path`` points to.
 
-    The result is keyed by relative path, and is ``None`` if the link does not exist.
+    The result is keyed by relative path, and is ``None`` if there is no usable link.
     Raises ``OutputError`` if ``path`` exists but is not a symbolic link.
     """
     with file_errors(path):
@@ -58,7 +61,8 @@ def live_files(path: Path) -> dict[str, Path] | None:
                 text = f"{path}: exists and is not a symbolic link; move it away first"
                 raise OutputError(text)
             return None
-        real = real_path(path)
+        if (real := _directory_of(path)) is None:
+            return None
         files: dict[str, Path] = {}
         for folder, _, names in os.walk(real):
             for name in names:
@@ -67,6 +71,22 @@ def live_files(path: Path) -> dict[str, Path] | None:
                 if len(files) > FILES_MAX:
                     raise OutputError(f"{path}: over {FILES_MAX} files")
     return files
+
+
+def _directory_of(link: Path) -> Path | None:
+    """Return the directory that a link leads to, unless it must not be followed."""
+    with contextlib.suppress(FileNotFoundError), Location(link, follows=True) as found:
+        if not found.is_foreign_link:
+            return found.path
+    return None
+
+
+def _target_to_restore(link: Path) -> str | None:
+    """Return the text for a link of this user that leads to the same directory."""
+    if not link.is_symlink() or (real := _directory_of(link)) is None:
+        return None
+    # The link's own text could lead elsewhere by then, with the trust of a new owner.
+    return os.path.relpath(real, real_path(link.parent))
 
 
 def changed_names(
@@ -90,7 +110,7 @@ def _bytes_of(path: Path, size: int) -> bytes | None:
         now = path.lstat()
         if not stat.S_ISREG(now.st_mode) or now.st_size != size:
             return None
-        return path.read_bytes()
+        return read_bytes(path)
     except OSError:
         return None
 
@@ -123,27 +143,29 @@ def prepare(
     ``root`` is given, the new directory must be inside it. Raises ``OutputError`` on
     failure.
     """
-    parent = real_path(path.parent)
-    check_inside(path, parent, root)
+    check_inside(path, real_path(path.parent), root)
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%f")
-    folder = parent / f".{path.name}.{stamp}-{secrets.token_hex(6)}"
-    swap = Swap(path, folder, os.readlink(path) if path.is_symlink() else None)
-    try:
-        parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
+    with file_errors(path), Location(path, create=NEW_DIRECTORY_MODE) as link:
+        folder = link.path.with_name(f".{path.name}.{stamp}-{secrets.token_hex(6)}")
+        swap = Swap(path, folder, _target_to_restore(link.path))
         # Keep the directory private until it is complete.
-        folder.mkdir(0o700)
+        os.mkdir(link.sibling(folder.name), 0o700, dir_fd=link.directory)
+    try:
         folders = {folder}
         for name, text in texts.items():
             file = folder / name
-            file.parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
             inner = file.parent
             while inner != folder:
                 folders.add(inner)
                 inner = inner.parent
             _write(file, text, None if live is None else live.get(name))
         for directory in folders:
-            directory.chmod(mode)
-            sync_directory(directory)
+            descriptor = open_trusted(directory, os.O_RDONLY | ONLY_DIRECTORY)
+            try:
+                set_mode(descriptor, mode)
+                sync_file(descriptor)
+            finally:
+                os.close(descriptor)
     except OSError as error:
         discard(swap)
         raise WriteError(f"{path}: {error.strerror}") from error
@@ -157,9 +179,11 @@ def _write(path: Path, text: FileContent, before: Path | None) -> None:
     target, old = text.target, None
     if before is not None:
         with contextlib.suppress(OSError):
-            old = before.stat()
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with open(open_descriptor(path, flags, 0o600, follow_symlinks=False), "wb") as file:
+            old = status_of(before)
+    with (
+        Location(path, create=NEW_DIRECTORY_MODE) as new,
+        open(new.open(new.name, NEW_FILE), "wb") as file,
+    ):
         file.write(text.content)
         file.flush()
         set_owner(file.fileno(), target, old)
@@ -186,25 +210,32 @@ def undo(swap: Swap) -> None:
         if not swap.path.is_symlink() or os.readlink(swap.path) != swap.directory.name:
             return
         if swap.before is None:
-            swap.path.unlink()
+            remove(Target(path=swap.path))
         else:
             _point(swap.path, swap.before)
 
 
 def _point(path: Path, target: str) -> None:
-    link = path.with_name(f".{path.name}.{secrets.token_hex(6)}.link")
-    link.symlink_to(target)
-    try:
-        link.replace(path)
-    except BaseException:
-        link.unlink(missing_ok=True)
-        raise
-    sync_directory(path.parent)
+    with Location(path) as link:
+        new = link.sibling(f".{path.name}.{secrets.token_hex(6)}.link")
+        os.symlink(target, new, dir_fd=link.directory)
+        try:
+            link.replace(new, link.name)
+        except BaseException:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(new, dir_fd=link.directory)
+            raise
+        link.sync_directory()
 
 
 def discard(swap: Swap) -> None:
     """Remove the new directory and leave the link unchanged."""
-    shutil.rmtree(swap.directory, ignore_errors=True)
+    _remove_tree(swap.directory)
+
+
+def _remove_tree(path: Path) -> None:
+    with contextlib.suppress(OSError), Location(path) as found:
+        shutil.rmtree(found.name, ignore_errors=True, dir_fd=found.directory)
 
 
 def remove_old_versions(path: Path, keep: int) -> None:
@@ -225,4 +256,4 @@ def remove_old_versions(path: Path, keep: int) -> None:
             and entry.name != live
         ]
         for name in sorted(names, reverse=True)[keep:]:
-            shutil.rmtree(parent / name, ignore_errors=True)
+            _remove_tree(path.with_name(name))

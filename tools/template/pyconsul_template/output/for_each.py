@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
+from pyconsul_support.platform.links.trusted import read_bytes
 from pyconsul_support.platform.paths import can_store
 from pyconsul_template.errors import RejectedOutputError
 from pyconsul_template.output.files import (
@@ -85,8 +86,7 @@ class Ledger:
         """
         if self._known is None:
             try:
-                with self.path.open("rb") as file:
-                    text = os.fsdecode(file.read(RECORD_BYTES_MAX))
+                text = os.fsdecode(read_bytes(self.path, RECORD_BYTES_MAX))
             except OSError:
                 text = ""
             # Ignore paths outside the directory, so that a modified ledger cannot

@@ -9,7 +9,6 @@ moment between them from readers.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pyconsul_support.platform.links.trusted import open_trusted
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.data.result import Write
 from pyconsul_template.errors import OutputError
@@ -120,8 +120,11 @@ class FileTransaction:
 
         def undo() -> None:
             if size is not None:
-                with files.file_errors(target.path):
-                    os.truncate(target.path, size)
+                with (
+                    files.file_errors(target.path),
+                    open(target.path, "r+b", opener=open_trusted) as file,
+                ):
+                    file.truncate(size)
 
         self._steps.append(_Step(target.path, apply, undo))
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from pyconsul_support.formats.host_port import join_host_port
-from pyconsul_support.platform.files import open_descriptor
+from pyconsul_support.platform.links.trusted import Location
 from pyconsul_template.actions.haproxy.diff import Backend
 from pyconsul_template.actions.haproxy.plan import Running
 from pyconsul_template.actions.haproxy.servers import Server
@@ -67,8 +67,8 @@ class Journal:
         """Remove the journal, because HAProxy runs the file or will be reloaded."""
         if self._entries:
             self._entries = set()
-            with suppress(OSError):
-                self._path.unlink()
+            with suppress(OSError), Location(self._path) as found:
+                os.unlink(found.name, dir_fd=found.directory)
 
     def observed(
         self, backend: Backend, running: Running
@@ -111,4 +111,5 @@ def _digest(*names: str) -> str:
 
 
 def _open(path: str, flags: int) -> int:
-    return open_descriptor(Path(path), flags, 0o600, follow_symlinks=False)
+    with Location(path) as found:
+        return found.open(found.name, flags)

@@ -1,0 +1,1 @@
+"""Decide which symbolic links a privileged process follows."""
