@@ -87,7 +87,7 @@ class Query(msgspec.Struct, Generic[Data], frozen=True, cache_hash=True):
     @property
     def missing_is_data(self) -> bool:
         """Whether a 404 is a valid "not found" result instead of an error."""
-        return self.path.startswith("/v1/kv/") or self.path in _NEWER_LISTS
+        return self.path.startswith("/v1/kv/") or self.path in NEWER_LISTS
 
     def target(self, extra: Iterable[tuple[str, str]] = ()) -> str:
         """Return the percent-encoded path and query, with ``extra`` parameters."""
@@ -101,7 +101,7 @@ class Query(msgspec.Struct, Generic[Data], frozen=True, cache_hash=True):
         return f"{path}?{'&'.join(words)}"
 
 
-_NEWER_LISTS = frozenset(
+NEWER_LISTS = frozenset(
     (
         "/v1/connect/ca/trust-bundles",
         "/v1/peerings",
@@ -112,7 +112,7 @@ _NEWER_LISTS = frozenset(
 )
 """The list endpoints that older agents do not have.
 
-A 404 from one of these endpoints is treated as an empty list.
+A 404 from one of these endpoints is treated as an empty list, unless it had items.
 """
 
 # Most names need no quoting, and checking for that is faster than quoting.

@@ -38,7 +38,7 @@ from ..advice import ANONYMOUS, is_single_key, omission
 from ..backoff import backoff_delay
 from ..errors import HiddenError
 from ..http.responses import Freshness, Response, error_of, freshness_of
-from ..queries import Kind, Query, decode
+from ..queries import NEWER_LISTS, Kind, Query, decode
 from .trust import (
     OWN_TOKEN,
     is_empty,
@@ -297,7 +297,9 @@ class ViewCore:
             )
             # The list is read again, because the token might have changed since.
             return self._discard(self._mode)
-        if status != 200 and not (status == 404 and query.missing_is_data):
+        # An agent that has listed items has the endpoint, so this 404 is a proxy's.
+        is_foreign = query.path in NEWER_LISTS and bool(self.data)
+        if status != 200 and (status != 404 or is_foreign or not query.missing_is_data):
             raise error_of(response)
         is_key = is_single_key(query.path, query.params)
         if omission(headers, body, has_token=has_token, is_key=is_key) != ANONYMOUS:
