@@ -303,3 +303,18 @@ def test_the_status_says_how_changes_are_heard_of(
         assert "Queries: 40 (40 blocking)" in shown
         assert one.end() == 0
         (tmp_path / "out").unlink()
+
+
+@pytest.mark.parametrize(
+    ("text", "output"),
+    [
+        ("echo ${#1}\nguard\necho ${1##}\n", "echo ${#1}\nguard\necho ${1##}\n"),
+        ("a{# comment #}b", "ab"),
+        ("{{ '${#' }}{{ key('app/v') }}}", "${#1}"),
+    ],
+)
+def test_a_shells_length_operator_is_no_comment(start, agent, tmp_path, text, output):
+    agent.put("/v1/kv/app/v", b"1")
+    (tmp_path / "run.sh.in").write_text(text)
+    assert start("-once", "-template=run.sh.in:out").process.wait(60) == 0
+    assert (tmp_path / "out").read_text() == output

@@ -104,8 +104,11 @@ def _open_detected(source: TemplateSource, data: Source) -> CompiledTemplate:
             if looks_like_go and not JINJA_MARKS.search(text):
                 raise _hinted(go_error, "(read as a Go template)") from go_error
             raise error from None
-    # Jinja2 compiles ``{{ timestamp }}``, but always fails to render it.
-    if "{%" not in text and _has_action(source, text, _BARE_NAME) and jinja.lint():
+    # Jinja2 compiles ``{{ timestamp }}``, but always fails to render it. It also takes
+    # a shell's ``${#name}`` for the start of a comment, and drops the text after it.
+    if "{%" not in text and (
+        "${#" in text or (_has_action(source, text, _BARE_NAME) and jinja.lint())
+    ):
         with contextlib.suppress(TemplateError):
             return _open_go(source, data)
     return jinja
