@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from math import inf
 
 import pytest
@@ -145,6 +146,27 @@ def test_a_command_gets_the_address_as_it_was_given_unless_it_has_tls(
 ):
     settings = template_tool(tmp_path, f'consul {{ address = "{address}" }}', **environ)
     assert server_environment(settings)["CONSUL_HTTP_ADDR"] == exported
+
+
+def test_a_command_gets_the_path_of_a_token_file_and_not_its_secret(
+    tmp_path, monkeypatch
+):
+    def exported(*flags):
+        environment = server_environment(template_tool(tmp_path / "c", flags=flags))
+        return {name: text for name, text in environment.items() if "TOKEN" in name}
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "c").mkdir()
+    (tmp_path / "token").write_text("s3cret")
+    path = str(tmp_path.resolve() / "token")
+    assert exported("-consul-token-file=token") == {"CONSUL_HTTP_TOKEN_FILE": path}
+    assert exported("-consul-token=inline") == {"CONSUL_HTTP_TOKEN": "inline"}
+    reader, writer = os.pipe()
+    with open(reader):
+        with open(writer, "w") as pipe:
+            pipe.write("piped")
+        flag = f"-consul-token-file=/dev/fd/{reader}"
+        assert exported(flag) == {"CONSUL_HTTP_TOKEN": "piped"}
 
 
 @pytest.mark.parametrize(
