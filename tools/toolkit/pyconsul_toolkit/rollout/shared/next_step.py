@@ -99,14 +99,18 @@ def next_step(overview: Overview) -> NextStep:
     if overview.phase == "running":
         return step("To follow the rollout", "status -watch", "")
     is_unhealthy = bool(overview.unavailable or overview.crashes)
+    repair = "Repair the unhealthy hosts"
+    if not (overview.unavailable or overview.crash_loops):
+        # A container can return under another name, which leaves its crash listed.
+        repair = "Repair the crashed hosts, unless they have been replaced"
     if is_unhealthy and can_undo:
-        return undo("Repair the unhealthy hosts. If this version is the cause, undo it")
+        return undo(f"{repair}. If this version is the cause, undo it")
     if ledger.rotated:
-        first = "Repair the unhealthy hosts" if is_unhealthy else "No action is needed"
+        first = repair if is_unhealthy else "No action is needed"
         purpose = f"{first}. If the new secret is wrong, correct it in Vault, and run"
         return step(purpose, "status", "")
     if is_unhealthy:
-        return step("Repair the unhealthy hosts, and check again", "status", "")
+        return step(f"{repair}, and check again", "status", "")
     if can_undo:
         return undo("No action is needed. If this version is bad, undo it")
     return step("No action is needed. After the next change, run", "wait", "")
