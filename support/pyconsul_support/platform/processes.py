@@ -195,12 +195,24 @@ if sys.platform != "win32":
             _reaped[pid] = os.waitstatus_to_exitcode(found[1])
         return 0
 
-    def _is_unused(pid: int) -> bool:
+
+def has_exited(pid: int) -> bool:
+    """Return whether a PID is certainly unused. On Windows, that is never known."""
+    if sys.platform != "win32":
         try:
             os.kill(pid, 0)
         except OSError as error:
             return isinstance(error, ProcessLookupError)
-        return False
+    return False
+
+
+def pid_scope() -> str:
+    """Return the names of the host and the PID namespace, in which a PID is valid."""
+    import socket
+
+    with suppress(OSError):
+        return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
+    return socket.gethostname()
 
 
 def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
@@ -212,7 +224,7 @@ def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
             job.send(number)
     elif child.returncode is None:
         send_signal(child.pid, number, group=group)
-    elif group and child.pid in _reaped and _is_unused(child.pid):
+    elif group and child.pid in _reaped and has_exited(child.pid):
         # POSIX reuses no PID while a process group with that ID has members.
         send_signal(child.pid, number, group=True)
 

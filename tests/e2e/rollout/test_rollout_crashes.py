@@ -122,13 +122,12 @@ def test_a_child_that_fails_before_it_is_ready_is_registered(agent, start, tool)
 
 @pytest.mark.parametrize("status", ["passing", "critical"])
 def test_a_failed_start_keeps_an_existing_instance(agent, start, status):
-    check = {"CheckID": "service:a", "TTL": "10m", "Status": "passing"}
+    check = {"CheckID": "service:a", "TTL": "10m", "Status": status}
     serving = {"ID": "a", "Name": "web", "Port": 9001, "Check": check}
     agent.put("/v1/agent/service/register", serving)
     never_ready = CHILD.replace("echo $$ > pid; ", "")
     host = start("a", has_rollout=False, command=["sh", "-c", never_ready])
-    until("the first report", lambda: checks(agent)["a"][0] == "critical")
-    # This is the heartbeat of another tool, or its expiry.
+    # This is the heartbeat of another program, or its expiry.
     agent.put("/v1/agent/check/update/service:a", {"Status": status, "Output": "old"})
     assert host.end_child(3) == 3
     assert agent.get("/v1/agent/service/a")["Port"] == 9001
@@ -172,7 +171,7 @@ def test_the_status_names_a_crashed_host_until_it_recovers(agent, start, rollout
     assert status.returncode == 0
     assert "its child failed on web2" in status.stderr
     assert "web2 crashed - the child exited" in " ".join(status.stdout.split())
-    assert "No action" not in status.stdout
+    assert "crashed hosts, unless they have been replaced" in status.stdout
 
     crashed.start()
     assert crashed.wait() == 3

@@ -176,11 +176,12 @@ def test_a_killed_tool_leaves_no_passing_instance(agent, start):
     agent.eventually(f"{HEALTH}?passing", lambda entries: entries == [])
 
 
-def test_a_child_that_is_not_ready_is_not_registered(agent, start, tmp_path):
+def test_a_child_that_is_not_ready_is_critical(agent, start, tmp_path):
     check = {"command": "echo >> probed; test -e ready"}
     start("a", register={"check": check, "interval": "50ms"})
     until("probes", lambda: len((tmp_path / "a/probed").read_text()) > 2)
-    assert agent.get(HEALTH) == []
+    agent.eventually(HEALTH, bool)
+    assert agent.get(f"{HEALTH}?passing") == []
     (tmp_path / "a/ready").touch()
     agent.eventually(f"{HEALTH}?passing", bool)
     (tmp_path / "a/ready").unlink()

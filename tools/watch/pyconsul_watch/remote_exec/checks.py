@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pyconsul_client.override_names import DRAIN_CHECK_PREFIX
 from pyconsul_client.records import HealthCheck
 from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.registration import DRAINING
+from pyconsul_toolkit.ownership import DRAINING
 
 RULE_PREFIX = "exec:"
 """The start of the name of each override that a run writes."""
