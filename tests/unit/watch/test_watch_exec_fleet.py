@@ -115,6 +115,67 @@ def test_a_finished_host_stops_its_service_before_it_leaves(scene, leaves, resul
     run(main)
 
 
+def restart_under_traffic(world, back_s, first=DRAINING):
+    """Restart the first host's child as a rollout does, during the next drain."""
+    host = world.hosts["h0"]
+
+    def restart():
+        host.register("web", [], "critical", first)
+        later(5, host.register, "web", [], "critical", "the child is starting")
+        later(back_s, host.set_status, "passing")
+
+    fail_under_traffic(world, host, restart)
+
+
+@pytest.mark.parametrize("skips", [False, True])
+@pytest.mark.parametrize(
+    ("first", "back_s", "timeout_s", "is_ok"),
+    [
+        (DRAINING, 8, 60, True),
+        (DRAINING, 55, 60, True),
+        (DRAINING, 65, 60, False),
+        (DRAINING, 20, 15, False),
+        ("the TCP probe failed", 8, 60, False),
+    ],
+)
+def test_a_finished_host_drains_and_passes_again(
+    scene, first, back_s, timeout_s, is_ok, skips
+):
+    async def main():
+        world = await scene.world(3)
+        restart_under_traffic(world, back_s, first)
+        options = ONE_BY_ONE | {"health_timeout": timeout_s, "skips_departed": skips}
+        failed = (2, ["unhealthy", "skipped", "skipped"])
+        assert await scene.call(**options) == ((0, ["ok"] * 3) if is_ok else failed)
+        assert starts(world) == ([1, 1, 1] if is_ok else [1, 0, 0])
+        passed_at = world.hosts["h0"].statuses[-1][0]
+        assert all(at > passed_at for at in world.hosts["h1"].starts)
+
+    run(main)
+
+
+@pytest.mark.parametrize("end", ["leaves late", "reboots"])
+def test_a_drain_excuses_no_departure_of_a_finished_host(scene, end):
+    async def main():
+        world = await scene.world(3)
+        host = world.hosts["h0"]
+
+        def go_down():
+            host.register("web", [], "critical", DRAINING)
+            if end == "leaves late":
+                later(45, host.leave)
+            else:
+                later(10, host.set_node_check, "serfHealth", "critical")
+                later(20, host.set_node_check, "serfHealth", "passing")
+                later(22, host.set_status, "passing")
+
+        fail_under_traffic(world, host, go_down)
+        result = await scene.call(**ONE_BY_ONE | {"health_timeout": 60})
+        assert result == (2, ["unhealthy", "skipped", "skipped"])
+
+    run(main)
+
+
 @pytest.mark.parametrize(
     ("status", "state"), [("passing", "ok"), ("critical", "unhealthy")]
 )
