@@ -48,7 +48,4 @@ def lock_policy(prefix):
 
 
 def doctor_policy():
-    rollouts = rule("session_prefix", "", "read") + rule(
-        "key_prefix", "rollouts/", "read"
-    )
-    return policy("docs/how-to/operate/doctor.md") + rollouts
+    return policy("docs/how-to/operate/doctor.md")

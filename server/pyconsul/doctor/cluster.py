@@ -431,7 +431,7 @@ class Cluster:
 
     def hides_keys(self, prefix: str) -> bool:
         """Return whether ACLs hid any keys under a prefix from the token."""
-        status, headers, _ = self._get(_listing(prefix))
+        status, headers, _ = self._get(f"kv/{quote(prefix)}?keys")
         return status == 403 or _FILTERED in headers
 
     @cached_property

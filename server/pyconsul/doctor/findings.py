@@ -26,6 +26,8 @@ class Finding:
     nodes: tuple[str, ...] = ()
     is_advice: bool = False
     """Whether the finding is about a missing precaution, and not about a failure."""
+    affects_status: bool = True
+    """Whether the finding counts for the overall status, or only for its check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ from pyconsul.doctor.cluster import Cluster
 from pyconsul.doctor.findings import Finding, Thresholds, name_list
 from pyconsul_toolkit.rollout.shared.next_step import next_step
 from pyconsul_toolkit.rollout.shared.overview import Overview
-from pyconsul_toolkit.rollout.shared.records import prefixes_of
+from pyconsul_toolkit.rollout.shared.records import USUAL_PREFIX, prefixes_of
 
 
 def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
@@ -29,10 +29,18 @@ def check(cluster: Cluster, _limits: Thresholds) -> Iterator[Finding]:
     if hidden:
         text = f"Not checked: the token needs key:read on {name_list(hidden)}"
         yield Finding("unknown", text)
-    if cluster.hides_sessions:
-        # The other checks need no sessions, so this must not change the exit status.
-        text = "ACLs hide sessions from the token, and with them any rollouts."
-        yield Finding("ok", text, "Grant session:read to check them.", is_advice=True)
+    needs = ["session:read"] if cluster.hides_sessions else []
+    # A rollout whose hosts are all down has no session.
+    if not hidden and cluster.hides_keys(USUAL_PREFIX):
+        needs.append(f"key:read on {USUAL_PREFIX}")
+    if needs:
+        # The other checks need neither, so a monitor's exit status must not change.
+        yield Finding(
+            "unknown",
+            "Not checked: ACLs hide sessions or keys, and with them any rollouts.",
+            f"Grant {' and '.join(needs)}, or pass -skip=rollouts.",
+            affects_status=False,
+        )
 
 
 def _problems(overview: Overview) -> Iterator[Finding]:

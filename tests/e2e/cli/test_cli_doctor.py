@@ -133,6 +133,24 @@ def test_the_policy_of_the_manual_is_enough(secured):
     assert [one for one in findings if one["Severity"] == "unknown"] == []
 
 
+@pytest.mark.parametrize(
+    ("omitted", "hidden"), [("session_prefix", "session"), ("key_prefix", "key")]
+)
+def test_hidden_rollouts_are_unknown_and_keep_the_exit_status(secured, omitted, hidden):
+    rules = manual_policies.policy("docs/how-to/operate/doctor.md")
+    lines = [line for line in rules.splitlines() if not line.startswith(omitted)]
+    narrow, whole = secured.token("\n".join(lines)), secured.token(rules)
+    session = secured.put("session/create", {})["ID"]
+    secured.put("kv/rollouts/web/note", "hidden")
+    secured.put("kv/other", "hidden from both")
+    outputs = [secured.doctor(token, only("rollouts")) for token in (narrow, whole)]
+    secured.put(f"session/destroy/{session}", {})
+    assert [output["Status"] for output in outputs] == ["ok", "ok"]
+    unknown, ok = (output["Checks"]["rollouts"] for output in outputs)
+    assert (unknown["Status"], ok["Status"]) == ("unknown", "ok")
+    assert unknown["Findings"][0]["Fix"].startswith(f"Grant {hidden}:read")
+
+
 def test_expiry_and_a_single_server(secured):
     token = secured.put("acl/token", {"Description": "ci", "ExpirationTTL": "5h30m"})
     time.sleep(1)

@@ -58,7 +58,7 @@ class _NagiosCommand(Command):
     "  Checks the agent's datacenter, and prints each problem with its fix.\n"
     "  The exit status is 0 if all checks pass, 1 for a warning and 2 for a\n"
     "  critical problem. It is 3 if a check could not run and the other checks\n"
-    "  found no problem.\n\n"
+    "  found no problem. Rollouts that ACLs hide entirely do not change it.\n\n"
     "      $ pyconsul doctor\n"
     "      $ pyconsul doctor -format=json -skip=backup",
     Flag(
@@ -107,7 +107,9 @@ def _doctor(flags: Flags) -> int:
         }
     else:
         results = run_checks(cluster, thresholds, skipped)
-    status = _worst([finding for findings in results.values() for finding in findings])
+    status = _worst(
+        [f for found in results.values() for f in found if f.affects_status]
+    )
     if as_json:
         _print_json(status, results)
     else:
