@@ -20,10 +20,10 @@ def start(tmp_path, agent):
     put(agent, app__MODE="one")
     tools = []
 
-    def start(*flags, tool="envconsul", check="true"):
+    def start(*flags, tool="envconsul", check="true", instance="web"):
         (folder := tmp_path / str(len(tools))).mkdir()
         flags += "-register-name=web", f"-register-check-command={check}"
-        flags += "-register-id=web", "-register-drain=0s", "-log-level=info"
+        flags += f"-register-id={instance}", "-register-drain=0s", "-log-level=info"
         if tool == "envconsul":
             flags += "-prefix=app", "sh", "-c", CHILD
         else:
@@ -67,6 +67,14 @@ def test_a_job_leaves_the_application_alone(agent, start, tool):
         job.said(WAITING)
         assert end_child(job, status) == status
         assert check(agent) == before
+
+
+@pytest.mark.parametrize("instance", ['a"b', "a\\b", "é/x y"])
+def test_any_id_can_have_an_owner(agent, start, instance):
+    (server := start(instance=instance)).said("registered service")
+    start("-once", check="false", instance=instance).said(WAITING)
+    server.end()
+    assert agent.get("/v1/agent/services") == {}
 
 
 def test_a_server_with_once_follows_its_predecessor(agent, start):

@@ -51,7 +51,8 @@ class Tool:
         )
         self.read = None
         """The protected owner at the tool's last read, in a tuple."""
-        self.denies_reads = False
+        self.read_error = 0
+        """The status with which a proxy rejects the tool's reads."""
         self._crash = ""
         world.tools.append(self)
         block = {"name": "web", "id": "web", "port": port}
@@ -100,8 +101,8 @@ class Tool:
 
     async def request(self, method, target, *, body=b"", **_):
         await self._travel()
-        if method == "GET" and self.denies_reads:
-            return Response(404, {}, b"")
+        if method == "GET" and self.read_error:
+            return Response(self.read_error, {}, b"")
         response = await self.world.serve(self, method, target, body)
         await self._travel()
         return response

@@ -38,7 +38,7 @@ def act(world):
             port=random.choice((BLUE, BLUE, BLUE, GREEN)),
             scope=random.choice(("host", "host", f"container {len(world.tools)}")),
         )
-        if random.random() < 0.8:
+        if random.random() < 0.6:
             asyncio.get_running_loop().call_later(random.uniform(0, 3), tool.listen)
         return f"start {tool}"
     tool = random.choice(tools)
@@ -49,6 +49,7 @@ def act(world):
         actions["hang the child of"] = lambda: tool.listen(False)
     else:
         actions["resume"] = tool.resume
+        actions["resume and exit"] = lambda: (tool.resume(), tool.exit())
     name = random.choice(sorted(actions))
     actions[name]()
     return f"{name} {tool}"
@@ -64,7 +65,7 @@ def test_generated_histories(monkeypatch, seed):
                 f"{asyncio.get_running_loop().time():.2f}: {act(world)}"
             )
             await world.wait(random.choice((0, 0.02, 0.3, 2, 4, TTL_S + 2)))
-            if random.random() < 0.15:
+            if random.random() < (0.5 if world.tools[-1].was_alone else 0.15):
                 await world.settle()
         await world.settle()
 
@@ -136,6 +137,20 @@ def test_the_earlier_owner_takes_the_instance_back(monkeypatch, once, cause):
     in_world(monkeypatch, scenario)
 
 
+@pytest.mark.parametrize("end", ["exit", "crash"])
+def test_a_replaced_owner_leaves_the_instance_at_its_exit(monkeypatch, end):
+    async def scenario(world):
+        blue = await serving(world)
+        blue.hang()
+        green = await serving(world, port=GREEN)
+        blue.resume()
+        getattr(blue, end)()
+        await world.wait(0.2)
+        assert (world.owner, world.status) == (green, "passing")
+
+    in_world(monkeypatch, scenario)
+
+
 @pytest.mark.parametrize(("scope", "is_prompt"), [("host", True), ("container", False)])
 def test_a_killed_tool_is_replaced(monkeypatch, scope, is_prompt):
     async def scenario(world):
@@ -166,10 +181,23 @@ def test_a_ready_child_at_another_port_takes_over_permanently(monkeypatch):
     in_world(monkeypatch, scenario)
 
 
-def test_a_proxy_that_forwards_only_writes_keeps_the_life_cycle(monkeypatch):
+def test_a_failed_read_does_not_free_the_instance(monkeypatch):
+    async def scenario(world):
+        server = await serving(world)
+        job = Tool(world, is_server=False)
+        await world.wait(1)
+        job.read_error = 500
+        await world.settle()
+        assert world.owner is server
+
+    in_world(monkeypatch, scenario)
+
+
+@pytest.mark.parametrize("status", [403, 404, 503])
+def test_a_proxy_that_forwards_only_writes_keeps_the_life_cycle(monkeypatch, status):
     async def scenario(world):
         tool = Tool(world, is_server=True)
-        tool.denies_reads = True
+        tool.read_error = status
         tool.listen()
         await world.settle()
         assert world.status == "passing"
