@@ -8,6 +8,7 @@ import pytest
 from .manual import adapted, code
 
 PAGE, TITLE = "use/deployments.md", "Deploy a version from a pipeline"
+REPAIR = "Repair crashed or hanging hosts"
 STATE = "/var/lib/envconsul/web"
 GOOD = "exec haproxy -f /etc/web.cfg"
 # Its restart takes longer than the interval of the check.
@@ -19,6 +20,7 @@ kill -9 $!
 exit 1
 """
 CRASHING_PERMANENTLY = f"[ ! -e memory-full ] || exit 1\n{CRASHING}"
+HANGING = f"[ ! -e deadlock ] || exec sleep infinity\n{GOOD}"
 REGISTER = """
 register {
   name = "web"
@@ -26,6 +28,12 @@ register {
   port = 8080
   check { http = "http://127.0.0.1:8080/" }
 }
+"""
+JOBS = """
+    systemd-run --unit=jobs --uid=web sh -c 'while :; do for job in true false; do
+        envconsul -config=/etc/envconsul/web.hcl -log-level=info -once \
+            sh -c "sleep 3; $job"
+    done; done'
 """
 # With the ID web-sidecar-proxy, the agent would deregister it together with the child.
 SIDECAR = """
@@ -220,14 +228,47 @@ def repair_of_a_crashed_host(dc, pipeline):
         eventually 'checks | grep "exited with"'
     """)
     pipeline.install("1.14")
-    with dc.procedure(PAGE, "Repair crashed hosts", serving=1):
+    with dc.procedure(PAGE, REPAIR, serving=1):
         output = pipeline.run("1.14", 0)
     assert "2 node(s): 2 ok" in output
     assert output.index("c1: healthy") < output.index("c2: finished")
     assert (pipeline.started(), pipeline.key("released")) == (["1.14"] * 2, "1.14")
     assert "exec:" not in dc.run("pyconsul override list")
 
-    crashed.run("systemctl stop envconsul@web")
+
+def jobs_beside_the_application(dc, pipeline):
+    """Cron jobs use the application's configuration, on all hosts at once."""
+    changes = """pyconsul watch -type=checks -service=web |
+        jq -c 'map(select(.CheckID == "service:web") | [.Notes, .ModifyIndex])'"""
+    pipeline.install("1.15", HANGING)
+    with dc.procedure(PAGE, TITLE, variant="with jobs"):
+        before = dc.run(changes)
+        assert before.count("Owned by PID") == 2
+        for host in dc.clients:
+            host.run(JOBS)
+        time.sleep(12)
+        assert dc.run(changes) == before
+        # The jobs must neither cancel a drain nor keep the instance after a restart.
+        assert "2 node(s): 2 ok" in pipeline.run("1.15", 0)
+        for host in dc.clients:
+            log = host.run("systemctl stop jobs; journalctl -u jobs")
+            assert log.count("belongs to another tool") > 5, log
+    assert pipeline.started() == ["1.15"] * 2
+
+
+def repair_of_a_hanging_host(dc, pipeline):
+    """The operator has restarted the unit in vain, which deregistered the instance."""
+    hanging = dc.hosts["c1"]
+    with dc.procedure(PAGE, REPAIR, variant="hanging"):
+        hanging.run(f"touch {STATE}/deadlock; systemctl restart envconsul@web")
+        time.sleep(15)
+        pipeline.install("1.16")
+        output = pipeline.run("1.16", 0)
+    assert "2 node(s): 2 ok" in output
+    assert output.index("c1: healthy") < output.index("c2: finished")
+    assert (pipeline.started(), pipeline.key("released")) == (["1.16"] * 2, "1.16")
+
+    hanging.run("systemctl stop envconsul@web")
     instances = "pyconsul watch -type=service -service=web | jq length"
     dc.run(f"eventually '[ $({instances}) = 1 ]'")
 
@@ -244,3 +285,5 @@ def test_the_pipeline_releases_only_versions_that_run(dc):
     rollback(dc, pipeline)
     let_envconsul_register(dc)
     repair_of_a_crashed_host(dc, pipeline)
+    jobs_beside_the_application(dc, pipeline)
+    repair_of_a_hanging_host(dc, pipeline)
