@@ -148,25 +148,34 @@ def test_a_command_gets_the_address_as_it_was_given_unless_it_has_tls(
     assert server_environment(settings)["CONSUL_HTTP_ADDR"] == exported
 
 
-def test_a_command_gets_the_path_of_a_token_file_and_not_its_secret(
+def tokens_of(settings):
+    environment = server_environment(settings)
+    return {name: text for name, text in environment.items() if "TOKEN" in name}
+
+
+def test_a_command_gets_no_secret_from_a_token_file_that_it_inherits(
     tmp_path, monkeypatch
 ):
-    def exported(*flags):
-        environment = server_environment(template_tool(tmp_path / "c", flags=flags))
-        return {name: text for name, text in environment.items() if "TOKEN" in name}
+    def inherited(path):
+        monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", path)
+        return tokens_of(template_tool(tmp_path, CONSUL_HTTP_TOKEN_FILE=path))
 
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "c").mkdir()
-    (tmp_path / "token").write_text("s3cret")
-    path = str(tmp_path.resolve() / "token")
-    assert exported("-consul-token-file=token") == {"CONSUL_HTTP_TOKEN_FILE": path}
-    assert exported("-consul-token=inline") == {"CONSUL_HTTP_TOKEN": "inline"}
+    (tmp_path / ".token").write_text("s3cret")
+    assert inherited(str(tmp_path / ".token")) == {}
     reader, writer = os.pipe()
     with open(reader):
         with open(writer, "w") as pipe:
             pipe.write("piped")
-        flag = f"-consul-token-file=/dev/fd/{reader}"
-        assert exported(flag) == {"CONSUL_HTTP_TOKEN": "piped"}
+        assert inherited(f"/dev/fd/{reader}") == {"CONSUL_HTTP_TOKEN": "piped"}
+
+
+def test_a_token_file_from_a_flag_cannot_override_a_commands_own_token(tmp_path):
+    """Consul's clients prefer CONSUL_HTTP_TOKEN_FILE even to their -token flag."""
+    (path := tmp_path / ".token").write_text("first")
+    settings = template_tool(tmp_path, flags=[f"-consul-token-file={path}"])
+    assert tokens_of(settings) == {"CONSUL_HTTP_TOKEN": "first"}
+    path.write_text("rotated")
+    assert tokens_of(settings) == {"CONSUL_HTTP_TOKEN": "rotated"}
 
 
 @pytest.mark.parametrize(
