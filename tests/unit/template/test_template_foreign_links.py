@@ -111,6 +111,43 @@ def test_a_link_among_the_directories_is_an_error(app, system, name):
         write(app / "conf" / "f")
 
 
+@pytest.mark.parametrize("options", [{}, {"mode": 0o640}, {"replaces_links": True}])
+def test_the_file_that_replaces_a_link_keeps_its_readers(app, tmp_path, options):
+    (old := tmp_path / "db").write_bytes(b"old")
+    os.chown(old, 0, USER)
+    old.chmod(0o2640)
+    link(path := app / "db", old)
+    write(path, **options)
+    new = path.lstat()
+    assert (new.st_uid, new.st_gid, new.st_mode) == (0, USER, stat.S_IFREG | 0o640)
+    assert old.read_bytes() == b"old"
+
+
+@pytest.mark.parametrize(
+    ("is_member", "mode", "is_followed"),
+    [
+        (True, 0o2775, True),
+        (False, 0o777, True),
+        (False, 0o775, False),
+        (True, 0o755, False),
+        (True, 0o757, False),
+        (True, 0o1777, False),
+    ],
+)
+def test_a_deployer_can_link_to_a_colleagues_release(
+    tmp_path, is_member, mode, is_followed
+):
+    deployer = pytest.importorskip("pwd").getpwuid(1)
+    (releases := tmp_path / "releases").mkdir()
+    os.chown(releases, 0, deployer.pw_gid if is_member else USER)
+    releases.chmod(mode)
+    release = own(releases / "1")
+    link(tmp_path / "current", "releases/1", deployer.pw_uid)
+    with suppress(OutputError):
+        write(tmp_path / "current/f")
+    assert (release / "f").exists() == is_followed
+
+
 def test_a_loop_is_an_error(app):
     link(app / "f", "f")
     with pytest.raises(OutputError, match="Too many levels"):

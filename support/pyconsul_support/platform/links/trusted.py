@@ -1,8 +1,9 @@
 """Resolve paths so that another user's symbolic link cannot redirect root.
 
-Root follows such a link only if its owner also owns the target or the target's
-directory. Each directory on the way is opened relative to the one before it, and the
-kernel follows no link, so a link that appears after the check has no effect.
+Root follows such a link only if its owner could change the target anyway, by owning
+it, or by owning or being able to write to its directory. Each directory on the way is
+opened relative to the one before it, and the kernel follows no link, so a link that
+appears after the check has no effect.
 
 Other users, and all accounts on Windows, follow every link.
 """
@@ -25,7 +26,7 @@ from ..files import (
     open_descriptor,
     sync_directory,
 )
-from ..permissions import is_root
+from ..permissions import can_change_directory, is_root
 
 _LINKS_MAX = 40  # As on Linux.
 _DIRECTORY = ONLY_PATH | ONLY_DIRECTORY | NO_FOLLOW
@@ -133,7 +134,7 @@ class Location:
         try:
             with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
                 self._resolve(text, follows, 0)
-                if self._owns(owner, ".", self.name):
+                if self._controls(owner, ".", self.name):
                     return
             self._move(os.dup(start), parent)
         finally:
@@ -154,7 +155,7 @@ class Location:
             try:
                 self._move(os.open(name, _DIRECTORY, dir_fd=self.directory), path)
             except FileNotFoundError:
-                if not create or (owner and not self._owns(owner, ".")):
+                if not create or (owner and not self._controls(owner, ".")):
                     raise
                 with suppress(FileExistsError):
                     os.mkdir(name, mode, dir_fd=self.directory)
@@ -163,13 +164,14 @@ class Location:
                 if (link := self._read_link(name)) is None:
                     raise
                 self._enter(link[1], mode, link[0] or owner)
-                if link[0] and not self._owns(link[0], ".", ".."):
+                if link[0] and not self._controls(link[0], ".", ".."):
                     raise ForeignLinkError(path) from None
 
-    def _owns(self, owner: int, *names: str) -> bool:
+    def _controls(self, owner: int, *names: str) -> bool:
         for name in names:
             with suppress(FileNotFoundError):
-                if os.lstat(name, dir_fd=self.directory).st_uid == owner:
+                status = os.lstat(name, dir_fd=self.directory)
+                if status.st_uid == owner or can_change_directory(owner, status):
                     return True
         return False
 

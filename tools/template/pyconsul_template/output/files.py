@@ -168,11 +168,9 @@ def stage(target: Target, content: bytes) -> TemporaryOutput:
             if final.is_foreign_link:
                 text = "%s: replacing the link, whose owner does not own its target"
                 log.warning(text, path)
-            if previous is None and target.mode is None:
-                # A file that replaces a link is no more public than its target.
+            if previous is None:
                 with contextlib.suppress(OSError):
-                    mode = path.stat().st_mode & NEW_FILE_MODE
-                    target = replace(target, mode=mode)
+                    target = _replacing_link(target, path.stat())
             staged, descriptor = _create_temporary(target, final, previous)
         try:
             _write_new(staged, descriptor, content)
@@ -180,6 +178,13 @@ def stage(target: Target, content: bytes) -> TemporaryOutput:
             discard(staged)
             raise
     return staged
+
+
+def _replacing_link(target: Target, linked: os.stat_result) -> Target:
+    """Give the file that replaces a link the readers of the link's target."""
+    user, group = _owner(target, linked)
+    mode = linked.st_mode & NEW_FILE_MODE if target.mode is None else target.mode
+    return replace(target, mode=mode, user_id=user, group_id=group)
 
 
 def _create_temporary(
