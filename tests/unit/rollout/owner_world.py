@@ -53,6 +53,8 @@ class Tool:
         """The protected owner at the tool's last read, in a tuple."""
         self.read_error = 0
         """The status with which a proxy rejects the tool's reads."""
+        self.latency_s = {"GET": 0.0, "PUT": 0.0}
+        """How long a slow link or agent delays the tool's reads and writes."""
         self._crash = ""
         world.tools.append(self)
         block = {"name": "web", "id": "web", "port": port}
@@ -100,6 +102,8 @@ class Tool:
         self.awake.set()
 
     async def request(self, method, target, *, body=b"", **_):
+        if self.latency_s[method]:
+            await asyncio.sleep(self.latency_s[method])
         await self._travel()
         if method == "GET" and self.read_error:
             return Response(self.read_error, {}, b"")

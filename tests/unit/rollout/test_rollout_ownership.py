@@ -206,3 +206,50 @@ def test_a_proxy_that_forwards_only_writes_keeps_the_life_cycle(monkeypatch, sta
         assert world.status == "absent"
 
     in_world(monkeypatch, scenario)
+
+
+@pytest.mark.parametrize(("read_s", "write_s"), [(6, 6), (3600, 0), (2.5, 2.5)])
+def test_slow_reads_do_not_hold_back_the_owners_heartbeats(
+    monkeypatch, read_s, write_s
+):
+    async def scenario(world):
+        tool = await serving(world)
+        tool.latency_s = {"GET": read_s, "PUT": write_s}
+        for _ in range(400):
+            await asyncio.sleep(0.25)
+            assert world.status == "passing"
+
+    in_world(monkeypatch, scenario)
+
+
+@pytest.mark.parametrize(("read_s", "write_s"), [(3600, 0), (2.5, 2.5)])
+def test_slow_reads_keep_the_start_the_drain_and_the_stop(monkeypatch, read_s, write_s):
+    async def scenario(world):
+        tool = Tool(world, is_server=True)
+        tool.latency_s = {"GET": write_s, "PUT": write_s}
+        tool.listen()
+        await asyncio.sleep(3 * TTL_S)
+        assert world.status == "passing"
+        tool.latency_s["GET"] = read_s
+        tool.stop()
+        drained_s = 0
+        while tool.is_running:
+            await asyncio.sleep(0.1)
+            drained_s += 0.1 * (world.status == "critical")
+        assert drained_s > DRAIN_S - write_s - 0.2
+        await asyncio.sleep(5)
+        assert world.status == "absent"
+
+    in_world(monkeypatch, scenario)
+
+
+def test_a_hanging_read_does_not_free_the_instance(monkeypatch):
+    async def scenario(world):
+        server = await serving(world)
+        job = Tool(world, is_server=False)
+        await world.wait(1)
+        job.latency_s["GET"] = 3600
+        await world.settle()
+        assert world.owner is server
+
+    in_world(monkeypatch, scenario)
