@@ -11,6 +11,7 @@ from pyconsul_replicate import config as replicate
 from pyconsul_support.secrecy import Secrecy
 from pyconsul_support.settings import schema, values
 from pyconsul_template.settings import schema as template
+from pyconsul_toolkit.common import attempt_limit
 
 TOOLS = {
     "snapshot-agent": backup.Config,
@@ -18,7 +19,13 @@ TOOLS = {
     "replicate": replicate.Keys,
     "template": template.FileConfig,
 }
-_NOT_STRINGS = (values.boolean, values.number, values.integer, values.duration)
+_NOT_STRINGS = (
+    values.boolean,
+    values.number,
+    values.integer,
+    values.duration,
+    attempt_limit,
+)
 
 
 class Setting(NamedTuple):
