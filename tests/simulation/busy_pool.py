@@ -27,9 +27,11 @@ class Times:
     failure: float
     event: float
     leave: float
+    false_failures: float
+    """How often a member saw a graceful leave as a failure first."""
 
 
-def busy_pool(seed, shape, *, flood):
+def busy_pool(seed, shape, *, flood, leavers=1):
     """Join, crash, leave and fire an event, with or without a flood of other events."""
     members, joins, padding = shape
     sim = GossipSim(members + joins, seed)
@@ -40,7 +42,8 @@ def busy_pool(seed, shape, *, flood):
     sim.start_joined()
     sim.nodes = everyone
     sim.run(1.0)
-    crashed, (leaver, sender, *observers) = old[:4], old[4:]
+    crashed, leaving = old[:4], old[4 : 4 + leavers]
+    leaver, (sender, *observers) = leaving[0], old[4 + leavers :]
     names, began = {node.name for node in observers}, {}
 
     def fire(name, size):
@@ -70,7 +73,8 @@ def busy_pool(seed, shape, *, flood):
 
     sim.on_user_event = note_event
     fire("probe", 200)
-    sim.leave(leaver)
+    for node in leaving:
+        sim.leave(node)
 
     def delays(kind):
         first = {}
@@ -91,7 +95,9 @@ def busy_pool(seed, shape, *, flood):
             and len(delays("join")) == joins * len(names)
         ):
             parts = delays("join"), delays("failed"), events.values(), leaves.values()
-            return Times(*map(mean, parts))
+            left = {node.name for node in leaving}
+            failed = [one for one in sim.seen if one.kind == "failed"]
+            return Times(*map(mean, parts), sum(one.subject in left for one in failed))
     raise AssertionError(f"{sim} has not converged")
 
 

@@ -21,6 +21,11 @@ def test_an_event_passes_a_backlog_of_joins(monkeypatch):
 
 
 @pytest.mark.long
+def test_graceful_leaves_in_a_backlog_are_never_shown_as_failures():
+    assert busy_pool(0, (50, 90, 120), flood=True, leavers=20).false_failures == 0
+
+
+@pytest.mark.long
 @soak_only()
 @pytest.mark.parametrize("shape", [USUAL, LONG_TAGS])
 def test_a_flood_of_events_delays_membership_by_under_a_tenth(monkeypatch, shape):

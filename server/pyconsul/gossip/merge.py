@@ -119,12 +119,18 @@ class Merger:
         if remote.join:
             yield from self._delegate.check_merge(map(_node_of, remote.nodes))
         is_news = self._is_worth_broadcasting(len(remote.nodes))
+        left = [node for node in remote.nodes if node.state is NodeState.LEFT]
         for node in remote.nodes:
-            self._merge_node(node, clock(), is_news)
+            if node.state is not NodeState.LEFT:
+                self._merge_node(node, clock(), is_news)
             yield
         self._peers = len(self._table.nodes) - 1
         if remote.user_state:
             yield from self._delegate.merge_state(remote.user_state, remote.join)
+        # These come after Serf's state, which has their leave intents.
+        for node in left:
+            self._rules.dead(Dead(node.incarnation, node.name, node.name), clock())
+            yield
 
     def _is_worth_broadcasting(self, count: int) -> bool:
         """Return whether gossip can bring ``count`` merged nodes to the earlier peers.
@@ -141,8 +147,6 @@ class Merger:
         rules = self._rules
         if node.state is NodeState.ALIVE:
             rules.alive(alive_of(node), now, is_news=is_news)
-        elif node.state is NodeState.LEFT:
-            rules.dead(Dead(node.incarnation, node.name, node.name), now)
         else:
             # Only suspect a node that a peer reports as dead, so that it can refute.
             suspect = Suspect(node.incarnation, node.name, self._local.name)

@@ -238,6 +238,10 @@ class Delegate(Protocol):
         """Handle a node that is new or has become alive again."""
         ...
 
+    def leave_intent(self, node: Node) -> bytes:
+        """Return the message by which a node has announced its leave, or ``b""``."""
+        ...
+
     def on_leave(self, node: Node) -> None:
         """Handle a node that died or left, as shown by ``node.state``."""
         ...

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from pyconsul.gossip.packet import COMPOUND_PART_BYTES
 from pyconsul_support.limits import Limit
 
 BACKLOG_MAX = Limit(1024, "gossip_backlog")
@@ -49,7 +50,7 @@ def reliable_retransmit_limit(retransmit_mult: int, node_count: int) -> int:
 
 
 class _Broadcast(msgspec.Struct, eq=False):
-    data: bytes
+    parts: tuple[bytes, ...]
     name: str | None
     done: Callable[[], None] | None
     key: tuple[int, int]  # (-length, -number): the order inside a tier
@@ -81,17 +82,21 @@ class BroadcastQueue:
         data: bytes,
         name: str | None = None,
         done: Callable[[], None] | None = None,
+        *,
+        after: bytes = b"",
     ) -> None:
         """Queue the message ``data`` for broadcast.
 
         If ``name`` is given, the message replaces any queued message with that name.
         The callback ``done`` runs when the message reaches the retransmit limit, or is
-        replaced or pruned.
+        replaced or pruned. The message ``after`` precedes ``data`` in each packet.
         """
         if name is not None:
             self.discard(name)
         self._number += 1
-        broadcast = _Broadcast(data, name, done, (-len(data), -self._number))
+        parts = (after, data) if after else (data,)
+        length = len(data) + (len(after) + COMPOUND_PART_BYTES if after else 0)
+        broadcast = _Broadcast(parts, name, done, (-length, -self._number))
         if name is not None:
             self._by_name[name] = broadcast
         self._insert(broadcast)
@@ -118,12 +123,12 @@ class BroadcastQueue:
             at = 0
             while at < len(tier) and free > 0:
                 entry = tier[at]
-                if len(entry[2].data) > free:
+                if -entry[0] > free:
                     # Skip to the longest message that fits.
                     at = bisect_left(tier, (-free,), at)
                     continue
                 del tier[at]
-                taken.append(entry[2].data)
+                taken += entry[2].parts
                 free -= overhead - entry[0]
                 again.append(entry[2])
         transmits_max = retransmit_limit(self.retransmit_mult, node_count)

@@ -18,6 +18,7 @@ from pyconsul.gossip.messages import (
     Delegate,
     LeaveSent,
     MergeRefusedError,
+    MessageType,
     Node,
     NodeState,
     RemoteNode,
@@ -239,8 +240,13 @@ class StateRules:
                 self._refute(dead.incarnation)
             return
         self._cancel_suspicion(node.name)
-        self._broadcast(node.name, encode_dead(dead))
+        self.outbox.queue.add(encode_dead(dead), node.name, after=self._intent(node))
         self._mark_dead(node, dead, now)
+
+    def _intent(self, node: Node) -> bytes:
+        # In a backlog, a dead message would otherwise overtake the node's leave intent.
+        intent = self.delegate.leave_intent(node)
+        return intent and bytes((MessageType.USER,)) + intent
 
     def _mark_dead(self, node: Node, dead: Dead, now: float) -> None:
         self.meters.counter("memberlist.msg.dead").add()
@@ -272,7 +278,10 @@ class StateRules:
         if any(n.state <= NodeState.SUSPECT for n in self._others()):
             self.outbox.queue.discard(local.name)
             self.outbox.own_leave.add(
-                encode_dead(dead), local.name, lambda: outputs.append(LeaveSent())
+                encode_dead(dead),
+                local.name,
+                lambda: outputs.append(LeaveSent()),
+                after=self._intent(local),
             )
         else:
             outputs.append(LeaveSent())

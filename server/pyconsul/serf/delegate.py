@@ -293,6 +293,13 @@ class PoolDelegate:
                 self._serf.meters.counter("serf.member.flap").add()
         self._table.joined(node)
 
+    def leave_intent(self, node: gossip.Node) -> bytes:
+        """Return the encoded intent of a member that is leaving, or ``b""``."""
+        state = self._table.states.get(node.name)
+        if state is None or state.member.status is not Status.LEAVING:
+            return b""
+        return codec.encode(state.intent) if state.intent else b""
+
     def on_leave(self, node: gossip.Node) -> None:
         """Mark a member as failed or left after memberlist reports its node as gone."""
         self._table.departed(node, self._serf.now)

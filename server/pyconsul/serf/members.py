@@ -37,6 +37,8 @@ class MemberState(msgspec.Struct):
     member: Member
     status_ltime: int = 0
     position: int = 0
+    intent: LeaveIntent | None = None
+    """The announcement that has last made the member *leaving*."""
 
 
 class RecentIntent(msgspec.Struct, frozen=True):
@@ -209,7 +211,7 @@ class MemberTable:
             return False
         status = state.member.status
         if status is Status.ALIVE:
-            state.status_ltime = intent.ltime
+            state.status_ltime, state.intent = intent.ltime, intent
             self._update(state, replace(state.member, status=Status.LEAVING))
         elif status is Status.FAILED:
             state.status_ltime = intent.ltime

@@ -79,6 +79,9 @@ class Layer:
     def on_join(self, node: Node) -> None:
         self.events.append(("join", node.name))
 
+    def leave_intent(self, node: Node) -> bytes:
+        return b""
+
     def on_leave(self, node: Node) -> None:
         self.events.append((node.state.name.lower(), node.name))
 

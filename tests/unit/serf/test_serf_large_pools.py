@@ -180,6 +180,39 @@ def test_a_leave_passes_a_backlog_of_short_messages():
         assert any(one[:2] == b"\x08\x00" and b"\xa2me" in one for one in packet)
 
 
+@pytest.mark.parametrize("prune", [False, True])
+def test_a_relayed_leave_has_its_intent_in_the_same_packet(prune):
+    relay, receiver = agent(), agent()
+    for one in relay, receiver:
+        announce(one, range(1000))
+    for number in range(200):
+        intent = LeaveIntent(ltime=2, node=f"n{number}", prune=prune)
+        dead = Dead(1, intent.node, intent.node)
+        relay.receive_packet(b"\x08" + serf_codec.encode(intent), SOURCE, 0.0)
+        relay.receive_packet(codec.encode_dead(dead), SOURCE, 0.0)
+    receiver.take_outputs()
+    for packet in packets(relay, 400):
+        assert sum(len(one) + 2 for one in packet) <= 1400
+        for message in packet:
+            receiver.receive_packet(message, SOURCE, 0.0)
+    assert [one.kind for one in member_events(receiver)] == ["leave"] * 200
+    receiver.tick(10.0)
+    assert (receiver.member("n0") is None) == prune
+
+
+@pytest.mark.parametrize(("joined_at", "kind"), [(0, "leave"), (9, "failed")])
+def test_a_leave_from_a_push_pull_counts_unless_the_member_has_returned(
+    serf, joined_at, kind
+):
+    join = serf_codec.encode(JoinIntent(ltime=joined_at, node="n1"))
+    serf.receive_packet(b"\x08" + join, SOURCE, 0.0)
+    state = PushPull(ltime=3, status_ltimes={"n1": 2}, left_members=["n1"])
+    node = codec.encode_node(replace(POOL[1], state=NodeState.LEFT))
+    message = codec.encode_push_pull(False, [node], serf_codec.encode_push_pull(state))
+    run_to_end(serf.receive_stream(message, 1.0))
+    assert [one.kind for one in member_events(serf)] == [kind]
+
+
 def test_a_flood_of_events_gets_only_its_share():
     serf = agent()
     announce(serf, range(3000))
