@@ -34,10 +34,12 @@ from pyconsul.config.model import (
     Performance,
     Ports,
 )
+from pyconsul.config.schema import SCHEMA
 from pyconsul.config.sources import merge, parse_text, read_sources
 from pyconsul.config.tls import issues_agent_certificates
 from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.config.validation import is_cidr, validate, warnings
+from pyconsul.config.zeroes import with_zero_meanings
 from pyconsul.types.areas import DeclaredArea
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
@@ -104,6 +106,7 @@ def build(
         merge(merged, parse_text(text, form, "flag.hcl", messages.append))
     if default := flags.options.get("default_data_dir"):
         merged["data_dir"] = merged.get("data_dir") or default
+    merged = with_zero_meanings(merged, SCHEMA)
     result_fields = _Builder(merged, dev, host, messages).finish()
     result_fields["config_sources"] = tuple(flags.sources)
     return AgentConfig(**result_fields)
@@ -143,7 +146,6 @@ class _Builder:
             if not is_cidr(text)
         ]
         raise_config_errors(self._problems)
-        self._drop_zeroes(result_fields)
         addresses = AddressResolver(raw, self._host)
         result_fields |= addresses.fields()
         self._warnings += addresses.warnings
@@ -341,15 +343,6 @@ class _Builder:
         except DurationError as error:
             self._problems.append(f'{path}: invalid duration: "{text}": {error}')
             return 0
-
-    def _drop_zeroes(self, result_fields: dict[str, Any]) -> None:
-        """Remove the duration settings that are set to 0, so that their defaults apply.
-
-        This affects only the settings for which Consul treats 0 as "use the default".
-        """
-        for name in ("reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min"):
-            if result_fields.get(name) == 0:
-                del result_fields[name]
 
     def _ports(self) -> dict[str, Any]:
         ports = self._section(Ports, "ports")

@@ -32,6 +32,7 @@ from pyconsul.config.model import (
 from pyconsul.config.schema import SCHEMA
 from pyconsul.types.durations import format_duration
 from pyconsul.types.operator import DEFAULT_AUTOPILOT
+from pyconsul_support.settings.meanings import NO_LIMIT, UNSET
 
 _RECORDS: dict[str, Any] = {
     "": AgentConfig(node_name=""),
@@ -48,6 +49,8 @@ _WHOLE = frozenset({"service", "check"})
 row.
 """
 _TYPES = {"string": "string", "bool": "boolean", "int": "integer", "float64": "number"}
+
+_ZEROES = {UNSET: " A zero or empty value is unset.", NO_LIMIT: " 0 means no limit."}
 
 _TOPICS = {
     "Node identity and data directory": (
@@ -149,7 +152,7 @@ def table() -> str:
     rows: dict[str, list[str]] = {topic: [] for topic in _TOPICS}
     for path, spec, support in leaves():
         details = (
-            f"{_default(path, spec)} | {spec.about}"
+            f"{_default(path, spec)} | {spec.about}{_ZEROES.get(spec.zero, '')}"
             if support is SUPPORTED
             else f" | *{support.kind}*: {support.reason}"
         )

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul_support.secrecy import Declared, Secrecy
+from pyconsul_support.settings.meanings import LITERAL
 
 
 class KeySupport(msgspec.Struct, frozen=True):
@@ -50,9 +51,16 @@ class _Row(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the key has an effect. Nested keys inherit this value."""
     default: str = ""
     """The default to document when ``model.py`` has no value for the key."""
+    zero: object = LITERAL
+    """The meaning of 0 or an empty string: ``LITERAL``, ``UNSET`` or ``NO_LIMIT``."""
 
     def __call__(
-        self, about: str, support: KeySupport = SUPPORTED, *, default: str = ""
+        self,
+        about: str,
+        support: KeySupport = SUPPORTED,
+        *,
+        default: str = "",
+        zero: object = LITERAL,
     ) -> Self:
         """Return a copy of this schema type that describes one configuration key.
 
@@ -60,7 +68,7 @@ class _Row(msgspec.Struct, frozen=True, kw_only=True):
         effect in pyconsul, and ``default`` is the text that documents its default
         value.
         """
-        return replace(self, about=about, support=support, default=default)
+        return replace(self, about=about, support=support, default=default, zero=zero)
 
 
 class Scalar(_Row, frozen=True):

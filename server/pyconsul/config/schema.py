@@ -43,6 +43,7 @@ from pyconsul.config.key_types import (
     obj,
 )
 from pyconsul.config.schema_services import CHECK, SERVICE
+from pyconsul_support.settings.meanings import NO_LIMIT, UNSET
 from pyconsul_toolkit.watches.secrecy import WATCH_SECRECY
 
 _NOT_SENT = no_effect("metrics are not sent to Circonus")
@@ -351,29 +352,34 @@ def _gossip(*defaults: str) -> Obj:
         gossip_nodes=INT(
             "Number of members that receive gossip messages in each round.",
             default=nodes,
+            zero=UNSET,
         ),
         gossip_interval=DURATION(
             "Time between gossip rounds. A shorter interval spreads updates faster "
             "but sends more packets.",
             default=interval,
+            zero=UNSET,
         ),
         probe_interval=DURATION(
-            "Time between failure detection probes.", default=probe
+            "Time between failure detection probes.", default=probe, zero=UNSET
         ),
         probe_timeout=DURATION(
             "How long to wait for a probe's acknowledgement before probing "
             "indirectly through other members.",
             default=timeout,
+            zero=UNSET,
         ),
         suspicion_mult=INT(
             "Multiplier for how long an unresponsive member stays suspect before it "
             "is declared failed.",
             default=suspicion,
+            zero=UNSET,
         ),
         retransmit_mult=INT(
             "Multiplier for the number of times that a gossip message is "
             "retransmitted.",
             default=retransmit,
+            zero=UNSET,
         ),
     )
 
@@ -637,6 +643,7 @@ SCHEMA = obj(
         ca_provider=STRING(
             'CA provider that holds the root key: "consul" (built-in) or "vault".',
             default='"consul"',
+            zero=UNSET,
         ),
         ca_config=ANY_WITH_SECRETS(
             "Initial CA configuration of a new cluster. To change it afterwards, use "
@@ -738,7 +745,9 @@ SCHEMA = obj(
         recursor_strategy=STRING(
             "Order in which `recursors` are tried: `sequential` or `random`."
         ),
-        recursor_timeout=DURATION("Timeout for a query to one of the `recursors`."),
+        recursor_timeout=DURATION(
+            "Timeout for a query to one of the `recursors`.", zero=UNSET
+        ),
         service_ttl=STRING_MAP(
             "TTL of the records for service lookups. Maps a service name, "
             "`prefix*` or `*` to a duration."
@@ -837,17 +846,19 @@ SCHEMA = obj(
             "Additional connections get HTTP 429."
         ),
         https_handshake_timeout=DURATION(
-            "Timeout for the TLS handshake of an HTTPS connection."
+            "Timeout for the TLS handshake of an HTTPS connection.", zero=UNSET
         ),
         rpc_handshake_timeout=DURATION(
             "How long a server waits for a new connection on the RPC port to send the "
-            "initial bytes that select its protocol."
+            "initial bytes that select its protocol.",
+            zero=NO_LIMIT,
         ),
         rpc_client_timeout=DURATION(
             "How long to wait for a server's response to an RPC. The default restarts "
-            "while a response is arriving, and a configured value is a total."
+            "while a response is arriving, and a configured value is a total.",
+            zero=NO_LIMIT,
         ),
-        rpc_max_burst=INT("Burst size, in requests, for `rpc_rate`."),
+        rpc_max_burst=INT("Burst size, in requests, for `rpc_rate`.", zero=UNSET),
         rpc_max_conns_per_client=INT(
             "Maximum number of concurrent RPC connections from one IP address."
         ),
@@ -856,7 +867,8 @@ SCHEMA = obj(
         ),
         rpc_rate=RATE(
             "Rate limit for a client agent's RPCs to the servers. Requests over "
-            "the limit get HTTP 429. -1 means no limit."
+            "the limit get HTTP 429. -1 means no limit.",
+            zero=UNSET,
         ),
         kv_max_value_size=BYTES(
             "Maximum size of a KV value. Larger values get HTTP 413."
@@ -874,6 +886,7 @@ SCHEMA = obj(
                 "limits, `permissive` only logs them, and `disabled` turns the "
                 "limits off.",
                 default="disabled",
+                zero=UNSET,
             ),
             read_rate=RATE(
                 "Rate limit for the reads that a server handles. -1 means no limit.",
@@ -896,10 +909,12 @@ SCHEMA = obj(
         "is a directory, log files with timestamped names are created in it."
     ),
     log_json=BOOL("Writes logs in JSON format."),
-    log_level=STRING("Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
+    log_level=STRING(
+        "Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`.", zero=UNSET
+    ),
     log_rotate_bytes=BYTES("Size at which the log file is rotated. 0 means no limit."),
     log_rotate_duration=DURATION(
-        "Age at which the log file is rotated.", default="24h0m0s"
+        "Age at which the log file is rotated.", default="24h0m0s", zero=UNSET
     ),
     log_rotate_max_files=INT(
         "Number of rotated log files to keep. 0 keeps all, and -1 keeps none."
@@ -1002,7 +1017,7 @@ SCHEMA = obj(
         "How often a server checks whether to take a Raft snapshot."
     ),
     raft_snapshot_threshold=INT(
-        "Number of new log entries after which a server takes a snapshot."
+        "Number of new log entries after which a server takes a snapshot.", zero=UNSET
     ),
     raft_trailing_logs=INT(
         "Number of log entries kept after a snapshot so that slow followers can "
@@ -1013,13 +1028,15 @@ SCHEMA = obj(
     ),
     reconnect_timeout=DURATION(
         "How long a failed member stays in the LAN pool before it is removed. "
-        "The agent warns about less than 8h."
+        "The agent warns about less than 8h.",
+        zero=UNSET,
     ),
     reconnect_timeout_wan=DURATION(
         "How long a failed member stays in the WAN pool before it is removed. The "
-        "agent warns about less than 8h."
+        "agent warns about less than 8h.",
+        zero=UNSET,
     ),
-    recursors=STRING_LIST(
+    recursors=ListOf(STRING("", zero=UNSET))(
         "Upstream DNS servers that resolve names outside the Consul domain."
     ),
     rejoin_after_leave=BOOL(
@@ -1086,7 +1103,7 @@ SCHEMA = obj(
     services=ListOf(SERVICE)(
         "Definitions of the services to register with this agent."
     ),
-    session_ttl_min=DURATION("Minimum TTL of a session."),
+    session_ttl_min=DURATION("Minimum TTL of a session.", zero=UNSET),
     skip_leave_on_interrupt=BOOL(
         "Stops on SIGINT without leaving the cluster.",
         default="false on clients, true on servers",

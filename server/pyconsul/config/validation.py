@@ -415,6 +415,8 @@ def _get_ignoring_case(entry: Any, name: str) -> str:
 
 def _ports(fields: Fields) -> Iterator[str]:
     ports: Ports = fields["ports"]
+    if ports.serf_lan <= 0:
+        yield "ports.serf_lan must be greater than zero"
     for name in ("proxy", "sidecar", "expose"):
         low = getattr(ports, f"{name}_min_port")
         high = getattr(ports, f"{name}_max_port")
@@ -486,6 +488,13 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     name: str = fields["node_name"]
     if problem := dns_name_error(name):
         yield f'Node name "{name}" will not be discoverable via DNS {problem}'
+    policy = raw.get("acl", {}).get("default_policy", raw.get("acl_default_policy"))
+    if (
+        policy == ""
+        and fields["acl_enabled"]
+        and fields["acl_default_policy"] != "deny"
+    ):
+        yield 'acl.default_policy is empty, which means "allow"; set "allow" or "deny"'
     if "acl_datacenter" in raw:
         yield (
             "The 'acl_datacenter' field is deprecated. Use the 'primary_datacenter' "

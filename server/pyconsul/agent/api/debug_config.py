@@ -17,6 +17,7 @@ from pyconsul.agent.cluster.pool_options import lan_settings, wan_settings
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.redaction import redact_setting
 from pyconsul.config.tls import grpc_accepts_tls, tls_settings, wants_certificate
+from pyconsul.config.zeroes import NEVER
 from pyconsul.gossip.messages import Settings
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul_support.formats.host_port import join_host_port
@@ -369,7 +370,7 @@ def _gossip(prefix: str, settings: Settings) -> dict[str, Any]:
 
 
 def _time(nanoseconds: int) -> str:
-    return format_duration(nanoseconds)
+    return format_duration(0 if nanoseconds == NEVER else nanoseconds)
 
 
 def _tcp(host: str, port: int) -> str:
