@@ -154,24 +154,24 @@ def parse_text(
     return decode(raw, source, kind, secrets)
 
 
-def merge(base: dict[str, Any], over: dict[str, Any]) -> None:
+def merge(base: dict[str, Any], over: dict[str, Any], is_top: bool = True) -> None:
     """Merge the configuration ``over`` into the configuration ``base``.
 
     Lists are concatenated, and objects are merged. Any other value in ``over`` replaces
     the value in ``base``.
     """
     for key, value in over.items():
-        if key in ("service", "check"):  # Each file can add one definition.
+        if is_top and key in ("service", "check"):  # Each file can add one definition.
             base.setdefault(key + "s", []).append(value)
             continue
         old = base.get(key)
         if isinstance(old, dict) and isinstance(value, dict):
-            merge(cast("dict[str, Any]", old), cast("dict[str, Any]", value))
+            merge(cast("dict[str, Any]", old), cast("dict[str, Any]", value), False)
         elif isinstance(old, list) and isinstance(value, list):
             base[key] = [*cast("list[Any]", old), *cast("list[Any]", value)]
         elif isinstance(value, dict):
             fresh: dict[str, Any] = {}
-            merge(fresh, cast("dict[str, Any]", value))
+            merge(fresh, cast("dict[str, Any]", value), False)
             base[key] = fresh
         else:
             base[key] = value

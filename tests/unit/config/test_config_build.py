@@ -370,3 +370,8 @@ def test_an_unknown_initial_status_is_critical() -> None:
     checks = *made.checks, *service.checks, *service.connect.sidecar_service.checks
     assert [each.status for each in checks] == ["critical"] * 3
     assert any('check[c].status: "failing"' in text for text in made.warnings)
+
+
+def test_a_map_can_have_the_keys_service_and_check() -> None:
+    made = config("-dev", "-node-meta=service:web", '-hcl=node_meta { check = "a" }')
+    assert made.node_meta == {"service": "web", "check": "a"}
