@@ -50,7 +50,8 @@ def test_unknown_providers_are_named() -> None:
     )
     assert refused("provider=nope") == f"discover: unknown provider nope {available}"
     assert refused("provider=triton tag_name=x") == (
-        f"discover: provider triton is not supported {available}"
+        f"discover: provider triton is not supported {available}; "
+        "use provider=exec with a program that prints the addresses"
     )
     assert refused("provider= x=1") == "discover: no provider"
 

@@ -75,7 +75,8 @@ def parse_entry(text: str) -> tuple[Provider, Settings]:
         known = ", ".join(sorted(PROVIDERS))
         if name in UNSUPPORTED_PROVIDERS:
             raise DiscoverError(
-                f"discover: provider {name} is not supported (available: {known})"
+                f"discover: provider {name} is not supported (available: {known}); "
+                "use provider=exec with a program that prints the addresses"
             )
         raise DiscoverError(f"discover: unknown provider {name} (available: {known})")
     loaded = importlib.import_module(f"{__name__}.{module}")
