@@ -79,6 +79,7 @@ class ClientDelegate:
         self._datacenter = config.datacenter
         tls = own.outgoing()
         self.rpc_pool = RpcPool(datacenter=config.datacenter, tls=tls)
+        self.rpc_pool.is_consul = pools.is_consul_server
         own.on_change.append(self.rpc_pool.retire_connections)
         self.caller = ClientCaller(
             self.rpc_pool,

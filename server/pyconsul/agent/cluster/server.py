@@ -260,6 +260,7 @@ class ServerDelegate:
         self.rpc_pool = RpcPool(
             RpcPoolLimits(idle_streams=64), datacenter=config.datacenter, tls=tls
         )
+        self.rpc_pool.is_consul = pools.is_consul_server
         self.areas = Areas(
             config, self.state, pools.lan.servers, self._on_other_servers, own
         )

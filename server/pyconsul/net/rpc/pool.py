@@ -189,6 +189,8 @@ class RpcPool:
         """
         self.on_dropped: Callable[[str], None] = lambda address: None
         """Receives the address of a server that ends a connection as it starts."""
+        self.is_consul: Callable[[str], bool] = lambda address: False
+        """Whether gossip shows that the server at an address runs Consul."""
         self._methods = known_methods() if methods is None else methods
         self.decoder = ReplyDecoder()
         self._by_address: dict[str, _ClientLink] = {}
@@ -227,9 +229,11 @@ class RpcPool:
         except ConsulError as error:
             call.set_exception(error)
             return call
-        if link is None:
-            link = self._dial(loop, address)
-        link.submit(call)
+        if method in GRPC_METHODS and self.is_consul(address):
+            # Consul would give this response, and log it as an error.
+            call.set_exception(ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}"))
+        else:
+            (link or self._dial(loop, address)).submit(call)
         if method in GRPC_METHODS:
             return self._with_grpc_fallback(call, address, timeout_s)
         return call
