@@ -224,6 +224,7 @@ def test_no_secret_reaches_the_log(run):
         # No parameter that decides what a request does can be pushed out of the event.
         "/v1/kv/a?" + "b&" * 50 + "recurse": "/v1/kv/a?" + "b&" * 32 + "recurse&...",
         f"/v1/kv/a?{junk(63)}recurse": f"/v1/kv/a?{junk(63)}recurse",
+        "/ui/dc1/kv?q=hunter2&seq=1": "/ui/dc1/kv?q=<hidden>&seq=1",
         "/v1/kv/token=a/prod/db": "/v1/kv/token%3Da/prod/db",
         "/v1/kv/a%3Ftoken=abc/prod": "/v1/kv/a%3Ftoken%3D<hidden>/prod",
         f"/v1/kv/a?{junk(64)}recurse": f"/v1/kv/a?{junk(64)}...",

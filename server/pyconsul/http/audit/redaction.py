@@ -33,7 +33,8 @@ The first value of each parameter is always shown, because it decides what a wri
 
 _UUID = re.compile(r"([0-9a-fA-F]{8})-[0-9a-fA-F]{4}-[0-9a-fA-F-]{0,22}")
 """Also matches a UUID whose end was cut off."""
-_SECRET_NAME = re.compile(r"token|secret|passw", re.IGNORECASE)
+_SECRET_NAME = re.compile(r"token|secret|passw|^q$", re.IGNORECASE)
+"""``q`` is the web UI's search term, which can be part of a secret KV value."""
 _INLINE_TOKEN = re.compile(r"(token=)[^&\s]+", re.IGNORECASE)
 _TOKEN_IN_PATH = re.compile(r"((?:[?&;]|%3F)token=)[^&\s/]+", re.IGNORECASE)
 """Matches a query string that was encoded into the path by mistake.
