@@ -39,6 +39,7 @@ def http_options(config: AgentConfig) -> HttpOptions:
         use_cache=config.http.use_cache,
         response_headers=config.http.response_headers,
         dns_domain=config.domain.strip("."),
+        service_dashboard_url=config.service_dashboard_url,
         block_endpoints=config.http.block_endpoints,
         allow_write_from=tuple(
             ipaddress.ip_network(cidr, strict=False)

@@ -75,7 +75,10 @@ _SHOWN = {
     "acl_tokens": "acl.tokens",
     "acl_advice": "acl.advice",
 }
-_DERIVED = frozenset({"raw", "prometheus_retention", "node_id", "dev_mode"})
+_DERIVED = frozenset(
+    {"raw", "prometheus_retention", "node_id", "dev_mode"}
+    | {"auto_config_servers", "service_dashboard_url"}
+)
 
 
 def with_reloadable_settings(old: AgentConfig, fresh: AgentConfig) -> AgentConfig:

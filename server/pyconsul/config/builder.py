@@ -195,6 +195,13 @@ class _Builder:
         ui: Mapping[str, Any] = raw.get("ui_config", {})
         ui_dir = str(raw.get("ui_dir") or ui.get("dir") or "")
         built_in = self._dev and "ui" not in raw and not ui_dir
+        dashboard = ui.get("dashboard_url_templates", {}).get("service", "").strip()
+        if dashboard and not dashboard.lower().startswith(("http://", "https://")):
+            dashboard = ""
+            self._warnings.append(
+                "ui_config.dashboard_url_templates.service has no effect, because it "
+                "does not start with http:// or https://"
+            )
         tokens |= {
             _RENAMED_TOKENS.get(name, name): value
             for name, value in given.items()
@@ -215,6 +222,7 @@ class _Builder:
             "skip_leave_on_interrupt": raw.get("skip_leave_on_interrupt", server),
             "ui": bool(raw.get("ui") or ui.get("enabled", built_in)),
             "ui_dir": ui_dir,
+            "service_dashboard_url": dashboard,
             "acl_enabled": bool(acl.get("enabled") or raw.get("acl_datacenter")),
             "acl_default_policy": acl.get("default_policy")
             or raw.get("acl_default_policy")

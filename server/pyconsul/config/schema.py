@@ -266,7 +266,9 @@ _UI = obj(
         add_headers=ListOf(obj(name=STRING, value=SECRET)),
         path_allowlist=STRING_LIST,
     ),
-    dashboard_url_templates=MapOf(URL)("", UI),
+    dashboard_url_templates=MapOf(URL)(
+        "The key `service` is the URL of a link on each service's page."
+    ),
 )
 _AUTO_CONFIG = obj(
     enabled=BOOL(

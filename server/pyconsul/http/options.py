@@ -44,6 +44,7 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     response_headers: Mapping[str, str] = msgspec.field(default_factory=dict[str, str])
     dns_domain: str = "consul"
     """The DNS domain, without leading or trailing dots."""
+    service_dashboard_url: str = ""
     block_endpoints: tuple[str, ...] = ()
     allow_write_from: tuple[IPv4Network | IPv6Network, ...] = ()
     unprintable_char_filter: bool = True

@@ -54,7 +54,7 @@ def add_routes(routes: Routes, path: str) -> None:
         return await (await asyncio.shield(site)).answer(request)
 
     def answer(request: Request) -> Response | Future[Response]:
-        if not request.argument and request.method != "POST":
+        if request.argument in ("", "index.html") and request.method != "POST":
             return _root_page(request.app.options.datacenter)
         if site is None or not site.done():
             return asyncio.ensure_future(first(request))

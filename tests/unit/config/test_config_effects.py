@@ -49,6 +49,7 @@ TLS_LISTENERS = ("tls.internal_rpc.", "tls.https.", "tls.grpc.")
 
 SAMPLES: dict[str, Any] = {
     "acl.advice.max_names": 7000,
+    "ui_config.dashboard_url_templates": {"service": "https://grafana.test/"},
     "acl.token_ttl": "7s",
     "audit.filter": {"a": {"operations": ["GET"]}},
     "audit.sink": {"b": {"path": "/nowhere/b"}},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import time
 from typing import Any
@@ -13,6 +14,10 @@ import pytest
 from http_fakes import FakeCaller, FakeCell, make_http_app, opened
 from shared_fixtures import asyncio_only  # noqa: F401
 
+from pyconsul.agent.listener_options import http_options
+from pyconsul.config.addresses import HostFacts
+from pyconsul.config.builder import build
+from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.http.app import HttpApp
 from pyconsul.http.routing import Response
 from pyconsul.types.coordinates import Coord, Coordinate, DatacenterMap
@@ -84,7 +89,52 @@ async def test_the_root_passes_a_health_probe_without_a_read(caller) -> None:
     page = await ask(app, "GET /ui/", cookie="consul-ui-token=deleted")
     assert page.status == 200
     assert b'"refresh" content="0; url=./dc1/overview"' in page.body
+    assert (await ask(app, "GET /ui/index.html")).body == page.body
     assert caller.calls == []
+
+
+def dashboard_config(url: str):
+    settings = json.dumps({"ui_config": {"dashboard_url_templates": {"service": url}}})
+    flags = parse_flags(["-dev", "-hcl", settings], AGENT_FLAGS)
+    return build(flags, HostFacts("box", lambda: ["127.0.0.1"]))
+
+
+async def test_a_service_links_to_its_dashboard_with_encoded_values(caller) -> None:
+    url = 'https://g.test/"?s={{Service.Name}}&dc={{ Datacenter }}{{Service.Namespace}}'
+    options = http_options(dashboard_config(url))
+    app = site(caller, service_dashboard_url=options.service_dashboard_url)
+    caller.answers["Internal.ServiceDump"] = Reply(dump("a&b c"), 7)
+    for method in ("Coordinate.ListNodes", "Intention.Match"):
+        caller.answers[method] = Reply([], 7)
+    page = await ask(app, "GET /ui/dc1/services/a&b%20c")
+    link = b'href="https://g.test/&#34;?s=a%26b%20c&amp;dc=dc1">Dashboard</a>'
+    assert link in page.body
+    page = await ask(site(caller), "GET /ui/dc1/services/a&b%20c")
+    assert (page.status, b"Dashboard" in page.body) == (200, False)
+
+
+@pytest.mark.parametrize("url", ["javascript:f()", "//g.test", "{{Service.Name}}"])
+async def test_a_dashboard_without_http_is_only_a_warning(url) -> None:
+    config = dashboard_config(url)
+    assert not http_options(config).service_dashboard_url
+    assert any("http:// or https://" in text for text in config.warnings)
+
+
+@pytest.mark.parametrize("has_acls", [True, False])
+async def test_with_acls_a_missing_upstream_might_be_unreadable(caller, has_acls):
+    proxy = {
+        "DestinationServiceName": "web",
+        "DestinationServiceID": "web",
+        "Upstreams": [{"DestinationName": "db"}],
+    }
+    sidecar = NodeService(id="p", service="p", kind="connect-proxy", proxy=proxy)
+    row = Row(CheckServiceNode(node=Node(node="n1"), service=sidecar, checks=[]))
+    caller.answers["Internal.ServiceDump"] = Reply(ServiceDump([*dump().rows, row], []))
+    for method in ("Coordinate.ListNodes", "Intention.Match"):
+        caller.answers[method] = Reply([], 7)
+    page = await ask(site(caller, acl_enabled=has_acls), "GET /ui/dc1/services/web")
+    assert (b"no instances that you can read<" in page.body) == has_acls
+    assert (b"has no instances<" in page.body) != has_acls
 
 
 async def test_addresses_are_relative_and_lead_to_consuls_pages(caller) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 from pyconsul.acl.permissions import BY_INSTANCE, NO_DATA
 from pyconsul.types.coordinates import Coordinate, estimate_rtt
@@ -44,6 +46,7 @@ TABS = ("instances", "topology", "intentions", "tags")
 
 This UI shows them as sections of a single page.
 """
+_PLACEHOLDER = re.compile(r"{{\s*(Datacenter|Service\.(Name|Namespace|Partition))\s*}}")
 
 
 async def show(visit: PageRequest) -> Outcome:
@@ -149,11 +152,21 @@ async def one_service(visit: PageRequest) -> Outcome:
             "decide": partial(_decide, rules or ()),
             "opens": visit.options.default_intention.allows,
             "timeline": timeline,
+            "dashboard": _dashboard_url(visit, name),
             "dns": f"{name}.service.{scope}{visit.options.dns_domain}",
             "ages": known,
         }
 
     return TemplateResponse("service.html", make)
+
+
+def _dashboard_url(visit: PageRequest, name: str) -> str:
+    """Fill in ``ui_config.dashboard_url_templates.service``, which can be empty."""
+    values = {"Service.Name": name, "Datacenter": visit.datacenter}
+    return _PLACEHOLDER.sub(
+        lambda match: quote(values.get(match[1], ""), "", errors="surrogateescape"),
+        visit.options.service_dashboard_url,
+    )
 
 
 def _proxies(rows: Sequence[Row], name: str) -> Service:
