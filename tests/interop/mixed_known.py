@@ -208,11 +208,6 @@ ALONE = [
         r"ACL\.(Role|Policy)TTL$",
         "pyconsul omits a TTL that is not configured.",
     ),
-    Known(
-        _CERTIFICATE,
-        "ExtraCACertificates|ManualCARoots",
-        "pyconsul does not send a CA that is only in tls.internal_rpc.",
-    ),
 ]
 """The differences between pyconsul alone and Consul alone."""
 

@@ -5,11 +5,13 @@ A whole migration takes several minutes. ``pytest -s`` shows its steps.
 
 import itertools
 import json
+from pathlib import Path
 
 import pytest
 from auto_config_cluster import AutoConfigDatacenter, saved, saved_file, stop, succeed
 from deployment.releases import is_in_history, programs_of
-from migrating_cluster import PROGRAMS, Network, until
+from intro_tokens import intro_token
+from migrating_cluster import PROGRAMS, ROOT, Network, until
 from real_consul import needs_new_consul
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
@@ -124,7 +126,7 @@ def test_consul_starts_with_a_file_that_pyconsul_has_created(network):
     dc1 = AutoConfigDatacenter(network, "dc1", 1, "consul")
     client = dc1.new_client(dc1.servers[0])
     dc1.start_client(client, "pyconsul")
-    first, intro_token = saved(client), client.settings["auto_config"]["intro_token"]
+    first, valid_token = saved(client), client.settings["auto_config"]["intro_token"]
     client.settings["auto_config"]["intro_token"] = "expired"
     replace_client(dc1, client, "consul")
     assert saved(client)["Certificate"]["CertPEM"] == first["Certificate"]["CertPEM"]
@@ -132,7 +134,7 @@ def test_consul_starts_with_a_file_that_pyconsul_has_created(network):
     # Without a saved certificate, only the intro token works against these servers.
     client.leave()
     saved_file(client).write_text(json.dumps(first["Config"]))
-    client.settings["auto_config"]["intro_token"] = intro_token
+    client.settings["auto_config"]["intro_token"] = valid_token
     dc1.start_client(client, "pyconsul")
     assert "Consul cannot read" in findings_for_rollback(client)[0]
 
@@ -178,3 +180,57 @@ def test_a_cluster_moves_from_0_11_and_back(network, monkeypatch):
             paths |= dc1.join_new_clients("0.11", "pyconsul")
         assert saved(client) == old_file
     assert paths == set(itertools.product(("0.11", "pyconsul"), repeat=3))
+
+
+def test_an_agent_keeps_its_saved_node_name_in_a_restart_in_place(network):
+    dc1 = AutoConfigDatacenter(network, "dc1", 1, "pyconsul")
+    client = dc1.new_client(dc1.servers[0])
+    dc1.start_client(client, "pyconsul")
+    # The host's name now applies, as after a rename of the machine.
+    del client.settings["node_name"]
+    (client.directory / "agent.json").write_text(json.dumps(client.settings))
+    succeed(client, "pyconsul restart")
+    assert client.get("agent/self")["Config"]["NodeName"] == client.name
+
+    other = saved(client)
+    other["Config"]["NodeName"] = "other"
+    saved_file(client).write_text(json.dumps(other))
+    result = client.run("pyconsul restart")
+    assert f'node_name has changed from "{client.name}" to "other"' in result.stderr
+    assert client.get("agent/self")["Config"]["NodeName"] == client.name
+
+
+@needs_new_consul
+@pytest.mark.parametrize("programs", [("consul", "pyconsul"), ("pyconsul", "consul")])
+def test_the_other_program_accepts_the_values_of_a_server(network, programs):
+    ca_file = Path(network.tls_files["dc1"].ca_file)
+    ca_file.write_text(f"# Zürich\n{ca_file.read_text()}", "utf-8", newline="\r\n")
+    dc1 = AutoConfigDatacenter(network, "dc1", 1, programs[0])
+    [server] = dc1.servers
+    stop(server)
+    separator = "," if programs[0] == "consul" else ", "
+    server.settings["tls"]["defaults"]["tls_cipher_suites"] = separator.join(
+        f"TLS_ECDHE_{key}_WITH_AES_128_GCM_SHA256" for key in ("ECDSA", "RSA")
+    )
+    server.start(programs[0], auto_encrypt={"allow_tls": True})
+    dc1.wait()
+
+    configured, encrypted = dc1.new_client(server), dc1.new_client(server)
+    configured.name = configured.settings["node_name"] = "Web_1.example.com"
+    configured.settings["auto_config"] |= {
+        "intro_token": intro_token(configured.name.lower()) + "\n",
+        "ip_sans": ["{{ GetPrivateIP }}"],
+        "dns_sans": [""],
+    }
+    del encrypted.settings["auto_config"]
+    encrypted.settings |= {
+        "auto_encrypt": {"tls": True},
+        "encrypt": server.settings["encrypt"],
+        "retry_join": [server.address],
+        "acl": {"enabled": True, "tokens": {"agent": ROOT}},
+    }
+    for client in (configured, encrypted):
+        dc1.start_client(client, programs[1])
+        assert client.get("peerings") == []
+    log = (server.directory / f"{programs[0]}.log").read_text()
+    assert "can't find service Peering" not in log

@@ -256,6 +256,8 @@ class Lifecycle:
 
             auto_config = await AutoConfig.load(config)
             config = replace(load_config(), node_id=config.node_id)
+            if self._successor is not None:
+                self._successor.check_identity(config)
         with collection_paused():
             parts = self._parts = Components(
                 config,

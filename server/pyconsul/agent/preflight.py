@@ -67,9 +67,7 @@ def validate_join_entries(config: AgentConfig) -> list[str]:
         "retry_join_wan": config.retry_join_wan,
         "start_join": config.start_join,
         "start_join_wan": config.start_join_wan,
-        "auto_config.server_addresses": config.raw.get("auto_config", {}).get(
-            "server_addresses", ()
-        ),
+        "auto_config.server_addresses": config.auto_config_servers,
     }
     warnings: list[str] = []
     for key, texts in entries.items():
@@ -90,8 +88,6 @@ def validate_join_entries(config: AgentConfig) -> list[str]:
 
 
 def _validate_address(text: str) -> None:
-    if "{{" in text:  # An address template is evaluated on the agent's host.
-        return
     if "=" in text:  # The entry can have credentials, so the error does not show it.
         raise AddressError("an entry with settings needs provider=NAME")
     try:

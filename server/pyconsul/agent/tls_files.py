@@ -158,6 +158,11 @@ class AgentTls:
         """The certificates and TLS settings that the servers sent to this agent."""
         return self._current.given
 
+    def server_cas(self) -> list[str]:
+        """Return the loaded CA certificates that verify the servers, in PEM format."""
+        loaded = self._current.outgoing.get_ca_certs(binary_form=True)
+        return [*map(ssl.DER_cert_to_PEM_cert, loaded)]
+
     def paths(self) -> set[Path]:
         """Return the configured TLS file paths, which the agent watches for changes."""
         used = (

@@ -93,7 +93,6 @@ def build(
     merged: dict[str, Any] = {}
     if dev:
         merge(merged, dict(_DEV))
-    merge(merged, deepcopy(dict(told or {})))
     merge(merged, flags.lists)
     kind = str(flags.options.get("config_format", ""))
     if kind not in ("", "hcl", "json"):
@@ -107,9 +106,27 @@ def build(
     if default := flags.options.get("default_data_dir"):
         merged["data_dir"] = merged.get("data_dir") or default
     merged = with_zero_meanings(merged, SCHEMA)
+    if told:
+        merged = _over_received(merged, told)
     result_fields = _Builder(merged, dev, host, messages).finish()
     result_fields["config_sources"] = tuple(flags.sources)
     return AgentConfig(**result_fields)
+
+
+def _over_received(own: dict[str, Any], told: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge the agent's own settings, under either of their names, over ``told``."""
+    merged = deepcopy(dict(told))
+    acl: dict[str, Any] = merged.get("acl", {})
+    for section, key, legacy_key in (
+        (acl, "default_policy", "acl_default_policy"),
+        (acl, "down_policy", "acl_down_policy"),
+        (acl, "token_ttl", "acl_ttl"),
+        (acl.get("tokens", {}), "agent", "acl_agent_token"),
+    ):
+        if own.get(legacy_key):
+            section.pop(key, None)
+    merge(merged, own)
+    return merged
 
 
 class _Builder:

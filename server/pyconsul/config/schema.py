@@ -275,12 +275,12 @@ _AUTO_CONFIG = obj(
         "Makes this client agent request its initial configuration from the servers."
     ),
     intro_token=SECRET(
-        "JWT that authorizes the auto-config request. It can also be set in "
-        "`CONSUL_INTRO_TOKEN`."
+        "JWT that authorizes the auto-config request. `CONSUL_INTRO_TOKEN` overrides "
+        "it, and both override `intro_token_file`."
     ),
     intro_token_file=STRING("File that contains the JWT for the auto-config request."),
     server_addresses=JOIN_LIST(
-        "RPC addresses of the servers to request the configuration from."
+        "RPC addresses of the servers to ask. Entries have the forms of `retry_join`."
     ),
     dns_sans=STRING_LIST("Additional DNS names (SANs) for the agent's certificate."),
     ip_sans=STRING_LIST("Additional IP addresses (SANs) for the agent's certificate."),

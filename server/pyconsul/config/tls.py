@@ -88,7 +88,7 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
         cert_file=text("cert_file"),
         key_file=text("key_file"),
         min_version=_STANZA_VERSIONS.get(version, version),
-        cipher_suites=text("tls_cipher_suites"),
+        cipher_suites=",".join(_names(text("tls_cipher_suites"))),
         verify_incoming=switch("verify_incoming", LISTENERS.get(listener, ())),
         verify_outgoing=names or switch("verify_outgoing"),
         verify_server_hostname=names,
@@ -144,7 +144,7 @@ def alternative_names(raw: Mapping[str, Any]) -> tuple[list[str], list[str]]:
     """Return the additional DNS and IP SANs for the agent's certificate."""
     encrypt, auto_config = raw.get("auto_encrypt", {}), raw.get("auto_config", {})
     return (
-        [*encrypt.get("dns_san", ()), *auto_config.get("dns_sans", ())],
+        [*filter(None, encrypt.get("dns_san", []) + auto_config.get("dns_sans", []))],
         [*encrypt.get("ip_san", ()), *auto_config.get("ip_sans", ())],
     )
 

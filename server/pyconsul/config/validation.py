@@ -14,7 +14,7 @@ from typing import Any
 
 from pyconsul.config.definitions import dns_name_error, validate_meta
 from pyconsul.config.model import Ports, Segment
-from pyconsul.config.tls import tls_errors, tls_settings
+from pyconsul.config.tls import alternative_names, tls_errors, tls_settings
 from pyconsul.config.unsupported import unsupported_key_errors
 from pyconsul.config.virtual_ips import range_errors
 from pyconsul.entry_kinds import KIND_NAMES, invalid_kind_error
@@ -485,6 +485,9 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             "primary_gateways has no effect without "
             "connect.enable_mesh_gateway_wan_federation"
         )
+    for text in alternative_names(raw)[1]:
+        if not is_ip(text):
+            yield f"ip_san or ip_sans: {text!r} is not an IP address, and is skipped"
     name: str = fields["node_name"]
     if problem := dns_name_error(name):
         yield f'Node name "{name}" will not be discoverable via DNS {problem}'

@@ -224,7 +224,9 @@ class TlsFiles(msgspec.Struct, frozen=True):
         elif self.made:
             self.made.load_into(context)
         if self.roots:
-            context.load_verify_locations(cadata=self.roots)
+            # Consul's servers send their whole CA file, which can have any comments.
+            text = self.roots.encode("ascii", "ignore").decode()
+            context.load_verify_locations(cadata=text)
         for path in filter(None, (self.ca_file, self.ca_path)):
             try:
                 if path == self.ca_file:

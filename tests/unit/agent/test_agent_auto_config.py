@@ -12,6 +12,7 @@ import idle_time
 import pytest
 from certificates import server_files
 from intro_tokens import authorization, intro_token
+from msgspec.structs import replace
 from polling import until_async
 
 from pyconsul.agent.cluster import auto_config_client, auto_encrypt
@@ -25,6 +26,7 @@ from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
+from pyconsul.config.tls import tls_settings
 from pyconsul.mesh.certificates import alternative_names_of, read_certificate
 from pyconsul.net.rpc.client_caller import ClientCaller
 from pyconsul.net.rpc.errors import error_from_text
@@ -41,6 +43,7 @@ from pyconsul.types.errors import ConfigError, ConsulError, StartError
 
 ROOT = "11111111-2222-3333-4444-555555555555"
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvyDwy7Cu0="
+SUITES = [f"TLS_ECDHE_{key}_WITH_AES_128_GCM_SHA256" for key in ("ECDSA", "RSA")]
 NO_ALLOW_TLS = "AutoEncrypt.AllowTLS must be enabled in order to use this endpoint"
 """The error of Consul 1.22 for ``AutoEncrypt.Sign`` without ``allow_tls``."""
 
@@ -52,9 +55,23 @@ def config_of(settings, received=None):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    [files] = server_files(tmp_path_factory.mktemp("tls"), "dc1")
+    with run_server(tmp_path_factory.mktemp("tls"), token=ROOT) as running:
+        yield running
+
+
+@contextlib.contextmanager
+def run_server(directory, token=None, **more):
+    [files] = server_files(directory, "dc1")
+    # As in public bundles, a comment is not ASCII. The key must stay on the server.
+    texts = [Path(name).read_text() for name in (files.ca_file, files.key_file)]
+    (bundle := directory / "bundle.pem").write_text("# Zürich\n".join(texts), "utf-8")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        segment_port = free.getsockname()[1]
     settings = {
         "ca_file": files.ca_file,
+        "tls": {"internal_rpc": {"ca_file": str(bundle)}},
+        "tls_cipher_suites": " , ".join(SUITES),
+        "segments": [{"name": "alpha", "port": segment_port}],
         "cert_file": files.cert_file,
         "key_file": files.key_file,
         "verify_incoming": True,
@@ -65,10 +82,12 @@ def server(tmp_path_factory):
             claim_assertions=['value.node == "${node}${partition}"']
         ),
     }
-    with run_agent(settings=settings, token=ROOT) as agent:
+    with run_agent(settings=settings | more, token=token) as agent:
         yield SimpleNamespace(
             agent=agent,
             ca_file=files.ca_file,
+            bundle=bundle,
+            segment_port=segment_port,
             address=f"127.0.0.1:{agent.ports['server']}",
             accessors=lambda: {
                 token["AccessorID"] for token in agent.request("GET", "/v1/acl/tokens")
@@ -159,7 +178,10 @@ def test_one_request_gives_the_settings_a_token_and_a_certificate(
     assert (config.encrypt, config.acl_default_policy) == (GOSSIP_KEY, "deny")
     assert config.acl_keeps_tokens
     assert client.received.saved.config.segment_name == "alpha"
-    assert config.retry_join == (f"127.0.0.1:{server.agent.ports['serf_lan']}",)
+    assert config.retry_join == (f"127.0.0.1:{server.segment_port}",)
+    saved = read_file(client.path)
+    assert saved.config.tls.cipher_suites == ",".join(SUITES)
+    assert saved.signed.manual_ca_roots == [Path(server.ca_file).read_text()]
     client.block["intro_token"] = "expired"
     assert client.restart() == first
     assert len(server.accessors() - before) == 1
@@ -172,6 +194,9 @@ def test_one_request_gives_the_settings_a_token_and_a_certificate(
         ({"node": "other"}, "Permission denied: Failed JWT claim assertion"),
         ({"jwt": "x"}, "Permission denied"),
         ({"csr": "x"}, "PEM"),
+        ({"segment": "beta"}, "no network segment 'beta'"),
+        ({"node": 'a"b'}, "invalid node name"),
+        ({"node": "New", "jwt": intro_token("New")}, "Failed JWT claim assertion"),
         ({"partition": "east"}, "invalid partition"),
         ({"datacenter": "dc2"}, "datacenter"),
     ],
@@ -183,6 +208,105 @@ def test_a_rejected_request_leaves_no_token(server, client, kind, fields, error)
     with pytest.raises(ConsulError, match=error):
         asyncio.run(call)
     assert server.accessors() == before
+
+
+def introduce(server, node, jwt, **fields):
+    settings = Client(server, Path("unused")).settings
+    tls = AgentTls(config_of(settings)).outgoing()
+    args = AutoConfigRequest(node=node, jwt=jwt, **fields)
+    call = call_without_certificate(server.address, tls, INITIAL_CONFIGURATION, args)
+    return asyncio.run(call).value.config
+
+
+@pytest.mark.parametrize("node", ["web-1.example.com", "WIN_1", "fd00::1"])
+def test_a_node_name_keeps_its_spelling_and_gets_a_token(server, client, node):
+    client.settings["node_name"] = node
+    client.block["intro_token"] = intro_token(node.lower())
+    before = server.accessors()
+    client.restart()
+    [accessor] = server.accessors() - before
+    token = server.agent.request("GET", f"/v1/acl/token/{accessor}")
+    assert token["NodeIdentities"] == [{"NodeName": node, "Datacenter": "dc1"}]
+    assert token["Description"] == f'Auto Config Token for Node "{node}"'
+    first = client.pem
+    asyncio.run(client.run_until(lambda: client.saved_pem != first))
+
+
+def test_an_intro_token_can_end_in_a_newline(server):
+    config = introduce(server, "new", intro_token("new") + "\r\n")
+    port = server.agent.ports["serf_lan"]
+    assert config.gossip.retry_join_lan == [f"127.0.0.1:{port}"]
+
+
+def test_without_acls_a_claim_can_have_the_capitals_of_the_name(tmp_path):
+    with run_server(tmp_path) as server:
+        for claim in ("WIN1", "win1"):
+            assert introduce(server, "WIN1", intro_token(claim)).node_name == "WIN1"
+        with pytest.raises(ConsulError, match="claim assertion"):
+            introduce(server, "WIN1", intro_token("Win1"))
+
+
+def test_a_secondary_without_token_replication_names_the_setting(tmp_path):
+    acl = {"enabled": True, "default_policy": "allow"}
+    with (
+        run_server(tmp_path, primary_datacenter="other", acl=acl) as server,
+        pytest.raises(ConsulError, match="enable_token_replication"),
+    ):
+        introduce(server, "new", intro_token("new"))
+
+
+def test_the_variable_overrides_the_configured_intro_token(client, monkeypatch):
+    monkeypatch.setenv("CONSUL_INTRO_TOKEN", intro_token("new") + "\n")
+    client.block["intro_token"] = "expired"
+    assert client.restart()[1]
+
+
+def test_templates_expand_in_server_addresses_and_are_skipped_in_names(server, client):
+    template = '{{ "127.0.0.1" }}'
+    client.block |= {
+        "server_addresses": [server.address.replace("127.0.0.1", template)],
+        "ip_sans": [template, "127.0.0.9"],
+        "dns_sans": ["", "app.test"],
+    }
+    client.restart()
+    _, names, addresses = alternative_names_of(read_certificate(client.pem).extensions)
+    assert [*names] == ["localhost", "app.test"]
+    assert [*addresses] == ["127.0.0.1", "::1", "127.0.0.9"]
+    assert any(template in text for text in client.config.warnings)
+
+
+def test_the_agents_own_settings_override_the_received_ones(client, caplog):
+    _, token = client.restart()
+    received = client.received.saved.settings()
+    own = {key: value for key, value in client.settings.items() if key != "node_name"}
+
+    def with_own(**settings):
+        return config_of(own | settings, received)
+
+    assert with_own().node_name == "new"
+    assert with_own(node_name="other").node_name == "other"
+    block = {"tls_min_version": "TLSv1_3", "tls_cipher_suites": SUITES[0]}
+    for settings in (block, {"tls": {"defaults": block}}, {"tls": {"https": block}}):
+        tls = tls_settings(with_own(**settings).raw, "https")
+        assert (tls.min_version, tls.cipher_suites) == ("tls13", SUITES[0])
+    config = with_own(acl_agent_token=ROOT, acl_down_policy="deny", acl_ttl="5m")
+    assert (config.acl_tokens["agent"], config.acl_down_policy) == (ROOT, "deny")
+    assert config.acl_token_ttl == HOUR // 12
+    config = with_own(acl_agent_token="", acl_default_policy="")
+    assert (config.acl_tokens["agent"], config.acl_default_policy) == (token, "deny")
+
+    client.settings["node_name"] = "other"
+    client.restart()
+    assert 'is for the node "new"; to get a token for "other", delete' in caplog.text
+
+
+def test_a_ca_file_from_consul_can_have_any_comment(server, client):
+    client.restart()
+    signed = client.received.saved.signed
+    text = f"# Zürich\n{signed.manual_ca_roots[0]}".replace("\n", "\r\n")
+    signed = replace(signed, manual_ca_roots=[text])
+    client.tls.apply_received(auto_encrypt.tls_from_response(signed))
+    assert not auto_config_client.has_unconfigured_cas(client.config, signed)
 
 
 @pytest.mark.parametrize("has_allow_tls", [True, False])
@@ -204,7 +328,7 @@ def test_a_restart_learns_a_ca_that_the_servers_have_added(server, client, tmp_p
     client.restart()
     (other := tmp_path / "other").mkdir()
     added = Path(server_files(other, "dc1")[0].ca_file).read_text()
-    bundle = Path(server.ca_file)
+    bundle = server.bundle
     original = bundle.read_text()
     (own := tmp_path / "own.pem").write_text(original)
     client.settings["ca_file"] = str(own)

@@ -7,7 +7,6 @@ import errno
 import json
 import time
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import polling
@@ -363,10 +362,9 @@ def test_a_consul_server_gets_a_certificate_for_peering_only() -> None:
     run(main)
 
 
-def test_an_agent_without_a_certificate_gets_all_it_needs(tmp_path: Path) -> None:
+def test_an_agent_without_a_certificate_gets_all_it_needs() -> None:
     async def main() -> None:
-        (tmp_path / "ca.pem").write_text("CA")
-        on = replace(ON, auto_encrypt_tls=True, ca_file=str(tmp_path / "ca.pem"))
+        on = replace(ON, auto_encrypt_tls=True, server_cas=lambda: ["CA"])
         cluster = Cluster(connect=on)
         cluster.log.lead(True)
         _, found = await ask(cluster, "GET roots")

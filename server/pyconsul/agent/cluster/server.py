@@ -45,7 +45,7 @@ from pyconsul.agent.metrics.raft_gauges import RaftGauges
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.state_gauges import report_usage
 from pyconsul.agent.metrics.telemetry import report_limit
-from pyconsul.agent.tls_files import AgentTls, tls_files
+from pyconsul.agent.tls_files import AgentTls
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.rate_limit import RATE, RequestLimits
 from pyconsul.config.addresses import ANY
@@ -145,10 +145,11 @@ def acl_options(config: AgentConfig) -> AclOptions:
     )
 
 
-def connect_options(config: AgentConfig) -> ConnectOptions:
+def connect_options(
+    config: AgentConfig, server_cas: Callable[[], list[str]] = list[str]
+) -> ConnectOptions:
     """Return the server's mesh options from the ``connect`` configuration."""
     connect = config.raw.get("connect", {})
-    files = tls_files(config)
     return ConnectOptions(
         enabled=config.connect_enabled,
         by_default=not (
@@ -159,8 +160,7 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
         provider=connect.get("ca_provider") or ConnectOptions().provider,
         ca_config=connect.get("ca_config") or {},
         auto_encrypt_tls=issues_agent_certificates(config.raw),
-        ca_file=files.ca_file,
-        ca_path=files.ca_path,
+        server_cas=server_cas,
         dns_domain=config.domain,
         verify_server_hostname=bool(config.raw.get("verify_server_hostname")),
     )
@@ -285,7 +285,7 @@ class ServerDelegate:
                 ),
                 version=config.version,
                 acl=acl,
-                connect=connect_options(config),
+                connect=connect_options(config, own.server_cas),
                 auto_config=auto_config_options(config, pools),
                 keep_leases=config.keep_leases,
                 session_ttl_min_s=config.session_ttl_min / SECOND,

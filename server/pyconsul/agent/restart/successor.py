@@ -79,6 +79,14 @@ class Successor:
         self.offer = self.channel.read(Offer)
         running = self.offer.identity
         config = replace(config, node_id=config.node_id or running["node_id"])
+        if config.auto_config_servers and not config.raw.get("node_name"):
+            # The name is in auto-config.json, which is read and checked later.
+            config = replace(config, node_name=running["node_name"])
+        return self.check_identity(config)
+
+    def check_identity(self, config: AgentConfig) -> AgentConfig:
+        """Return the configuration, unless it makes the agent another member."""
+        running = self.offer.identity
         for name, value in identity(config).items():
             if running.get(name, value) != value:
                 raise HandoverError(
