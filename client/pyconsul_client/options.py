@@ -49,6 +49,7 @@ class Options:
 
     __slots__ = (
         "_token_seen",
+        "added_cas",
         "auth",
         "ca_data",
         "ca_file",
@@ -104,6 +105,8 @@ class Options:
         self.verify = True
         self.ca_data = ""
         """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""
+        self.added_cas: list[str] = []
+        """PEM texts that do not replace the host's CAs. An invalid one is skipped."""
         self.ca_file = ""
         self.ca_path = ""
         self.client_cert = ""
@@ -232,6 +235,11 @@ class Options:
             if self.ca_path:
                 given.append(read_ca_directory(self.ca_path, nested=True))
             context = tls_context("\n".join(filter(None, given)), verify=self.verify)
+            for pem in self.added_cas:
+                try:
+                    context.load_verify_locations(cadata=pem)
+                except (OSError, TypeError, ValueError):  # TypeError: it is not ASCII.
+                    continue
             self.load_client_certificate(context)
         except (OSError, ValueError) as error:
             why = f"TLS: {error}"
@@ -358,6 +366,11 @@ def read_nested_cas(folder: str) -> list[str]:
                 continue
             pems += found
     return pems
+
+
+def read_ca_file(path: str) -> str:
+    """Return the PEM certificates in a file, without the text around them."""
+    return "\n".join(_certificates_in(path))
 
 
 def _certificates_in(path: str) -> list[str]:

@@ -134,6 +134,11 @@ class CertExpiryMonitor:
         left = self._seconds_left()
         return round(self._clock() + min(left.values())) if left else None
 
+    def cannot_sign(self) -> bool:
+        """Return whether this leader has a root but no valid signing certificate."""
+        ends = {c.subtype: c.expires_at for source in self.sources for c in source()}
+        return "root" in ends and ends.get("signing", 0) <= self._clock()
+
     def expiry_warning(self) -> str:
         """Return a short warning if a certificate expires soon, otherwise ``""``."""
         days = min(self._seconds_left().values(), default=math.inf) / DAY_S

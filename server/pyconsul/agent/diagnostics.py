@@ -198,6 +198,7 @@ class Diagnostics:
             gossip=self._gossip(),
             tls_missing=self._tls_missing(),
             cert_expiry=self._certificates.earliest(),
+            cannot_sign=self._certificates.cannot_sign(),
             limits=self._fullest_limits(),
             suspected=list(dict.fromkeys(suspected)),
             entries=join_fingerprints(entries),

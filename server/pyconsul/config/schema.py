@@ -1137,7 +1137,7 @@ SCHEMA = obj(
         "", no_effect("deprecated; the TLS library chooses the order")
     ),
     token_dirs=STRING(
-        "", KeySupport(NOT_IMPLEMENTED, "logins of the Vault CA provider")
+        "", KeySupport(NOT_IMPLEMENTED, "directories for Vault credential files")
     ),
     translate_wan_addrs=BOOL(
         "In queries for another datacenter, returns the `wan` tagged address of each "

@@ -34,11 +34,12 @@ def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
     There is no warning for a key whose value is false, empty or negative.
     """
     connect: Mapping[str, Any] = raw.get("connect", {})
-    ca_keys = {key.replace("_", "").lower() for key in connect.get("ca_config") or ()}
-    if connect.get("ca_provider") == "vault" and ca_keys & _LOGINS == {"authmethod"}:
+    ca_config: Mapping[str, Any] = connect.get("ca_config") or {}
+    ca_keys = {key.replace("_", "").lower() for key in ca_config if ca_config[key]}
+    if connect.get("ca_provider") == "vault" and ca_keys >= _LOGINS:
         yield (
-            "connect.ca_config.auth_method has no effect: pyconsul's Vault CA provider "
-            "cannot log in, so a new cluster cannot issue certificates; set token"
+            "connect.ca_config.auth_method has no effect, because token is set too; "
+            "remove one of them"
         )
     if connect.get("ca_provider") == "aws-pca":
         yield (

@@ -37,6 +37,12 @@ from pyconsul.serf.diagnostics import CRASHES_WINDOW_S, AgentReport
 from pyconsul.types.durations import SECOND
 
 _CRASH_LOOP = 3
+_RENEWAL_SLACK_S = 4200
+"""The leader looks only hourly whether the intermediate CA is due for renewal."""
+_SIGNING_FIX = (
+    "The leader gets a new intermediate when it reaches the primary datacenter or "
+    "Vault. The operations check and the leader's log give the cause."
+)
 _NEARLY_FULL = 0.8
 _DISK = "raft_disk_bytes"
 _DISK_FULL = 0.99
@@ -134,13 +140,18 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
                 "configuration needs a new PrivateKey, or the root stays the same."
             )
             yield Finding(level, f"The mesh CA root {_expiry(left_s)}.", fix)
-        yield from _signing_certificate(root, limits.now)
+        found = [*_signing_certificate(root, limits.now)]
+        yield from found
+        if not any(finding.severity == "critical" for finding in found):
+            nodes = [node for node, each in cluster.reports.items() if each.cannot_sign]
+            text = "No mesh certificate can be issued, for lack of a signing key, by"
+            yield from on_nodes("critical", nodes, text, _SIGNING_FIX)
 
 
 def _signing_certificate(root: Root, now: float) -> Iterator[Finding]:
-    """Report the intermediate CA that signs leaf certificates if it has expired.
+    """Report the intermediate CA that signs leaf certificates if it was not renewed.
 
-    There is no earlier warning, because its whole lifetime can be a few hours.
+    Its whole lifetime can be a few hours, so ``-expiry-warning`` does not apply.
     """
     if not root.intermediate_certs:
         return
@@ -151,15 +162,19 @@ def _signing_certificate(root: Root, now: float) -> Iterator[Finding]:
     except CertificateError:
         return
     # A cross-signed certificate has the root's key, and its expiry is harmless.
-    ends = [c.not_after for c in chain if c.key_id == root.signing_key_id != own.key_id]
-    if ends and (left_s := max(ends) / SECOND - now) <= 0:
-        yield Finding(
-            "critical",
-            f"The mesh's intermediate CA certificate {_expiry(left_s)}, so proxies "
-            "reject this datacenter's leaf certificates.",
-            "The leader renews it when it reaches the primary datacenter or Vault. "
-            "Look for the cause in the leader's log.",
-        )
+    signing = [c for c in chain if c.key_id == root.signing_key_id != own.key_id]
+    if not signing:
+        return
+    last = max(signing, key=lambda c: c.not_after)
+    left_s = last.not_after / SECOND - now
+    late_s = now - (last.not_before + last.not_after) / 2 / SECOND
+    text = f"The mesh's intermediate CA certificate {_expiry(left_s)}"
+    if left_s <= 0:
+        text += ", so proxies reject this datacenter's leaf certificates."
+        yield Finding("critical", text, _SIGNING_FIX)
+    elif late_s > _RENEWAL_SLACK_S:
+        text += f", and its renewal was due {duration(late_s)} ago."
+        yield Finding("warning", text, _SIGNING_FIX)
 
 
 def _is_short_lived(token: Token, limits: Thresholds) -> bool:

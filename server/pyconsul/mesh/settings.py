@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -46,6 +46,7 @@ _OTHER_NAMES = (
     "ClusterID",
     # Settings of the Vault provider.
     "Address",
+    "AuthMethod",
     "CAFile",
     "CAPath",
     "CertFile",
@@ -62,6 +63,8 @@ _OTHER_NAMES = (
 _KNOWN = _BY_PLAIN_NAME | {name.lower(): name for name in _OTHER_NAMES}
 _WORD_ENDS = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _SECRETS = ("privatekey", "token")
+_PUBLIC_PARAMS = re.compile("role|(.*_)?path")
+"""The parameters of a Vault login that are not credentials."""
 _DEFAULTS = {
     "IntermediateCertTTL": "8760h",
     "LeafCertTTL": "72h",
@@ -150,12 +153,31 @@ def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:
     return {_plain(name): value for name, value in config.items()}
 
 
-def redact_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a provider configuration with private keys and tokens redacted."""
-    return {
-        name: HIDDEN if _plain(name) in _SECRETS and config[name] else config[name]
-        for name in config
-    }
+def block_of(value: object) -> dict[str, Any]:
+    """Return a nested block, which can be in a list of one, or else an empty one."""
+    match value:
+        case [dict()]:
+            return cast("list[dict[str, Any]]", value)[0]
+        case dict():
+            return cast("dict[str, Any]", value)
+        case _:
+            return {}
+
+
+def redact_secrets(config: Mapping[str, Any], parent: str = "") -> dict[str, Any]:
+    """Return a provider configuration with private keys and credentials redacted."""
+
+    def shown(name: str, value: Any) -> Any:
+        key = _plain(name)
+        if key in ("authmethod", "params") and (block := block_of(value)):
+            inner = redact_secrets(block, key)
+            return [inner] if isinstance(value, list) else inner
+        is_secret = key in (*_SECRETS, "authmethod", "params")
+        if parent == "params":
+            is_secret = not _PUBLIC_PARAMS.fullmatch(name)
+        return HIDDEN if is_secret and value else value
+
+    return {name: shown(name, value) for name, value in config.items()}
 
 
 def restore_secrets(
@@ -164,13 +186,19 @@ def restore_secrets(
     """Return a CA configuration with its redacted secrets restored.
 
     Each ``<hidden>`` placeholder is replaced with the value of the same key in the
-    configuration ``known``.
+    configuration ``known``. Of several spellings of a key, only the last is kept,
+    because the stored order can differ from the one that was validated.
     """
     secrets = plain_names(known or {})
-    return {
-        name: secrets.get(_plain(name), "") if value == HIDDEN else value
-        for name, value in config.items()
-    }
+
+    def restored(key: str, value: Any) -> Any:
+        if key in ("authmethod", "params") and (block := block_of(value)):
+            inner = restore_secrets(block, block_of(secrets.get(key)))
+            return [inner] if isinstance(value, list) else inner
+        return secrets.get(key, "") if value == HIDDEN else value
+
+    names = {_plain(name): name for name in config}
+    return {name: restored(key, config[name]) for key, name in names.items()}
 
 
 def read_settings(config: Mapping[str, Any] | None) -> Settings:

@@ -108,6 +108,8 @@ class AgentReport(
     """Whether a server of a federated primary datacenter has no ``retry_join_wan``."""
     keep_leases: bool = False
     """Whether a server has the setting ``keep_leases``."""
+    cannot_sign: bool = False
+    """Whether this is the leader, and it cannot sign with the mesh CA's active root."""
     has_stalled: bool = False
     """Whether the event loop has recently run a timer much too late."""
     time: int = 0

@@ -23,8 +23,11 @@ from pyconsul.endpoints.connect.ca_vault import (
     VAULT,
     Vault,
     check_client_files,
+    check_credentials,
+    check_required,
     provider_of,
 )
+from pyconsul.endpoints.connect.ca_vault_session import VaultSession
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.mesh_enabled import is_mesh_enabled, wait_for_mesh
 from pyconsul.lib.operations import RETRYABLE, Operation
@@ -89,6 +92,7 @@ class CAManager:
         self._server = server
         self._tasks = Tasks()
         self.change_lock = asyncio.Lock()
+        self.vault_session = VaultSession(server)
 
     # -- current state
 
@@ -102,6 +106,11 @@ class CAManager:
         """Whether this is the primary datacenter, which owns the CA root."""
         options = self._server.options
         return options.primary_datacenter in ("", options.datacenter)
+
+    @property
+    def uses_vault(self) -> bool:
+        """Whether the stored configuration selects Vault, even if it is invalid."""
+        return (config := self.config()) is not None and config.provider == VAULT
 
     def config(self) -> CAConfiguration | None:
         """Return the stored CA configuration, or ``None`` before initialization."""
@@ -206,6 +215,7 @@ class CAManager:
                     await self.initialize_root()
                 await self.prune()
                 await self.renew()
+                await self.restore_chain()
             except (*RETRYABLE, ValueError) as error:
                 maintenance.failed(error)
                 active = self._active()
@@ -219,15 +229,17 @@ class CAManager:
                 maintenance.succeeded()
                 await asyncio.sleep(_PRUNING_S)
 
-    def _provider_in_use(self) -> Vault | None:
+    async def _provider_in_use(self) -> Vault | None:
         """Return the external CA provider, or ``None`` for the built-in CA.
 
         Until a CA root exists, the agent's config files select the provider. After
         that, the stored CA configuration selects it.
         """
-        if self._active() is None:
-            return provider_of(self.initial_config())
-        return self.provider()
+        is_new = self._active() is None
+        provider = provider_of(self.initial_config()) if is_new else self.provider()
+        if provider is not None:
+            await self.vault_session.authenticate(provider)
+        return provider
 
     async def initialize_root(self) -> None:
         """Create and store the first CA root; raises ConsulError or ValueError."""
@@ -284,6 +296,7 @@ class CAManager:
         """
         provider = provider_of(config)
         if provider is not None:
+            await self.vault_session.authenticate(provider)
             return await asyncio.to_thread(
                 _root_from_provider, provider, config.cluster_id, settings
             )
@@ -331,9 +344,11 @@ class CAManager:
             in_use = stored.config if stored.provider == VAULT else None
             configured = self._server.options.connect.ca_config
             check_client_files(wanted, in_use or {}, configured)
+            if wanted.provider == VAULT:
+                self._check_vault(wanted.config or {}, in_use or {})
             _warn(given.config)
             needs_key = self.is_primary and _needs_new_key(wanted, self.active_root())
-            if _is_same(wanted, stored) and not needs_key:
+            if _is_same(wanted, stored, is_primary=self.is_primary) and not needs_key:
                 wanted = await self._with_agreed_index(wanted)
                 await self._propose("set-config", config=wanted)
             elif not self.is_primary:
@@ -346,6 +361,19 @@ class CAManager:
                 await self._change_root(
                     wanted, settings, should_cross_sign=not is_forced
                 )
+
+    def _check_vault(
+        self, wanted: Mapping[str, Any], in_use: Mapping[str, Any]
+    ) -> None:
+        """Validate new Vault settings. A secondary only stores them, for Consul."""
+        check_credentials(wanted, in_use, self._server.options.connect.ca_config)
+        try:
+            if self.is_primary:
+                Vault(wanted)
+            else:
+                check_required(wanted, is_primary=False)
+        except SettingsError as error:
+            raise ConsulError(f"error configuring provider: {error}") from None
 
     async def _change_root(
         self, config: CAConfiguration, settings: Settings, *, should_cross_sign: bool
@@ -360,6 +388,12 @@ class CAManager:
             root, new = await self._create_root(config, settings)
             cross_signed: list[str] = []
             if active.id == root.id:
+                if (
+                    active.root_cert.startswith(root.root_cert)
+                    and config.provider == VAULT
+                ):
+                    # Vault did not return the chain this time.
+                    root = replace(root, root_cert=active.root_cert)
                 cross_signed = await asyncio.to_thread(
                     _valid_cross_certificates, active, now
                 )
@@ -390,13 +424,16 @@ class CAManager:
 
     async def _cross_signed(self, new: CARoot) -> str:
         """Return the new root's certificate, cross-signed by the active root."""
-        if (provider := self.provider()) is None:
+        config = self.config()
+        if config is None or config.provider != VAULT:
             by, serial = self.signer(), await self.next_serial()
             return await asyncio.to_thread(
                 _cross_sign, by, new.root_cert, serial, self._server.clock.now_ns()
             )
         old = self.active_root().root_cert
         try:
+            provider = Vault(config.config or {})
+            await self.vault_session.authenticate(provider)
             return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
         except ValueError as error:
             raise CrossSignError(
@@ -445,6 +482,24 @@ class CAManager:
                 # Vault's root was replaced, so a retry would fail again.
                 _log.warning("%s", error)
                 await self._change_root(config, settings, should_cross_sign=False)
+
+    async def restore_chain(self) -> None:
+        """Add the issuers of Vault's CA to the active root, which keeps its ID.
+
+        Earlier pyconsul versions stored only the first certificate.
+        """
+        if (provider := self.provider()) is None:
+            return
+        known = self.active_root().root_cert
+        chain = await asyncio.to_thread(provider.with_chain, known)
+        async with self.change_lock:
+            config = self.config()
+            if config and chain != known == self.active_root().root_cert:
+                roots = [
+                    replace(root, root_cert=chain) if root.active else root
+                    for root in self.roots()
+                ]
+                await self._replace_roots(roots, config)
 
     async def _correct_signing_key_id(
         self, state: CAProviderState, config: CAConfiguration
@@ -517,13 +572,12 @@ def _warn(given: Mapping[str, Any] | None) -> None:
 
 
 def settings_of(config: CAConfiguration) -> Settings:
-    """Validate a CA configuration and return its settings; raises ``ConsulError``."""
+    """Return the settings that all providers share; raises ``ConsulError``."""
     if config.provider not in (BUILT_IN, VAULT):
         raise ConsulError(
             f'could not initialize provider: unknown CA provider "{config.provider}"'
         )
     try:
-        provider_of(config)
         return read_settings(config.config)
     except SettingsError as error:
         raise ConsulError(f"error configuring provider: {error}") from None
@@ -539,21 +593,30 @@ def _provider_id(settings: Settings) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
+def _is_same(
+    wanted: CAConfiguration, stored: CAConfiguration, *, is_primary: bool
+) -> bool:
     """Return whether the new CA configuration ``wanted`` keeps the ``stored`` root.
 
     Both configurations must select the same provider. For the built-in CA, they must
-    have the same key and root certificate. For Vault, they must have the same address
-    and credentials. For Vault, the result is also false if ``wanted`` sets
-    ``force_without_cross_signing``.
+    have the same key and root certificate. For Vault in the primary datacenter, they
+    must have the same address and credentials. ``stored`` can be invalid.
     """
     if wanted.provider != stored.provider:
         return False
-    new, old = provider_of(wanted), provider_of(stored)
-    if new is None or old is None:
-        return _provider_id(settings_of(wanted)) == _provider_id(settings_of(stored))
-    # A forced update checks Vault again, because it may have lost the root.
-    return new.identity == old.identity and not wanted.force_without_cross_signing
+    new, old = plain_names(wanted.config or {}), plain_names(stored.config or {})
+    if wanted.provider == BUILT_IN:
+        keys = "privatekey", "rootcert"
+        return all((new.get(key) or "") == (old.get(key) or "") for key in keys)
+    if wanted.force_without_cross_signing:
+        return False  # Check Vault again, because it may have lost the root.
+    if not is_primary:
+        paths = new.get("rootpkipath"), old.get("rootpkipath")
+        return not all(paths) or paths[0] == paths[1]
+    try:
+        return Vault(new).identity == Vault(old).identity
+    except SettingsError:
+        return False
 
 
 def _needs_new_key(wanted: CAConfiguration, active: CARoot) -> bool:

@@ -22,6 +22,7 @@ from pyconsul.endpoints.connect.ca_manager import (
     key_id_of,
     settings_of,
 )
+from pyconsul.endpoints.connect.ca_vault import is_same_certificate
 from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.mesh.settings import Settings
 from pyconsul.state.store import StateStore
@@ -106,7 +107,8 @@ def _is_current(stored: CAProviderState, active: CARoot) -> bool:
     """
     from pyconsul.mesh import certificates
 
-    if stored.root_cert != active.root_cert or not stored.intermediate_cert:
+    is_same_root = is_same_certificate(stored.root_cert, active.root_cert)
+    if not (is_same_root and stored.intermediate_cert):
         return False
     facts = certificates.certificate_info(stored.intermediate_cert)
     return time.time_ns() < (facts.not_before + facts.not_after) // 2

@@ -94,10 +94,9 @@ class LeafSigner:
         """Sign the intermediate CA certificate of a secondary datacenter."""
         signer = self._ca.signer()
         _check_size(csr)
-        provider = self._ca.provider()
-        serial = 0 if provider else await self._ca.next_serial()
         try:
-            if provider is not None:  # The local intermediate may not sign other CAs.
+            if (provider := self._ca.provider()) is not None:
+                # The local intermediate may not sign other CAs.
                 uris = (await asyncio.to_thread(_read_request, csr)).uris
                 if uris != (f"spiffe://{signer.trust_domain}",):
                     raise ConsulError(
@@ -105,9 +104,11 @@ class LeafSigner:
                         f"URI, not {uris}"
                     )
                 root, ttl = self._ca.active_root(), signer.settings.intermediate_ttl
+                await self._ca.vault_session.authenticate(provider)
                 return await asyncio.to_thread(
                     provider.sign, root.root_cert, csr, signer.trust_domain, ttl
                 )
+            serial = await self._ca.next_serial()
             return await asyncio.to_thread(
                 _sign_intermediate, signer, csr, serial, self._server.clock.now_ns()
             )

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
-from pyconsul.endpoints.connect.ca_vault import TokenNotRenewableError, Vault
+from pyconsul.endpoints.connect.ca_vault import (
+    DeniedError,
+    TokenNotRenewableError,
+    Vault,
+)
 from pyconsul.lib.operations import RETRYABLE, Operation
 from pyconsul.lib.tasks import wait_for_event
 from pyconsul.state.store import StateStore
@@ -26,11 +30,11 @@ class TokenRenewal:
     """Keeps the Vault token of the CA provider from expiring.
 
     The token is renewed after half of its TTL, and whenever the CA configuration
-    changes.
+    changes. ``get_provider`` renews the token of a login, or logs in again.
     """
 
     def __init__(
-        self, state: StateStore, get_provider: Callable[[], Vault | None]
+        self, state: StateStore, get_provider: Callable[[], Awaitable[Vault | None]]
     ) -> None:
         self._state = state
         self._get_provider = get_provider
@@ -63,13 +67,13 @@ class TokenRenewal:
     async def _renew(self) -> float:
         """Renew the Vault token once and return the seconds until the next attempt."""
         try:
-            provider = self._get_provider()
+            provider = await self._get_provider()
             if provider is None:
                 self._renewal.forget()
                 return _INTERVAL_MAX_S
             wait_s = await asyncio.to_thread(provider.renew_token)
         except (*RETRYABLE, ValueError) as error:
-            self._renewal.failed(error)
+            self._renewal.failed(error, is_final=isinstance(error, DeniedError))
             if isinstance(error, TokenNotRenewableError):
                 return _INTERVAL_MAX_S
             return backoff_delay(self._renewal.failures, RETRY_S, _RETRY_MAX_S)

@@ -14,20 +14,27 @@ import contextlib
 import json
 import os
 from collections.abc import Mapping
+from functools import partial
 from math import inf
 from secrets import token_hex
 from typing import Any, cast
 from urllib.parse import quote
 
-from pyconsul.mesh.settings import Settings, SettingsError, plain_names
+from pyconsul.endpoints.connect.ca_vault_auth import AuthMethod
+from pyconsul.mesh.settings import HIDDEN, Settings, SettingsError, plain_names
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.mesh import CAConfiguration
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request
-from pyconsul_client.options import resolve
+from pyconsul_client.options import read_ca_directory, read_ca_file, resolve
 
 VAULT = "vault"
+CA_VARIABLES = {
+    "VAULT_CACERT": read_ca_file,
+    "VAULT_CAPATH": partial(read_ca_directory, nested=True),
+}
+"""The only variables of Vault's own client that apply."""
 _TIMEOUT_S = 20.0
 _NOT_FOUND = 404
 _ERROR_LENGTH_MAX = 300
@@ -43,6 +50,14 @@ class TokenNotRenewableError(ValueError):
     """The CA provider's token has an expiration time but is not renewable."""
 
 
+class DeniedError(ValueError):
+    """Vault rejected a login or a request."""
+
+
+class UnreachableError(ValueError):
+    """Vault did not respond, failed the TLS handshake, or is sealed or overloaded."""
+
+
 def provider_of(config: CAConfiguration) -> Vault | None:
     """Return the external provider, or ``None`` for the built-in CA.
 
@@ -51,13 +66,54 @@ def provider_of(config: CAConfiguration) -> Vault | None:
     return Vault(config.config or {}) if config.provider == VAULT else None
 
 
-_REQUIRED = {
-    "token": "a Vault token",
-    "address": "a Vault address",
-    "rootpkipath": "a valid path to a root PKI backend",
-}
 _CLIENT_FILES = {"certfile": "CertFile", "keyfile": "KeyFile"}
 _FILES = {"cafile": "CAFile", "capath": "CAPath", **_CLIENT_FILES}
+
+
+def check_required(config: Mapping[str, Any], *, is_primary: bool = True) -> None:
+    """Raise ``SettingsError`` if a setting is missing that Consul requires too."""
+    given = plain_names(config)
+    required = {} if given.get("authmethod") else {"token": "a Vault token"}
+    required["address"] = "a Vault address"
+    if is_primary:
+        required["rootpkipath"] = "a valid path to a root PKI backend"
+    for name, shown in required.items():
+        if not isinstance(given.get(name), str) or not given[name]:
+            other = " or an AuthMethod" if name == "token" else ""
+            raise SettingsError(f"must provide {shown}{other}")
+
+
+def check_credentials(
+    wanted: Mapping[str, Any], in_use: Mapping[str, Any], configured: Mapping[str, Any]
+) -> None:
+    """Reject a login file unless the settings in use or ``configured`` send it there.
+
+    Otherwise, ``operator:write`` could make the leader send any file to any address.
+    """
+    new, old, own = map(plain_names, (wanted, in_use, configured))
+    # With both settings, the token applies. Consul would reject them.
+    if _has_both(new) and not _has_both(old):
+        raise BadRequestError("set either Token or AuthMethod, but not both")
+    permitted = _sent_files(own) | (set() if old.get("token") else _sent_files(old))
+    for address, path in sorted(() if new.get("token") else _sent_files(new)):
+        if (address, path) not in permitted:
+            raise BadRequestError(
+                f"sending the file {path!r} to this Address is not permitted: first "
+                "set the same address and auth_method in connect.ca_config on every "
+                "server, and restart them"
+            )
+
+
+def _has_both(given: Mapping[str, Any]) -> bool:
+    return bool(given.get("token") and given.get("authmethod"))
+
+
+def _sent_files(given: Mapping[str, Any]) -> set[tuple[str, str]]:
+    try:
+        paths = AuthMethod(given.get("authmethod")).files.values()
+    except SettingsError:
+        return set()
+    return {(str(given.get("address")).rstrip("/"), path) for path in paths}
 
 
 def check_client_files(wanted: CAConfiguration, *trusted: Mapping[str, Any]) -> None:
@@ -82,27 +138,28 @@ class Vault:
     """A CA provider that uses a Vault PKI secrets engine.
 
     The ``Address`` and ``RootPKIPath`` settings of the CA configuration locate the
-    engine. The methods run in worker threads and raise ``ValueError`` on failure.
+    engine. The methods run in worker threads and raise ``ValueError`` on failure. None
+    of them logs in by itself, because a rejected login must not be repeated at once.
     """
 
     def __init__(self, config: Mapping[str, Any]) -> None:
+        check_required(config)
         given = plain_names(config)
-        for name, shown in _REQUIRED.items():
-            if not isinstance(given.get(name), str) or not given[name]:
-                raise SettingsError(f"must provide {shown}")
-        names = (*_REQUIRED, *_FILES, "namespace", "rootpkinamespace", "tlsservername")
+        names = (*_FILES, "token", "address", "rootpkipath", "tlsservername")
+        names += ("namespace", "rootpkinamespace")
         texts = {name: str(given.get(name) or "") for name in names}
         skip_verify = str(given.get("tlsskipverify") or False).lower() in ("true", "1")
-        self.identity = texts, skip_verify
+        self.auth = None if texts["token"] else AuthMethod(given["authmethod"])
+        login = self.auth and self.auth.identity
+        self.login_identity = texts["address"], texts["namespace"], login
+        self.identity = texts, skip_verify, login
         """The address and credentials, only for comparisons. Never log them."""
         self._files = {key: texts[key] for key in _FILES if texts[key]}
-        self._path = texts["rootpkipath"].strip("/")
-        self._headers = {"X-Vault-Token": texts["token"]}
-        if texts["namespace"]:
-            self._headers["X-Vault-Namespace"] = texts["namespace"]
-        self._pki_headers = dict(self._headers)
-        if texts["rootpkinamespace"]:
-            self._pki_headers["X-Vault-Namespace"] = texts["rootpkinamespace"]
+        self.path = texts["rootpkipath"].strip("/")
+        self._token = texts["token"]
+        self._namespace = texts["namespace"]
+        self._pki_namespace = texts["rootpkinamespace"] or self._namespace
+        self._first_lease_s = self._lease_s = 0.0
         try:
             self._options = resolve(
                 {},
@@ -117,15 +174,65 @@ class Vault:
             raise SettingsError(f"Vault: {error}") from None
         self._options.verify = not skip_verify
 
+    def log_in(self, fields: Mapping[str, str] | None = None) -> None:
+        """Make one login with ``fields``, or else with the configured credentials.
+
+        This method does nothing if the settings have a token.
+        """
+        if self.auth is None:
+            return
+        self._token = ""
+        body = fields or self.auth.read()
+        login = self._call_json("POST", self.auth.path, "auth", **body)
+        self._token = str(login.get("client_token") or "")
+        self._first_lease_s = self._lease_s = float(login.get("lease_duration") or 0)
+
+    def reuse_login(self, other: Vault | None) -> bool:
+        """Take over and renew ``other``'s token; return whether it is still good."""
+        if other is None or other.login_identity != self.login_identity:
+            return False
+        self._token, self._first_lease_s = other._token, other._first_lease_s
+        try:
+            self._lease_s = self._renew()
+        except DeniedError:
+            return False
+        # The lease shrinks as the token approaches its maximum TTL.
+        return self._lease_s > self._first_lease_s / 2
+
+    def read_root(self) -> str:
+        """Return the engine's CA certificate and its issuers, or ``""`` without one."""
+        root = self._pem("ca/pem")[1]
+        return root and self.with_chain(root)
+
+    def with_chain(self, root: str) -> str:
+        """Return ``root``'s chain in Vault, or ``root`` if none can be read."""
+        from pyconsul.mesh.certificates import read_certificates
+
+        with contextlib.suppress(ValueError):
+            chain = self._pem("ca_chain")[1]
+            if is_same_certificate(chain, root) and len(read_certificates(chain)) > 1:
+                return chain
+        return root
+
+    def _pem(self, name: str) -> tuple[int, str]:
+        status, body = self._call("GET", f"{self.path}/{name}")
+        is_pem = status == 200 and b"-----BEGIN" in body
+        return status, body.decode("ascii", "replace").strip() + "\n" if is_pem else ""
+
+    def capabilities(self, path: str) -> list[str]:
+        """Return what the token may do at a path in the engine's namespace."""
+        found = self._call_json("POST", "sys/capabilities-self", "data", paths=[path])
+        return cast("list[str]", found.get("capabilities") or [])
+
     def root(self, trust_domain: str, settings: Settings) -> str:
-        """Return the root certificate of the Vault PKI secrets engine.
+        """Return the CA certificate of the Vault PKI secrets engine, and its issuers.
 
         If necessary, this method first mounts the engine and generates the root.
         """
-        status, body = self._call("GET", f"{self._path}/ca/pem")
-        if status == 200 and b"-----BEGIN" in body:
-            return body.decode("ascii", "replace").strip() + "\n"
-        mount = f"sys/mounts/{self._path}"
+        status, root = self._pem("ca/pem")
+        if root:
+            return self.with_chain(root)
+        mount = f"sys/mounts/{self.path}"
         ttl = f"{settings.root_ttl // SECOND}s"
         lease = {"max_lease_ttl": ttl}
         if status == _NOT_FOUND:
@@ -136,7 +243,7 @@ class Vault:
             with contextlib.suppress(ValueError):
                 self._call("POST", f"{mount}/tune", **lease)
         return self._certificate(
-            f"{self._path}/root/generate/internal",
+            f"{self.path}/root/generate/internal",
             # Use a unique name, because two roots with the same name break
             # verification.
             common_name=f"pri-{token_hex(4)}.vault.ca.{trust_domain[:_SHORT]}.consul",
@@ -163,7 +270,7 @@ class Vault:
         from pyconsul.mesh.certificates import read_certificate
 
         path = f"{self._issuer(root)}/sign-self-issued"
-        signed = self._certificate(path, certificate=certificate)
+        signed = self._certificate(path, certificate=first_certificate(certificate))
         parsed = read_certificate(signed)
         if parsed.issuer == parsed.subject:
             # Vault marks such a certificate as self-signed.
@@ -178,19 +285,21 @@ class Vault:
 
         That issuer might no longer be the engine's default issuer.
         """
-        if self._has(f"{self._path}/ca/pem", root):
-            return f"{self._path}/root"
-        known = self._call_json("LIST", f"{self._path}/issuers", "data").get("keys")
+        if self._has(f"{self.path}/ca/pem", root):
+            return f"{self.path}/root"
+        known = self._call_json("LIST", f"{self.path}/issuers", "data").get("keys")
         for name in cast("list[object]", known or [])[:_ISSUERS_MAX]:
-            if self._has(f"{self._path}/issuer/{name}/pem", root):
-                return f"{self._path}/issuer/{name}"
-        raise ValueError(f"Vault no longer has the key of the root at {self._path}")
+            if self._has(f"{self.path}/issuer/{name}/pem", root):
+                return f"{self.path}/issuer/{name}"
+        raise ValueError(f"Vault no longer has the key of the root at {self.path}")
 
     def _has(self, path: str, root: str) -> bool:
-        return self._call("GET", path)[1].split() == root.encode().split()
+        return is_same_certificate(self._call("GET", path)[1].decode("latin-1"), root)
 
     def renew_token(self) -> float:
         """Renew the Vault token and return the seconds until the next renewal."""
+        if self.auth is not None:  # ``log_in`` or ``reuse_login`` has just done it.
+            return self._lease_s / 2 or inf
         token = self._call_json("GET", "auth/token/lookup-self", "data")
         left_s = token.get("ttl")
         if not left_s:
@@ -200,8 +309,11 @@ class Vault:
                 f"the Vault token expires in {left_s}s and is not renewable: "
                 "configure a new token"
             )
+        return self._renew() / 2
+
+    def _renew(self) -> float:
         renewed = self._call_json("POST", "auth/token/renew-self", "auth")
-        return float(renewed.get("lease_duration") or 0) / 2
+        return float(renewed.get("lease_duration") or 0)
 
     def _certificate(self, path: str, **body: Any) -> str:
         """POST to a Vault path and return the certificate from the response."""
@@ -245,23 +357,47 @@ class Vault:
 
     def _call(self, method: str, path: str, **body: Any) -> tuple[int, bytes]:
         self._check_files()
+        if self._options.tls and not self._files.keys() & {"cafile", "capath"}:
+            self._options.added_cas = _environment_cas()
+        namespace = self._namespace if path.startswith("auth/") else self._pki_namespace
+        sent = {"X-Vault-Token": self._token, "X-Vault-Namespace": namespace}
         try:
             status, headers, content = request(
                 method,
                 f"/v1/{quote(path)}",
                 json.dumps(body).encode() if body else b"",
-                self._headers if path.startswith("auth/") else self._pki_headers,
+                {name: value for name, value in sent.items() if value},
                 options=self._options,
                 timeout=_TIMEOUT_S,
             )
         except ClientError as error:
-            raise ValueError(f"request to Vault failed: {error}") from None
+            raise UnreachableError(f"request to Vault failed: {error}") from None
         if status >= 300 and status != _NOT_FOUND:
             reason = _error_messages(content) or headers.get("location", "")
-            raise ValueError(
-                f"Vault rejected {path}: {status} {reason}"[:_ERROR_LENGTH_MAX]
-            )
+            for secret in filter(None, map(body.get, ("jwt", "role_id", "secret_id"))):
+                reason = reason.replace(secret, HIDDEN)
+            kind = DeniedError if status < 500 and status != 429 else UnreachableError
+            raise kind(f"Vault rejected {path}: {status} {reason}"[:_ERROR_LENGTH_MAX])
         return status, content
+
+
+def first_certificate(chain: str) -> str:
+    """Return the first certificate of a PEM chain."""
+    return "".join(chain.partition("-----END CERTIFICATE-----")[:2]) + "\n"
+
+
+def is_same_certificate(one: str, other: str) -> bool:
+    """Return whether two PEM chains begin with the same certificate."""
+    return first_certificate(one).split() == first_certificate(other).split()
+
+
+def _environment_cas() -> list[str]:
+    """Return the CAs that the variables name. An unusable file adds none."""
+    found: list[str] = []
+    for name, read in CA_VARIABLES.items():
+        with contextlib.suppress(OSError, ValueError):
+            found += [read(path)] if (path := os.environ.get(name)) else []
+    return found
 
 
 def _plain_object(data: bytes) -> dict[str, Any]:

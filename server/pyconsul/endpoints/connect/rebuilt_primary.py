@@ -42,7 +42,7 @@ async def reject_rebuilt_primary(
         # Without a stored ID, a replicated root tells which cluster it came from. A
         # root from Vault does not, because it can be this datacenter's own.
         is_new = known_name == name or (
-            authority.provider() is None and await _other_trust_domain(authority, ask)
+            not authority.uses_vault and await _other_trust_domain(authority, ask)
         )
         if is_new and not await _is_accepted(primary.datacenter_id, authority, ask):
             raise PausedError(primary.datacenter_id)

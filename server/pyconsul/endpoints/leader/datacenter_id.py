@@ -78,7 +78,7 @@ def store_values(server: ClusterContext, values: dict[str, str]) -> Awaitable[ob
 
 
 def stored_value(state: StateStore, key: str) -> str:
-    """Return the value of one of ``identity.KEYS``, or ``""``."""
+    """Return the value of a system metadata entry, or ``""``."""
     return str((state.table(SYSTEM_METADATA).find(key) or {}).get("Value", ""))
 
 

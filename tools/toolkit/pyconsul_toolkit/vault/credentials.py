@@ -13,14 +13,13 @@ import os
 import re
 from typing import NamedTuple
 
-from pyconsul_client.errors import reason_of
 from pyconsul_support.platform.shell import system_argv
-from pyconsul_support.secret_values import quotable_path
+from pyconsul_support.vault_login import FILE_BYTES_MAX, login_path
+from pyconsul_support.vault_login import read_file as read_file
 
 from ..vault_settings import VaultSettings
 from .errors import RejectedError, UnavailableError
 
-FILE_BYTES_MAX = 64 * 1024
 COMMAND_TIMEOUT_S = 60.0
 
 _removed_files: dict[str, str] = {}
@@ -173,9 +172,8 @@ async def run_command(settings: VaultSettings, credential: Credential) -> Creden
 
 
 def _login(setting: str, mount: str, **fields: str) -> Credential:
-    path = f"auth/{mount.strip('/').removeprefix('auth/')}/login"
     given = tuple((name, value) for name, value in fields.items() if value)
-    return Credential(setting, login_path=path, login_fields=given)
+    return Credential(setting, login_path=login_path(mount), login_fields=given)
 
 
 def _token(settings: VaultSettings, setting: str, text: str) -> Credential:
@@ -189,20 +187,3 @@ def _token(settings: VaultSettings, setting: str, text: str) -> Credential:
     if not re.fullmatch(r"[!-~]+", text):
         raise RejectedError(f"{setting}: the token contains invalid characters")
     return Credential(setting, text, settings.unwrap_token)
-
-
-def read_file(setting: str, path: str) -> str:
-    """Return the text of a credential file.
-
-    A missing or empty file raises the retryable ``UnavailableError``, because another
-    program might not have written it yet.
-    """
-    try:
-        with open(path, "rb") as file:
-            text = file.read(FILE_BYTES_MAX).decode("utf-8", "replace").strip()
-    except OSError as error:
-        shown = quotable_path(path)
-        raise UnavailableError(f"{setting}: {shown}: {reason_of(error)}") from None
-    if not text:
-        raise UnavailableError(f"{setting}: {path} is empty")
-    return text

@@ -2,23 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_client.errors import ClientError
-
-
-class VaultError(ClientError):
-    """A request to Vault failed; ``status`` is 0 if there was no response."""
-
-    def __init__(self, text: str, status: int = 0) -> None:
-        super().__init__(text)
-        self.status = status
-        self.retry_after_s = 0.0
-        """The delay that the response's ``Retry-After`` header asks for."""
-
-
-class UnavailableError(VaultError):
-    """Vault is unreachable, sealed or overloaded, or a credential file is not ready."""
-
-    retryable = True
+from pyconsul_support.vault_login import UnavailableError as UnavailableError
+from pyconsul_support.vault_login import VaultError as VaultError
 
 
 class MissingSecretError(VaultError):
