@@ -39,10 +39,6 @@ from pyconsul.types.durations import SECOND
 _CRASH_LOOP = 3
 _RENEWAL_SLACK_S = 4200
 """The leader looks only hourly whether the intermediate CA is due for renewal."""
-_SIGNING_FIX = (
-    "The leader gets a new intermediate when it reaches the primary datacenter or "
-    "Vault. The operations check and the leader's log give the cause."
-)
 _NEARLY_FULL = 0.8
 _DISK = "raft_disk_bytes"
 _DISK_FULL = 0.99
@@ -140,12 +136,7 @@ def _certificates(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
                 "configuration needs a new PrivateKey, or the root stays the same."
             )
             yield Finding(level, f"The mesh CA root {_expiry(left_s)}.", fix)
-        found = [*_signing_certificate(root, limits.now)]
-        yield from found
-        if not any(finding.severity == "critical" for finding in found):
-            nodes = [node for node, each in cluster.reports.items() if each.cannot_sign]
-            text = "No mesh certificate can be issued, for lack of a signing key, by"
-            yield from on_nodes("critical", nodes, text, _SIGNING_FIX)
+        yield from _signing_certificate(root, limits.now)
 
 
 def _signing_certificate(root: Root, now: float) -> Iterator[Finding]:
@@ -163,18 +154,20 @@ def _signing_certificate(root: Root, now: float) -> Iterator[Finding]:
         return
     # A cross-signed certificate has the root's key, and its expiry is harmless.
     signing = [c for c in chain if c.key_id == root.signing_key_id != own.key_id]
-    if not signing:
+    if (last := max(signing, key=lambda c: c.not_after, default=None)) is None:
         return
-    last = max(signing, key=lambda c: c.not_after)
     left_s = last.not_after / SECOND - now
     late_s = now - (last.not_before + last.not_after) / 2 / SECOND
-    text = f"The mesh's intermediate CA certificate {_expiry(left_s)}"
-    if left_s <= 0:
-        text += ", so proxies reject this datacenter's leaf certificates."
-        yield Finding("critical", text, _SIGNING_FIX)
-    elif late_s > _RENEWAL_SLACK_S:
-        text += f", and its renewal was due {duration(late_s)} ago."
-        yield Finding("warning", text, _SIGNING_FIX)
+    if left_s <= 0 or late_s > _RENEWAL_SLACK_S:
+        late = f"and its renewal was due {duration(late_s)} ago"
+        rejected = "so proxies reject this datacenter's leaf certificates"
+        yield Finding(
+            "warning" if left_s > 0 else "critical",
+            f"The mesh's intermediate CA certificate {_expiry(left_s)}, "
+            f"{late if left_s > 0 else rejected}.",
+            "The leader renews it when it reaches the primary datacenter or Vault. "
+            "Look for the cause in the leader's log.",
+        )
 
 
 def _is_short_lived(token: Token, limits: Thresholds) -> bool:

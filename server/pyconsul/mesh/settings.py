@@ -40,26 +40,13 @@ _NAMES = (
     "RootCertTTL",
     "RotationPeriod",
     "SkipValidate",
+    # Consul's Vault provider finds these settings only in this spelling.
+    *("CAFile", "CAPath", "CertFile", "KeyFile", "TLSServerName", "TLSSkipVerify"),
+    *("IntermediatePKINamespace", "IntermediatePKIPath"),
+    *("RootPKINamespace", "RootPKIPath"),
 )
 _BY_PLAIN_NAME = {name.lower(): name for name in _NAMES}
-_OTHER_NAMES = (
-    "ClusterID",
-    # Settings of the Vault provider.
-    "Address",
-    "AuthMethod",
-    "CAFile",
-    "CAPath",
-    "CertFile",
-    "IntermediatePKIPath",
-    "KeyFile",
-    "Namespace",
-    "RootPKINamespace",
-    "RootPKIPath",
-    "TLSServerName",
-    "TestState",
-    "TLSSkipVerify",
-    "Token",
-)
+_OTHER_NAMES = "Address", "AuthMethod", "ClusterID", "Namespace", "TestState", "Token"
 _KNOWN = _BY_PLAIN_NAME | {name.lower(): name for name in _OTHER_NAMES}
 _WORD_ENDS = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _SECRETS = ("privatekey", "token")
@@ -105,7 +92,7 @@ def from_file(given: Mapping[str, Any]) -> dict[str, Any]:
 
     Known keys are renamed to their API form, and default TTLs are added.
     """
-    return dict(sorted((_DEFAULTS | _with_api_names(given)).items()))
+    return dict(sorted((_DEFAULTS | with_api_names(given)).items()))
 
 
 def initial_state(config: Mapping[str, Any]) -> dict[str, str] | None:
@@ -121,7 +108,8 @@ def initial_state(config: Mapping[str, Any]) -> dict[str, str] | None:
         return None
 
 
-def _with_api_names(config: Mapping[str, Any]) -> dict[str, Any]:
+def with_api_names(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a CA configuration with known keys in their API form."""
     return {_BY_PLAIN_NAME.get(_plain(name), name): config[name] for name in config}
 
 
@@ -155,13 +143,8 @@ def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def block_of(value: object) -> dict[str, Any]:
     """Return a nested block, which can be in a list of one, or else an empty one."""
-    match value:
-        case [dict()]:
-            return cast("list[dict[str, Any]]", value)[0]
-        case dict():
-            return cast("dict[str, Any]", value)
-        case _:
-            return {}
+    items = cast("list[Any]", value if isinstance(value, list) else [value])
+    return items[0] if [*map(type, items)] == [dict] else {}
 
 
 def redact_secrets(config: Mapping[str, Any], parent: str = "") -> dict[str, Any]:
@@ -203,7 +186,7 @@ def restore_secrets(
 
 def read_settings(config: Mapping[str, Any] | None) -> Settings:
     """Parse and validate a provider configuration; raises ``SettingsError``."""
-    given = _with_api_names(config or {})
+    given = with_api_names(config or {})
     settings = Settings(
         leaf_ttl=_duration(given, "LeafCertTTL", LEAF_TTL),
         intermediate_ttl=_duration(given, "IntermediateCertTTL", YEAR),

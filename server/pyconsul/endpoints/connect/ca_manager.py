@@ -22,9 +22,9 @@ from pyconsul.endpoints.connect.ca_token_renewal import TokenRenewal
 from pyconsul.endpoints.connect.ca_vault import (
     VAULT,
     Vault,
-    check_client_files,
-    check_credentials,
+    check_files,
     check_required,
+    is_same_certificate,
     provider_of,
 )
 from pyconsul.endpoints.connect.ca_vault_session import VaultSession
@@ -42,6 +42,7 @@ from pyconsul.mesh.settings import (
     read_settings,
     restore_secrets,
     unknown,
+    with_api_names,
 )
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import config_indexes
@@ -215,7 +216,6 @@ class CAManager:
                     await self.initialize_root()
                 await self.prune()
                 await self.renew()
-                await self.restore_chain()
             except (*RETRYABLE, ValueError) as error:
                 maintenance.failed(error)
                 active = self._active()
@@ -340,12 +340,9 @@ class CAManager:
                 modify_index=stored.modify_index,
             )
             settings = settings_of(wanted)
-            # The built-in provider stores any setting, without checking it.
-            in_use = stored.config if stored.provider == VAULT else None
-            configured = self._server.options.connect.ca_config
-            check_client_files(wanted, in_use or {}, configured)
             if wanted.provider == VAULT:
-                self._check_vault(wanted.config or {}, in_use or {})
+                wanted = replace(wanted, config=with_api_names(wanted.config or {}))
+                self._check_vault(wanted.config or {}, stored)
             _warn(given.config)
             needs_key = self.is_primary and _needs_new_key(wanted, self.active_root())
             if _is_same(wanted, stored, is_primary=self.is_primary) and not needs_key:
@@ -362,11 +359,11 @@ class CAManager:
                     wanted, settings, should_cross_sign=not is_forced
                 )
 
-    def _check_vault(
-        self, wanted: Mapping[str, Any], in_use: Mapping[str, Any]
-    ) -> None:
+    def _check_vault(self, wanted: Mapping[str, Any], stored: CAConfiguration) -> None:
         """Validate new Vault settings. A secondary only stores them, for Consul."""
-        check_credentials(wanted, in_use, self._server.options.connect.ca_config)
+        # The built-in provider stores any setting, without checking it.
+        in_use = stored.config if stored.provider == VAULT else None
+        check_files(wanted, in_use or {}, self._server.options.connect.ca_config)
         try:
             if self.is_primary:
                 Vault(wanted)
@@ -388,11 +385,8 @@ class CAManager:
             root, new = await self._create_root(config, settings)
             cross_signed: list[str] = []
             if active.id == root.id:
-                if (
-                    active.root_cert.startswith(root.root_cert)
-                    and config.provider == VAULT
-                ):
-                    # Vault did not return the chain this time.
+                if config.provider == VAULT and root.root_cert in active.root_cert:
+                    # Keep the stored chain if Vault did not return it this time.
                     root = replace(root, root_cert=active.root_cert)
                 cross_signed = await asyncio.to_thread(
                     _valid_cross_certificates, active, now
@@ -424,15 +418,14 @@ class CAManager:
 
     async def _cross_signed(self, new: CARoot) -> str:
         """Return the new root's certificate, cross-signed by the active root."""
-        config = self.config()
-        if config is None or config.provider != VAULT:
+        if not self.uses_vault:
             by, serial = self.signer(), await self.next_serial()
             return await asyncio.to_thread(
                 _cross_sign, by, new.root_cert, serial, self._server.clock.now_ns()
             )
         old = self.active_root().root_cert
         try:
-            provider = Vault(config.config or {})
+            provider = Vault((self.config() or CAConfiguration()).config or {})
             await self.vault_session.authenticate(provider)
             return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
         except ValueError as error:
@@ -464,13 +457,19 @@ class CAManager:
         Consul therefore has no intermediate certificate yet, and this method requests
         the first one.
         """
+        if (provider := self.provider()) is None:
+            return
+        # Without the lock, so that an unreachable Vault delays no change.
+        chain = await asyncio.to_thread(
+            provider.with_chain, self.active_root().root_cert
+        )
         async with self.change_lock:
             config = self.config()
-            if config is None or self.provider() is None:
+            if config is None or not self.uses_vault:
                 return
             state = self._state_of(self.active_root())
             if state is not None:
-                await self._correct_signing_key_id(state, config)
+                await self._correct_root(state, config, chain)
                 ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
                 if self._server.clock.now_ns() < ends:
                     return
@@ -483,40 +482,22 @@ class CAManager:
                 _log.warning("%s", error)
                 await self._change_root(config, settings, should_cross_sign=False)
 
-    async def restore_chain(self) -> None:
-        """Add the issuers of Vault's CA to the active root, which keeps its ID.
-
-        Earlier pyconsul versions stored only the first certificate.
-        """
-        if (provider := self.provider()) is None:
-            return
-        known = self.active_root().root_cert
-        chain = await asyncio.to_thread(provider.with_chain, known)
-        async with self.change_lock:
-            config = self.config()
-            if config and chain != known == self.active_root().root_cert:
-                roots = [
-                    replace(root, root_cert=chain) if root.active else root
-                    for root in self.roots()
-                ]
-                await self._replace_roots(roots, config)
-
-    async def _correct_signing_key_id(
-        self, state: CAProviderState, config: CAConfiguration
+    async def _correct_root(
+        self, state: CAProviderState, config: CAConfiguration, chain: str
     ) -> None:
-        """Correct the active CA root's ``SigningKeyID`` if it is not the intermediate's
-        key ID.
+        """Correct the active CA root's ``SigningKeyID`` and chain, without a rotation.
 
         The field must identify the intermediate certificate that signs leaf
         certificates. Earlier pyconsul versions stored the root certificate's key ID in
-        it.
+        it, and only the first certificate of Vault's ``chain``.
         """
         key_id = await asyncio.to_thread(key_id_of, state.intermediate_cert)
-        if self.active_root().signing_key_id != key_id:
-            roots = [
-                replace(root, signing_key_id=key_id) if root.active else root
-                for root in self.roots()
-            ]
+        active = self.active_root()
+        right = replace(active, signing_key_id=key_id)
+        if is_same_certificate(chain, active.root_cert):
+            right = replace(right, root_cert=chain)
+        if right != active:
+            roots = [right if root.active else root for root in self.roots()]
             await self._replace_roots(roots, config)
 
     def provider_states(self) -> list[CAProviderState]:

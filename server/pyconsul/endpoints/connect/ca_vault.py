@@ -83,29 +83,33 @@ def check_required(config: Mapping[str, Any], *, is_primary: bool = True) -> Non
             raise SettingsError(f"must provide {shown}{other}")
 
 
-def check_credentials(
+def check_files(
     wanted: Mapping[str, Any], in_use: Mapping[str, Any], configured: Mapping[str, Any]
 ) -> None:
-    """Reject a login file unless the settings in use or ``configured`` send it there.
+    """Reject credential files that neither of the other two configurations names.
 
-    Otherwise, ``operator:write`` could make the leader send any file to any address.
+    Otherwise, ``operator:write`` could make the leader send any file on its disk to any
+    address, or authenticate with any key, such as that of its own server certificate.
     """
     new, old, own = map(plain_names, (wanted, in_use, configured))
+    for key, name in _CLIENT_FILES.items():
+        if (path := new.get(key)) and path not in (old.get(key), own.get(key)):
+            raise _not_permitted(f"{name} {path!r}", name)
     # With both settings, the token applies. Consul would reject them.
-    if _has_both(new) and not _has_both(old):
+    had_both = old.get("token") and old.get("authmethod")
+    if new.get("token") and new.get("authmethod") and not had_both:
         raise BadRequestError("set either Token or AuthMethod, but not both")
-    permitted = _sent_files(own) | (set() if old.get("token") else _sent_files(old))
-    for address, path in sorted(() if new.get("token") else _sent_files(new)):
-        if (address, path) not in permitted:
-            raise BadRequestError(
-                f"sending the file {path!r} to this Address is not permitted: first "
-                "set the same address and auth_method in connect.ca_config on every "
-                "server, and restart them"
-            )
+    permitted = _sent_files(own) | _sent_files({} if had_both else old)
+    if not new.get("token") and (others := _sent_files(new) - permitted):
+        what = f"sending the file {min(others)[1]!r} to this Address"
+        raise _not_permitted(what, "Address and AuthMethod")
 
 
-def _has_both(given: Mapping[str, Any]) -> bool:
-    return bool(given.get("token") and given.get("authmethod"))
+def _not_permitted(what: str, settings: str) -> BadRequestError:
+    return BadRequestError(
+        f"{what} is not permitted: first set the same {settings} in "
+        "connect.ca_config on every server, and restart them"
+    )
 
 
 def _sent_files(given: Mapping[str, Any]) -> set[tuple[str, str]]:
@@ -114,24 +118,6 @@ def _sent_files(given: Mapping[str, Any]) -> set[tuple[str, str]]:
     except SettingsError:
         return set()
     return {(str(given.get("address")).rstrip("/"), path) for path in paths}
-
-
-def check_client_files(wanted: CAConfiguration, *trusted: Mapping[str, Any]) -> None:
-    """Reject a client certificate or key that no ``trusted`` configuration names.
-
-    Otherwise, ``operator:write`` could make the leader authenticate to any address with
-    any key on its disk, such as that of its own server certificate.
-    """
-    if wanted.provider != VAULT:
-        return
-    given = plain_names(wanted.config or {})
-    for key, name in _CLIENT_FILES.items():
-        path = given.get(key)
-        if path and all(plain_names(other).get(key) != path for other in trusted):
-            raise BadRequestError(
-                f"{name} {path!r} is not permitted: first set the same {name} in "
-                "connect.ca_config on every server, and restart them"
-            )
 
 
 class Vault:
@@ -376,7 +362,11 @@ class Vault:
             reason = _error_messages(content) or headers.get("location", "")
             for secret in filter(None, map(body.get, ("jwt", "role_id", "secret_id"))):
                 reason = reason.replace(secret, HIDDEN)
-            kind = DeniedError if status < 500 and status != 429 else UnreachableError
+            kind = (
+                DeniedError
+                if status // 100 == 4 and status != 429
+                else UnreachableError
+            )
             raise kind(f"Vault rejected {path}: {status} {reason}"[:_ERROR_LENGTH_MAX])
         return status, content
 

@@ -50,6 +50,8 @@ class AuthMethod:
             elif name == _REQUIRED[kind]:
                 keys = " or ".join(filter(None, (name, file_key)))
                 raise SettingsError(f"AuthMethod of type {kind} needs {keys} in Params")
+        if kind == "approle" and self._fields and self.files:  # Consul cannot mix them.
+            raise SettingsError("role_id and secret_id must both be inline or in files")
         self.identity = self.path, self._fields, self.files
 
     def read(self) -> dict[str, str]:
