@@ -6,6 +6,12 @@ from .errors import ClientError, reason_of
 from .secret_values import quotable_path
 
 FILE_BYTES_MAX = 64 * 1024
+LOGIN_FIELDS = {
+    "approle": {"role_id": "role_id_file_path", "secret_id": "secret_id_file_path"},
+    "jwt": {"role": "", "jwt": "path"},
+    "kubernetes": {"role": "", "jwt": "token_path"},
+}
+"""The fields of each type's login, and the parameter that names a field's file."""
 
 
 class VaultError(ClientError):

@@ -14,8 +14,8 @@ from pyconsul.config.key_types import (
     Obj,
 )
 from pyconsul.config.schema import SCHEMA
-
-_LOGINS = {"authmethod", "token"}
+from pyconsul_support.settings.values import as_list
+from pyconsul_support.vault_login import LOGIN_FIELDS
 
 
 def unsupported_key_errors(raw: Mapping[str, Any]) -> Iterator[str]:
@@ -28,19 +28,27 @@ def unsupported_key_errors(raw: Mapping[str, Any]) -> Iterator[str]:
             )
 
 
+def _plain_keys(block: object) -> dict[str, Any]:
+    parts = [cast("dict[str, Any]", p) for p in as_list(block) if isinstance(p, dict)]
+    return {key.replace("_", "").lower(): part[key] for part in parts for key in part}
+
+
 def unsupported_key_warnings(raw: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each unimplemented or Enterprise key that is set.
 
     There is no warning for a key whose value is false, empty or negative.
     """
     connect: Mapping[str, Any] = raw.get("connect", {})
-    ca_config: Mapping[str, Any] = connect.get("ca_config") or {}
-    ca_keys = {key.replace("_", "").lower() for key in ca_config if ca_config[key]}
-    if connect.get("ca_provider") == "vault" and ca_keys >= _LOGINS:
-        yield (
-            "connect.ca_config.auth_method has no effect, because token is set too; "
-            "remove one of them"
-        )
+    ca_config = _plain_keys(connect.get("ca_config"))
+    if connect.get("ca_provider") == "vault" and "authmethod" in ca_config:
+        ignored = "connect.ca_config.auth_method has no effect"
+        if ca_config.get("token"):
+            yield f"{ignored}, because token is set too; remove one of them"
+        elif str(_plain_keys(ca_config["authmethod"]).get("type")) not in LOGIN_FIELDS:
+            yield (
+                f"{ignored}: the Vault CA provider cannot log in with this type; use "
+                f"one of {', '.join(LOGIN_FIELDS)}, or set token instead"
+            )
     if connect.get("ca_provider") == "aws-pca":
         yield (
             'connect.ca_provider = "aws-pca": pyconsul does not support the AWS '

@@ -112,3 +112,18 @@ def test_the_report_has_each_readable_certificate_once():
     ]
     with pytest.raises(BadRequestError, match="enabled is false"):
         monitor(enabled=False).report(reader)
+
+
+@pytest.mark.parametrize(
+    ("ends", "cannot_sign"),
+    [
+        ({}, False),
+        ({"root": 9, "signing": 6}, False),
+        ({"root": 9, "signing": 4}, True),
+        ({"root": 9}, True),
+    ],
+)
+def test_a_leader_with_a_root_needs_a_valid_signing_certificate(ends, cannot_sign):
+    monitor = CertExpiryMonitor(lambda: None, lambda: 5)
+    monitor.sources.append(lambda: [Certificate(k, "id", at) for k, at in ends.items()])
+    assert monitor.cannot_sign() is cannot_sign

@@ -271,18 +271,30 @@ def test_three_recent_crashes_are_a_crash_loop():
 
 
 @pytest.mark.parametrize(
-    ("ages_h", "is_expired"),
-    [((), False), ((2,), False), ((4,), True), ((4, 2), False)],
+    ("ages_h", "ttl_h", "severities"),
+    [
+        ((), 3, []),
+        ((2,), 3, []),
+        ((4,), 3, ["critical"]),
+        ((4, 2), 3, []),
+        ((4380,), 8760, []),
+        ((4382,), 8760, ["warning"]),
+    ],
 )
-def test_only_the_expiry_of_the_signing_intermediate_is_reported(ages_h, is_expired):
-    domain, long_ago = "11111111.consul", -1000 * HOUR
+def test_a_signing_intermediate_that_was_not_renewed(ages_h, ttl_h, severities):
+    domain, long_ago = "11111111.consul", -9000 * HOUR
     old, root = (certificates.make_root(domain, Settings(), 1, long_ago) for _ in "ab")
     chain = [certificates.cross_sign(old, root.certificate, 2, long_ago)]
     for age in ages_h:
         csr = certificates.make_intermediate_request(Settings(), domain)[1]
         chain.append(
             certificates.sign_intermediate(
-                root, certificates.read_request(csr), domain, 3, -age * HOUR, 3 * HOUR
+                root,
+                certificates.read_request(csr),
+                domain,
+                3,
+                -age * HOUR,
+                ttl_h * HOUR,
             )
         )
     active = {"Active": True, "NotAfter": "2100-01-01T00:00:00Z"}
@@ -295,4 +307,5 @@ def test_only_the_expiry_of_the_signing_intermediate_is_reported(ages_h, is_expi
     found = findings(
         "certificates", responses | {"connect/ca/roots": {"Roots": [active]}}
     )
-    assert ["intermediate CA" in one.message for one in found] == [True] * is_expired
+    assert [one.severity for one in found] == severities
+    assert all("intermediate CA" in one.message for one in found)

@@ -1,4 +1,4 @@
-"""An authority whose root is in Vault, here one that knows four paths."""
+"""An authority whose root is in Vault, here one that knows a few paths."""
 
 from __future__ import annotations
 
@@ -19,12 +19,24 @@ from cryptography import x509
 from endpoints_fakes import Cluster
 from msgspec.structs import replace
 
+from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.endpoints.connect import ca_token_renewal
 from pyconsul.endpoints.connect import ca_vault as vault_provider
 from pyconsul.endpoints.connect.ca_manager import command
+from pyconsul.endpoints.connect.ca_vault_auth import (
+    POD_TOKEN,
+    CredentialFileError,
+    UnsupportedLoginError,
+)
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.mesh import certificates
-from pyconsul.mesh.settings import HIDDEN, Settings
+from pyconsul.mesh.settings import (
+    HIDDEN,
+    Settings,
+    SettingsError,
+    redact_secrets,
+    restore_secrets,
+)
 from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.durations import HOUR
 from pyconsul.types.errors import BadRequestError, ConsulError
@@ -40,6 +52,7 @@ class Vault(BaseHTTPRequestHandler):
 
     root = None
     token: ClassVar = {"ttl": 0}
+    logins: ClassVar = []
 
     def log_message(self, format, *args):
         pass
@@ -47,6 +60,8 @@ class Vault(BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/v1/auth/token/lookup-self":
             return self.answer(200, {"data": Vault.token})
+        if self.path == "/v1/pki/ca_chain":  # Some versions have none for a root.
+            return self.answer(204, None)
         assert self.path == "/v1/pki/ca/pem"
         return self.answer(
             404 if Vault.root is None else 200, Vault.root and Vault.root[0]
@@ -56,7 +71,13 @@ class Vault(BaseHTTPRequestHandler):
         data = self.rfile.read(int(self.headers["Content-Length"]))
         body = json.loads(data or b"{}")
         now = time.time_ns()
-        if self.headers["X-Vault-Token"] != "right":
+        if self.path.endswith("/login"):
+            Vault.logins.append((self.path, self.headers["X-Vault-Namespace"], body))
+            if "wrong" in str(body):
+                self.answer(400, {"errors": [f"invalid login {body}"]})
+            else:
+                self.answer(200, {"auth": {"client_token": "right"}})
+        elif self.headers["X-Vault-Token"] != "right":
             self.answer(403, {"errors": ["permission denied"]})
         elif self.path == "/v1/auth/token/renew-self":
             self.answer(200, {"auth": {"lease_duration": 60}})
@@ -93,7 +114,7 @@ class Vault(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def address():
-    Vault.root, Vault.token = None, {"ttl": 0}
+    Vault.root, Vault.token, Vault.logins = None, {"ttl": 0}, []
     server = HTTPServer(("127.0.0.1", 0), Vault)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield f"http://127.0.0.1:{server.server_port}"
@@ -324,3 +345,136 @@ def test_the_api_cannot_choose_a_client_key(address):
         cluster.log.lead(False)
 
     asyncio.run(main())
+
+
+def with_login(address, kind, **params):
+    login = {"Type": kind, "MountPath": "/own/", "Params": params}
+    return {"Address": address, "RootPKIPath": "pki", "AuthMethod": login}
+
+
+@pytest.mark.parametrize(
+    ("kind", "params"),
+    [
+        ("approle", {"role_id": "r", "secret_id": "s"}),
+        ("approle", {"role_id": "r"}),
+        ("jwt", {"jwt": "j"}),
+        ("kubernetes", {"role": "r", "jwt": "j"}),
+    ],
+)
+def test_inline_credentials_go_to_the_namespace_of_the_login(address, kind, params):
+    spaces = {"Namespace": "a", "RootPKINamespace": "a/b"}
+    vault_provider.Vault(with_login(address, kind, **params) | spaces).log_in()
+    assert Vault.logins == [("/v1/auth/own/login", "a", params)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "params", "error", "text"),
+    [
+        ("aws", {}, UnsupportedLoginError, "replace AuthMethod with a Token"),
+        ("", {}, SettingsError, "with a Type"),
+        ("jwt", {"role": "r"}, SettingsError, "needs jwt or path"),
+        ("kubernetes", {}, SettingsError, "needs role"),
+        (
+            "approle",
+            {"role_id": "r", "secret_id_file_path": "f"},
+            SettingsError,
+            "both",
+        ),
+        ("jwt", {"path": "/no/such/file"}, CredentialFileError, "path: /no/such/file"),
+        ("jwt", {"jwt": "wrong"}, vault_provider.DeniedError, "'jwt': '<hidden>'"),
+    ],
+)
+def test_each_failure_of_a_login_has_its_error(address, kind, params, error, text):
+    with pytest.raises(error, match=text):
+        vault_provider.Vault(with_login(address, kind, **params)).log_in()
+
+
+@pytest.mark.parametrize("wrap", [dict, lambda block: [block]], ids=["block", "list"])
+def test_the_credentials_of_a_login_are_hidden_and_restored(wrap):
+    def config(secret):
+        params = {"role": "r", "token_path": "t", "path": "p"}
+        params |= dict.fromkeys(("jwt", "role_id", "secret_id", "password"), secret)
+        return {"auth_method": wrap({"type": "jwt", "params": wrap(params)})}
+
+    assert redact_secrets(config("s")) == config(HIDDEN)
+    assert restore_secrets(config(HIDDEN), config("s")) == config("s")
+    assert redact_secrets({"AuthMethod": [{}, {"jwt": "s"}]}) == {"AuthMethod": HIDDEN}
+
+
+def test_the_api_cannot_choose_a_file_or_where_it_goes(address, tmp_path):
+    for name in ("named", "imported", "other"):
+        (tmp_path / name).write_text(name)
+    named, imported, other = (
+        with_login(address, "jwt", path=str(tmp_path / name))
+        for name in ("named", "imported", "other")
+    )
+    elsewhere = {"Address": f"{address}/elsewhere"}
+
+    async def main():
+        own = named | {"cluster_id": DOMAIN[:36]}
+        cluster = Cluster(connect=ConnectOptions(enabled=True, ca_config=own))
+        cluster.log.lead(True)
+        authority = cluster.server.ca
+        await polling.until_async(authority.roots, 60)
+
+        async def configure(config, provider="vault"):
+            await authority.configure(CAConfiguration(provider=provider, config=config))
+
+        async def store(config):
+            stored = replace(authority.config(), config=config, modify_index=0)
+            await cluster.log.propose(command("set-config", config=stored))
+
+        async def is_refused(config, text="is not permitted"):
+            with pytest.raises(BadRequestError, match=text) as raised:
+                await configure(config)
+            assert isinstance(error_from_text(str(raised.value)), BadRequestError)
+
+        await configure(other, "consul")
+        await is_refused(other)
+        await is_refused(named | elsewhere)
+        await is_refused(with_login(address, "kubernetes", role="r"), POD_TOKEN)
+        await is_refused(named | {"Token": "right"}, "cannot both be set")
+        await configure({"address": "first"} | named)
+        assert "address" not in authority.config().config
+
+        # The previous release accepted a token beside a login, which it ignored.
+        await store(other | {"Token": "right"})
+        await configure(other | {"Token": "right", "LeafCertTTL": "9h"})
+        await is_refused(other)
+
+        await store(imported)
+        await configure(imported | {"Namespace": "a"})
+        await is_refused(imported | elsewhere)
+        assert {body["jwt"] for *_, body in Vault.logins} == {"named", "imported"}
+        cluster.log.lead(False)
+
+    asyncio.run(main())
+
+
+def test_invalid_settings_of_the_built_in_ca_are_replaced_without_a_rotation():
+    async def main():
+        cluster = Cluster(connect=ON)
+        cluster.log.lead(True)
+        authority = cluster.server.ca
+        roots = await polling.until_async(authority.roots, 60)
+        stored = replace(authority.config(), config={"LeafCertTTL": "soon"})
+        await cluster.log.propose(command("set-config", config=stored))
+        await authority.configure(CAConfiguration(provider="consul", config={}))
+        assert authority.signer().certificate == roots[0].root_cert
+        cluster.log.lead(False)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("ca_config", "warning"),
+    [
+        ({"auth_method": [{"type": "kubernetes"}]}, ""),
+        ({"AuthMethod": {"Type": "aws"}}, "cannot log in with this type"),
+        ({"auth_method": {"type": "jwt"}, "token": "t"}, "because token is set too"),
+    ],
+)
+def test_a_login_without_effect_in_a_file_gets_a_warning(ca_config, warning):
+    raw = {"connect": {"ca_provider": "vault", "ca_config": ca_config}}
+    found = [*unsupported_key_warnings(raw)]
+    assert [warning in text for text in found] == [True] * bool(warning)

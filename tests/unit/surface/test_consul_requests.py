@@ -168,11 +168,14 @@ def test_the_ca_ignores_only_the_settings_that_the_manual_lists():
         except settings.SettingsError as error:
             return str(error)
 
+    # AuthMethod applies only without a token.
+    login = {"Type": "jwt", "Params": {"jwt": "j"}}
+    assert parsed({"Token": "", "AuthMethod": login}) != parsed({"Token": ""})
     names = chain(*inventory("requests", "ca_providers").values())
     assert listed_as_ignored("connect.ca_config") == {
         key
         for key, _, value in (name.partition("=") for name in names)
-        if parsed({key: value or "a"}) == parsed({})
+        if parsed({key: value or "a"}) == parsed({}) and key != "AuthMethod"
     }
 
 
@@ -188,7 +191,11 @@ def test_vault_gets_the_namespace_of_the_root_only_for_the_pki_engine(monkeypatc
     vault = Vault(config | {"Namespace": "a", "root_pki_namespace": "a/b"})
     vault.root("domain", settings.Settings())
     vault.renew_token()
-    assert namespaces == {"/v1/pki/ca/pem": "a/b", "/v1/auth/token/lookup-self": "a"}
+    assert namespaces == {
+        "/v1/pki/ca/pem": "a/b",
+        "/v1/pki/ca_chain": "a/b",
+        "/v1/auth/token/lookup-self": "a",
+    }
 
 
 @pytest.mark.parametrize("is_parsed", [False, True])

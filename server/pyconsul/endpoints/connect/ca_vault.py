@@ -98,10 +98,10 @@ def check_files(
     # With both settings, the token applies. Consul would reject them.
     had_both = old.get("token") and old.get("authmethod")
     if new.get("token") and new.get("authmethod") and not had_both:
-        raise BadRequestError("set either Token or AuthMethod, but not both")
+        raise BadRequestError("AuthMethod and Token cannot both be set: remove one")
     permitted = _sent_files(own) | _sent_files({} if had_both else old)
     if not new.get("token") and (others := _sent_files(new) - permitted):
-        what = f"sending the file {min(others)[1]!r} to this Address"
+        what = f"AuthMethod's file {min(others)[1]!r} with this Address"
         raise _not_permitted(what, "Address and AuthMethod")
 
 

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 from pyconsul.mesh.settings import SettingsError, block_of, plain_names
-from pyconsul_support.vault_login import UnavailableError, login_path, read_file
+from pyconsul_support import vault_login
+from pyconsul_support.vault_login import LOGIN_FIELDS, login_path, read_file
 
 POD_TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"
-_TYPES = {
-    "approle": {"role_id": "role_id_file_path", "secret_id": "secret_id_file_path"},
-    "jwt": {"role": "", "jwt": "path"},
-    "kubernetes": {"role": "", "jwt": "token_path"},
-}
-"""The fields of each type's login, and the parameter that names a field's file."""
 _REQUIRED = {"approle": "role_id", "jwt": "jwt", "kubernetes": "role"}
 
 
@@ -31,17 +26,17 @@ class AuthMethod:
         self.type = kind = str(given.get("type") or "")
         if not kind:
             raise SettingsError("AuthMethod must be an object with a Type")
-        if kind not in _TYPES:
+        if kind not in LOGIN_FIELDS:
             raise UnsupportedLoginError(
                 f"the AuthMethod type {kind!r} is not supported; use one of "
-                f"{', '.join(_TYPES)}, or replace AuthMethod with a Token"
+                f"{', '.join(LOGIN_FIELDS)}, or replace AuthMethod with a Token"
             )
         self.path = login_path(str(given.get("mountpath") or kind))
         params = block_of(given.get("params"))
         self._fields: dict[str, str] = {}
         self.files: dict[str, str] = {}
         """The path of the file for each field that has no inline value."""
-        for name, file_key in _TYPES[kind].items():
+        for name, file_key in LOGIN_FIELDS[kind].items():
             default = POD_TOKEN if file_key == "token_path" else ""
             if params.get(name):
                 self._fields[name] = str(params[name])
@@ -58,8 +53,8 @@ class AuthMethod:
         """Return the body of a login. This reads the files, so it can block."""
         try:
             return self._fields | {
-                name: read_file(f"AuthMethod {_TYPES[self.type][name]}", path)
+                name: read_file(f"AuthMethod {LOGIN_FIELDS[self.type][name]}", path)
                 for name, path in self.files.items()
             }
-        except UnavailableError as error:
+        except vault_login.UnavailableError as error:
             raise CredentialFileError(str(error)) from None

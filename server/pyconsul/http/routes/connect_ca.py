@@ -74,13 +74,13 @@ def add_routes(routes: Routes) -> None:
     """
     GET /v1/connect/ca/configuration
     Returns the configuration of the [mesh CA](how-to/mesh/certificate-authority.md).
-    The private key is shown as `<hidden>`.
+    The private key and Vault's credentials are shown as `<hidden>`.
     Shared: consistency, dc
     Example: /v1/connect/ca/configuration
 
     PUT /v1/connect/ca/configuration
     Replaces the CA configuration. A new provider or key starts a root rotation.
-    If the private key is `<hidden>`, the CA keeps its current key.
+    A key or credential that is `<hidden>` keeps its current value.
     Shared: dc
     Body: _CONFIGURATION
     Example: /v1/connect/ca/configuration {"Provider": "consul", "Config":

@@ -80,6 +80,8 @@ _BAD_REQUEST = (
     "Bad request: ",  # From servers that run pyconsul 0.2.
     "A point is either ",
     "Advice is off ",
+    "AuthMethod and Token ",
+    "AuthMethod's file ",
     "CertFile ",
     "Consul would reject this change: ",
     "Expired OIDC state: ",
