@@ -186,6 +186,12 @@ def _writes_token(server: Context, args: ACLTokenSetRequest) -> bool:
     return token.local or _is_local(server, token.accessor_id)
 
 
+def _deletes_local(server: Context, args: Any) -> bool:
+    # Only this datacenter can tell that the ID is the secret of a local token.
+    owners = server.state.table(TOKENS).where("SecretID", args.token_id)
+    return _is_local(server, args.token_id) or any(token.local for token in owners)
+
+
 def _is_local_logout(server: Context, args: Any) -> bool:
     tokens = server.state.table(TOKENS).where("SecretID", args.token)
     return not tokens or tokens[0].local
@@ -207,7 +213,7 @@ WRITES: Mapping[str, Callable[[Context, Any], bool]] = {
     "ACL.TokenClone": lambda server, args: _is_local(
         server, args.acl_token.accessor_id
     ),
-    "ACL.TokenDelete": lambda server, args: _is_local(server, args.token_id),
+    "ACL.TokenDelete": _deletes_local,
     "ACL.TokenSet": _writes_token,
 }
 """Maps each ACL write method to a predicate on the server and the request.

@@ -199,7 +199,7 @@ def add_routes(routes: Routes) -> None:
     Example: /v1/acl/token/$ACCESSOR_ID/clone {"Description": "second deployment"}
 
     DELETE /v1/acl/token/{accessor_id}
-    Deletes a token.
+    Deletes a token. An unknown ID is not an error, but a token's secret ID is.
     Shared: dc
     Example: /v1/acl/token/$ACCESSOR_ID
     """
