@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import BinaryIO
 
 from pyconsul.types.errors import starts_with_acl_denial
@@ -162,6 +163,20 @@ class AgentClient:
 
     def optional_records(self, path: str, query: Mapping[str, str]) -> list[Record]:
         """GET a list that only adds detail, and give up quickly and silently."""
+        with suppress(CommandError):
+            if (response := self.optional_get(path, query)).status == 200:
+                return response.records()
+        return []
+
+    def optional_record(self, path: str) -> Record | None:
+        """GET an object that only adds detail; return ``None`` after any failure."""
+        with suppress(CommandError):
+            if (response := self.optional_get(path, {})).status == 200:
+                return response.record()
+        return None
+
+    def optional_get(self, path: str, query: Mapping[str, str]) -> AgentResponse:
+        """GET with a short timeout; the status is 0 if there is no response."""
         try:
             status, _, body = request(
                 "GET",
@@ -170,9 +185,9 @@ class AgentClient:
                 timeout=_OPTIONAL_S,
                 pool=self._pool,
             )
-            return AgentResponse(status, body, "").records() if status == 200 else []
-        except (TransportError, CommandError):
-            return []
+        except (TransportError, OptionsError):
+            status, body = 0, b""
+        return AgentResponse(status, body, "")
 
     def put(
         self,
@@ -207,7 +222,7 @@ class AgentClient:
     def _target(self, path: str, query: Mapping[str, str | list[str]]) -> str:
         params = dict(query)
         if self._options.datacenter:
-            params["dc"] = self._options.datacenter
+            params["dc"] = params.get("dc") or self._options.datacenter
         if self._namespace:
             params["ns"] = self._namespace
         parts: list[str] = []

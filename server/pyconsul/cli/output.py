@@ -22,6 +22,11 @@ def line(text: str | bytes) -> None:
     sys.stdout.buffer.write(text + b"\n")
 
 
+def warn(text: str) -> None:
+    """Write a warning to stderr."""
+    print(f"Warning: {printable(text)}", file=sys.stderr)
+
+
 def print_json(value: object, indent: int | str = 4) -> int:
     """Print a value as indented JSON and return exit status 0."""
     for text_line in go_json(value, indent).split("\n"):

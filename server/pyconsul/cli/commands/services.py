@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import command
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line
+from pyconsul.cli.output import line, warn
 from pyconsul_client.commandline import FILE, INT, PAIR, Flag, Flags
 from pyconsul_support.formats.host_port import PORT_MAX, partition_host_port
 
@@ -174,10 +174,20 @@ def _deregister(flags: Flags) -> int:
         [identity] if identity else [s.id or s.name for s in _from_files(files)]
     )
     client = AgentClient(flags)
+    # Without ACLs, the agent also returns status 200 for an unknown ID.
+    known = client.optional_record("/v1/agent/services")
     for service_id in service_ids:
         failing = f'Error deregistering service "{service_id}"'
         path = f"/v1/agent/service/deregister/{service_id}"
         # A missing service is not an error, so that cleanup scripts are idempotent.
-        client.put(path, {}, failing=failing, absent_ok=True)
-        line(f"Deregistered service: {service_id}")
+        status = client.put(path, {}, failing=failing, absent_ok=True).status
+        if status != 404 and (known is None or service_id in known):
+            line(f"Deregistered service: {service_id}")
+        else:
+            # The flag's value is not repeated, because it might be a secret.
+            what = "that ID" if identity else f'the ID "{service_id}"'
+            warn(
+                f"This agent has no service with {what} to deregister. Pass the ID, "
+                "not the name, and call the agent of the instance's node."
+            )
     return 0

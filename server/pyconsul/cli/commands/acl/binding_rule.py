@@ -9,7 +9,16 @@ from pyconsul.cli.errors import BadFlagError, CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import PAIR, Flag, Flags, words
 
-from .common import INDEXES, NO_MERGE, RULE, acl_command, field, meta, show
+from .common import (
+    INDEXES,
+    NO_MERGE,
+    RULE,
+    acl_command,
+    field,
+    meta,
+    reject_emptying,
+    show,
+)
 from .templated import variables
 
 _WIDTH = 14
@@ -64,6 +73,7 @@ def _fields(rule: Record, with_meta: bool, indent: str = "") -> None:
 
 
 def _record(flags: Flags, current: Record) -> Record:
+    reject_emptying(flags, "selector", flags.text("selector"), current.get("Selector"))
     rule = {
         name: flags.text(flag) or current.get(name, "")
         for flag, name in _FIELDS.items()

@@ -12,13 +12,17 @@ from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.base import Command, command, wants_json
 from pyconsul.cli.commands.kv.put_delete import read_data
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import line, print_json
+from pyconsul.cli.output import line, print_json, warn
+from pyconsul.types.errors import ACL_NOT_FOUND, NO_SUCH_TOKEN
 from pyconsul_client.commandline import BOOL, Flag, Flags
+from pyconsul_support.redaction import HIDDEN
 from pyconsul_support.system.text_file import decoded
 
 Printer = Callable[[Record, bool], None]
 
 ID_LENGTH = 36
+_SHOWN_PREFIX_MAX = 8
+"""A longer text that matches no ID of a token might be a token's secret."""
 
 META = Flag("meta", "Also show the hash and the Raft indexes.", BOOL)
 INDEXES = Flag("meta", "Also show the Raft indexes.", BOOL)
@@ -60,8 +64,10 @@ class RecordType:
             return given
         failing = f"Error determining {self.noun} ID"
         keys = [str(record.get(self.key)) for record in self._all(client, failing)]
-        matches = [key for key in keys if key.startswith(given)]
+        matches = [key for key in keys if given and key.startswith(given)]
         if not matches:
+            if self.kind is kinds.TOKEN and len(given) > _SHOWN_PREFIX_MAX:
+                given = HIDDEN
             raise CommandError(
                 f"{failing}: No such {self.noun.split()[-1]} ID with prefix: {given}"
             )
@@ -129,11 +135,41 @@ class RecordType:
         return client.put(path, {}, body, failing=failing or prefix).record() or {}
 
     def delete(self, client: AgentClient, wanted: str) -> int:
-        """Delete the record with the ID ``wanted`` and print a confirmation."""
-        failing = f'Error deleting {self.noun} "{wanted}"'
-        client.delete(f"{self.path}/{wanted}", {}, failing=failing)
-        line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')
+        """Delete the record with the ID ``wanted``, or warn that there is none.
+
+        An ID that no record is known to have might be a secret, so it is not repeated.
+        """
+        path, exists = f"{self.path}/{wanted}", self._exists(client, wanted)
+        try:
+            client.delete(path, {}, failing=f'Error deleting {self.noun} "{wanted}"')
+        except CommandError as error:
+            if exists or len(wanted) != ID_LENGTH:
+                raise
+            text = error.message.replace(wanted, HIDDEN)
+            raise CommandError(text, error.advice) from None
+        if exists is False:  # The status stays 0, so that a cleanup can be repeated.
+            key = self.key.replace("Name", "name")
+            warn(
+                f"Nothing was deleted, because the datacenter has no {self.noun} with "
+                f"that {key}. Check the {key} and -datacenter."
+            )
+        else:
+            line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')
         return 0
+
+    def _exists(self, client: AgentClient, wanted: str, dc: str = "") -> bool | None:
+        """Return whether a deletion would find the record, or ``None`` if unknown."""
+        query = {"consistent": ""} | ({"dc": dc} if dc else {})
+        response = client.optional_get(f"{self.path}/{wanted}", query)
+        missing = NO_SUCH_TOKEN if self.kind is kinds.TOKEN else ACL_NOT_FOUND
+        if response.status == 200 or missing.encode() not in response.body:
+            return response.status == 200 or None
+        if dc or self.kind in (kinds.AUTH_METHOD, kinds.BINDING_RULE):
+            return False
+        # A secondary forwards the deletion, and its own copy can lag behind.
+        replication = client.optional_record("/v1/acl/replication") or {}
+        primary = str(replication.get("SourceDatacenter") or "")
+        return self._exists(client, wanted, primary) if primary else False
 
     def read_command(
         self,
@@ -225,6 +261,18 @@ def require_selector(
             else f"the {names} parameter"
         )
         raise CommandError(message or f"Must specify {wanted}")
+
+
+def reject_emptying(flags: Flags, flag: str, given: str, current: object) -> None:
+    """Fail if an update would keep the value ``current`` for an empty flag.
+
+    Consul clears the field, but an empty value is often an unset variable.
+    """
+    if flag in flags.given and current and not given:
+        raise CommandError(
+            f"Nothing was changed, because -{flag} is empty. To clear the {flag}, pass "
+            "-no-merge and the fields to keep. Otherwise, omit the flag."
+        )
 
 
 def argument(given: str, failing: str) -> str:

@@ -7,7 +7,7 @@ from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient, Record
 from pyconsul.cli.errors import BadFlagError, CommandError
-from pyconsul.cli.output import line
+from pyconsul.cli.output import line, warn
 from pyconsul_client.commandline import BOOL, Flag, Flags
 
 from .common import (
@@ -19,6 +19,7 @@ from .common import (
     argument,
     field,
     meta,
+    reject_emptying,
     require_selector,
     rules,
     show,
@@ -166,13 +167,19 @@ def _update(flags: Flags) -> int:
     client = AgentClient(flags)
     policy_id = POLICY.selected_id(client, flags)
     current = {} if flags.switch("no-merge") else POLICY.fetch(client, policy_id)
+    given = _rules(client, flags)
+    reject_emptying(flags, "rules", given, current.get("Rules"))
     policy: Record = {
         "ID": policy_id,
         "Name": flags.text("name") or current.get("Name", ""),
         "Description": flags.text("description") or current.get("Description", ""),
         "Datacenters": flags.many("valid-datacenter") or current.get("Datacenters"),
-        "Rules": _rules(client, flags) or current.get("Rules", ""),
+        "Rules": given or current.get("Rules", ""),
     }
+    if "description" in flags.given and policy["Description"] != flags.text(
+        "description"
+    ):
+        warn("An empty -description has no effect without -no-merge.")
     return show(flags, POLICY.write(client, policy, policy_id), pretty)
 
 

@@ -64,7 +64,8 @@ def _run(flags: Flags) -> int:
     from .secure_init_files import KEEP, SETTINGS, Cluster
     from .secure_init_steps import Steps
 
-    path = flags.text("dir")
+    if not (path := flags.text("dir")):
+        raise CommandError("-dir is empty; pass a directory, or omit the flag")
     directory = Directory(flags.text("datacenter") if path == "-datacenter" else path)
     if flags.number("days") <= 0:
         raise CommandError("-days must be positive")
