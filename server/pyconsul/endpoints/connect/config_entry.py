@@ -32,7 +32,7 @@ from pyconsul.endpoints.federation.replication import FilteredByAclError, Primar
 from pyconsul.entry_kinds import INVALID_KIND, UNSUPPORTED_KINDS, invalid_kind_error
 from pyconsul.entry_kinds.mesh import Mesh
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
-from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name
+from pyconsul.entry_kinds.registry import KINDS, kind_named, stored_name, written_fields
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
 from pyconsul.entry_kinds.service_intentions import ServiceIntentions
 from pyconsul.filter import compile_filter
@@ -44,6 +44,7 @@ from pyconsul.mesh.normalization import evasion_warning
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import encode_config_entry
+from pyconsul.types.catalog_keys import service_key
 from pyconsul.types.config_entries import (
     ConfigEntry,
     ConfigEntryQuery,
@@ -185,10 +186,32 @@ def apply(
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
+        _check_meant_for_all(server, authz, args.entry, written_fields(entry))
         server.state.check_change(request.entry, server.options.datacenter)
         check_with_consul(server, request.entry, gone=False)
         server.virtual_ips.assign(request.entry)
     return _propose(server, request, claims)
+
+
+def _check_meant_for_all(
+    server: Context, authz: Authorizer, given: ConfigEntry, fields: object
+) -> None:
+    """Reject a change of the global proxy defaults under a readable service's name.
+
+    ``fields`` is ``None`` for a deletion.
+    """
+    name = ProxyDefaults.FIXED_NAME
+    if given.kind != ProxyDefaults.KIND or given.name in ("", name):
+        return
+    row = server.state.config_entry(given.kind, name).value
+    if fields == (written_fields(row.record) if row else None):
+        return
+    instances = server.state.service_nodes(service_key(given.name)).value
+    if instances and authz.service_read(given.name):
+        raise ConsulError(
+            f'invalid name ("{given.name}"), only "{name}" is supported: that entry '
+            "applies to all services, so use service-defaults for one"
+        )
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
@@ -214,6 +237,7 @@ def delete(
     claims = authorize_write(server, authz, entry.kind, entry.name)
     op = args.op if args.op == "delete-cas" else "delete"
     if op == "delete" or not _is_stale(server, entry):
+        _check_meant_for_all(server, authz, args.entry, None)
         check_unused(server, entry)
         server.state.check_change(entry, server.options.datacenter, gone=True)
         check_with_consul(server, entry, gone=True)

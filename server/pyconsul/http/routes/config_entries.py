@@ -51,9 +51,8 @@ from pyconsul.types.wire_fields import HASH, Field
 
 Plain = dict[str, Any]
 
-_IGNORED = frozenset(
-    ("kind", "namespace", "partition", "createindex", "modifyindex", "hash")
-)
+_IGNORED = frozenset(("kind", "createindex", "modifyindex", "hash"))
+_TENANCY = ("namespace", "partition")
 _MAX_INDEX = (1 << 64) - 1
 _MAX_DEPTH = 64
 _UNSET_LIMITS = {
@@ -341,11 +340,18 @@ def decode_entry(body: bytes) -> ConfigEntry:
     fields = read_fields(KINDS[kind].definitions(), given, "", unknown, 0)
     if unknown:
         noun = "error" if len(unknown) == 1 else "errors"
-        lines = "".join(f'\t* invalid config key "{key}"\n' for key in unknown)
+        lines = "".join(f"\t* {_invalid_key(key)}\n" for key in unknown)
         raise DecodeError(f"{len(unknown)} {noun} occurred:\n{lines}\n")
     for name in KINDS[kind].COMPUTED_FIELDS:
         fields.pop(name, None)
     return ConfigEntry(kind=kind, name=fields.get("Name", ""), fields=fields)
+
+
+def _invalid_key(path: str) -> str:
+    text, key = f'invalid config key "{path}"', path.rpartition(".")[2].lower()
+    if key in _TENANCY:
+        text += f': {key}s are not supported, so omit it or set it to "default"'
+    return text
 
 
 def read_fields(
@@ -369,6 +375,11 @@ def read_fields(
         if field is not None:
             if not _is_unset(field, value):
                 result[field.name] = _read(field, value, path, unknown, depth + 1)
+        elif plain_key in _TENANCY:
+            # A source or service of all namespaces covers the default one.
+            allowed = ("", "default", "*") if where else ("", "default")
+            if not _is_empty(value) and str(value).lower() not in allowed:
+                unknown.append(path)
         elif plain_key not in _IGNORED and not _is_empty(value):
             unknown.append(path)
     return result
