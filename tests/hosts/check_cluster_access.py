@@ -89,6 +89,10 @@ def test_give_each_machine_its_own_token(dc):
             host.write("/etc/pyconsul/tokens.hcl", dc.run(f"cat {host.name}.hcl"))
             host.run("systemctl reload pyconsul")
     dc.distribute()
+    for host in dc.clients:
+        assert "# Own token" in host.run("cat /etc/pyconsul/tokens.hcl")
+        host.run("rm /etc/pyconsul/tokens.hcl")  # Other tests need the shared token.
+    dc.distribute()
 
 
 def test_create_an_application_token(dc):
