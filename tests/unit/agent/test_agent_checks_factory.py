@@ -166,6 +166,49 @@ def test_an_alias_follows_a_local_service() -> None:
     ]
 
 
+def test_a_result_evaluates_only_the_aliases_that_it_can_affect() -> None:
+    async def run() -> None:
+        made, seen, others = factory(), [], []
+        local, runners = made.local, []
+        for name in ("web", "db", ""):
+            if name:
+                local.add_service(NodeService(id=name, service=name))
+            check = HealthCheck(
+                check_id=f"{name}-up", service_id=name, status="passing"
+            )
+            local.add_check(check, 0.0)
+            definition = CheckDefinition(alias_service=name, alias_node="n1")
+            runners.append(
+                made.make(
+                    f"{name}-alias",
+                    definition,
+                    lambda status, _, name=name: seen.append((name, status)),
+                )
+            )
+        for runner in runners:
+            runner.start()
+        local.on_change.append(lambda: others.append("called"))
+
+        async def after(check_id, status, output=""):
+            seen.clear()
+            local.update_check(check_id, status, output, 0.0)
+            await asyncio.sleep(0)
+            return sorted(seen)
+
+        assert await after("web-up", "warning", "slow") == [("web", "warning")]
+        assert await after("web-up", "warning", "slower") == [("web", "warning")]
+        assert await after("-up", "passing", "load 0.5") == []
+        failing = [(name, "critical") for name in ("", "db", "web")]
+        assert await after("-up", "critical") == failing
+        recovered = [("", "passing"), ("db", "passing"), ("web", "warning")]
+        assert await after("-up", "passing") == recovered
+        for runner in runners:
+            runner.stop()
+        assert (others, local.on_result) == ([], {})
+
+    asyncio.run(run())
+
+
 def test_a_remote_alias_reports_from_the_second_failure_on() -> None:
     async def run() -> tuple[list[tuple[str, str]], Servers]:
         seen: list[tuple[str, str]] = []

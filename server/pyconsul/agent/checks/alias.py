@@ -82,6 +82,8 @@ class LocalAlias:
         self._lookup: asyncio.Future[Authorizer] | None = None
         self._own_id = own_id
         self._service_id = service_id
+        self._owners = ("", service_id) if service_id else ("",)
+        """The IDs of the services whose checks count; ``""`` stands for the node."""
         self._local = local
         self._notify = notify
         self._pending: asyncio.Handle | None = None
@@ -89,15 +91,21 @@ class LocalAlias:
         self._callback: Callable[[], None] | None = None
 
     def start(self) -> None:
-        """Compute the check's status now and after every change to the local state."""
+        """Compute the check's status now and after each change that can affect it."""
         self._callback = self._changed
         self._local.on_change.append(self._callback)
+        for owner in self._owners:
+            self._local.on_result.setdefault(owner, set()).add(self._callback)
         self._evaluate()
 
     def stop(self) -> None:
         """Stop watching the local state."""
         if self._callback is not None:
             self._local.on_change.remove(self._callback)
+            for owner in self._owners:
+                self._local.on_result[owner].remove(self._callback)
+                if not self._local.on_result[owner]:
+                    del self._local.on_result[owner]
             self._callback = None
         if self._pending is not None:
             self._pending.cancel()
@@ -147,7 +155,7 @@ class LocalAlias:
             text = f"Service {target} could not be found on node {node}"
             self._notify("critical", text)
             return
-        checks = self._local.checks().values()
+        checks = [one for owner in self._owners for one in self._local.checks_of(owner)]
         status, output = alias_status(checks, target, self._own_id, self._may_read)
         own = self._local.check(self._own_id)
         is_pending = self._lookup is not None and not self._lookup.done()

@@ -76,6 +76,11 @@ class LocalState:
     on_change: list[Callable[[], None]] = field(
         default_factory=list[Callable[[], None]]
     )
+    """Callbacks for every change other than a check's result."""
+    on_result: dict[str, set[Callable[[], None]]] = field(
+        default_factory=dict[str, set[Callable[[], None]]]
+    )
+    """Callbacks for the results of a service's checks, or for ``""`` of the node's."""
     older_servers: OlderServers = field(default_factory=lambda: OlderServers(tuple))
     service_ids: Spellings = field(default_factory=Spellings)
     check_ids: Spellings = field(default_factory=Spellings)
@@ -317,12 +322,14 @@ class LocalState:
             if started:
                 entry.defer_until = now + interval / 2 + self.random.random() * interval
                 self._deferred[check_id] = None
-            self._notify()
+            if status != "passing":  # No alias check shows a passing check's output.
+                self._notify_result(old.service_id)
             return started
         entry.defer_until = None
         entry.in_sync = False
         self._marked_checks[check_id] = None
-        self._changed()
+        self.version += 1
+        self._notify_result(old.service_id)
         return True
 
     def set_meta(self, meta: Mapping[str, str]) -> None:
@@ -386,6 +393,10 @@ class LocalState:
 
     def _notify(self) -> None:
         for callback in list(self.on_change):
+            callback()
+
+    def _notify_result(self, service_id: str) -> None:
+        for callback in list(self.on_result.get(service_id, ())):
             callback()
 
     # -- tags that the catalog overrides
