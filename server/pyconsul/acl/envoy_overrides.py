@@ -7,6 +7,7 @@ filter, including Lua code that then runs in the proxy. Writing one needs
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, cast
 
 Overrides = set[tuple[str, str]]
@@ -20,19 +21,55 @@ def envoy_overrides(settings: object) -> Overrides:
     agents read both ``envoy_cluster_json`` and ``EnvoyClusterJSON``. Envoy extensions
     also count.
     """
-    overrides: Overrides = set()
-    pending = [settings]
+    return {(name, str(value)) for _, name, value in _find(settings)}
+
+
+def entry_overrides(fields: object) -> str:
+    """Return a line for each override or extension of a config entry, with its place.
+
+    The order of upstreams and of keys does not matter, but that of extensions does.
+    """
+    lines: list[str] = []
+    for place, name, value in sorted(_find(fields), key=lambda found: found[:2]):
+        for item in cast("list[Any]", value if isinstance(value, list) else [value]):
+            if isinstance(item, dict):  # Versions of Consul store other empty fields.
+                item = {k: v for k, v in cast("dict[Any, Any]", item).items() if v}
+            lines.append(repr((place, name, _canonical(item))))
+    return "\n".join(lines)
+
+
+def only_keeps(new: str, stored: str) -> bool:
+    """Compare two results of ``entry_overrides``; ``new`` may only omit lines."""
+    remaining = iter(stored.splitlines())
+    return all(line in remaining for line in new.splitlines())
+
+
+def _find(settings: object) -> Iterator[tuple[int, str, Any]]:
+    """Yield a hash of each override's place, its normalized name and its value."""
+    pending: list[tuple[object, object]] = [("", settings)]
     while pending:
-        block = pending.pop()
+        parent, block = pending.pop()
         if isinstance(block, list | tuple):
-            pending += cast("list[Any]", block)
+            pending += [(parent, item) for item in cast("list[Any]", block)]
         elif isinstance(block, dict):
-            for key, value in cast("dict[Any, Any]", block).items():
+            fields = cast("dict[Any, Any]", block)
+            upstream = map(fields.get, ("Name", "Peer"))
+            place = parent, *(one if isinstance(one, str) else "" for one in upstream)
+            for key, value in fields.items():
                 if name := value and _override_name(key):
-                    overrides.add((name, str(value)))
+                    yield hash(place), name, value
                 elif key != "Meta":
-                    pending.append(value)
-    return overrides
+                    pending.append((key, value))
+
+
+def _canonical(value: Any) -> Any:
+    """Sort keys, and undo Consul's conversion of whole numbers to floats."""
+    if isinstance(value, dict):
+        fields = cast("dict[Any, Any]", value)
+        return {key: _canonical(fields[key]) for key in sorted(fields, key=repr)}
+    if isinstance(value, list):
+        return [_canonical(item) for item in cast("list[Any]", value)]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _override_name(key: object) -> str:

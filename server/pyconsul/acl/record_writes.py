@@ -18,7 +18,12 @@ from typing import Final, Protocol
 import msgspec
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.envoy_overrides import Overrides, envoy_overrides
+from pyconsul.acl.envoy_overrides import (
+    Overrides,
+    entry_overrides,
+    envoy_overrides,
+    only_keeps,
+)
 from pyconsul.entry_kinds.registry import kind_named
 from pyconsul.types.catalog_keys import node_key
 from pyconsul.types.overrides.records import Override
@@ -59,6 +64,8 @@ class RecordKind(IntEnum):  # A plain enum is slow to hash.
     """
     CONFIG_ENTRY = auto()
     """A config entry, which ACL rules match by its stored name."""
+    ENTRY_OVERRIDES = auto()
+    """A config entry's Envoy overrides, whose owner is their ``entry_overrides``."""
     QUERY = auto()
     """A prepared query, which ACL rules match by its name.
 
@@ -297,7 +304,8 @@ class RecordWrites:
     def config_entry(self, kind: str, name: str, fields: object = None) -> bool:
         """Return whether the token may change a config entry or an intention in it.
 
-        ``fields`` is the new content. Envoy overrides in it need ``mesh:write``.
+        ``fields`` is the new content. Its Envoy overrides need ``mesh:write``, unless
+        the stored entry and every uncommitted write of that entry have them too.
         """
         names = [name, *self._owners(RecordKind.CONFIG_ENTRY, name, kind)]
         self._claim(name, RecordKind.CONFIG_ENTRY, name, kind)
@@ -305,8 +313,11 @@ class RecordWrites:
         if permission == "intention":
             return all(map(self._authz.intention_write, names))
         if permission == "service":
+            new = entry_overrides(fields)
+            stored = self._owners(RecordKind.ENTRY_OVERRIDES, name, kind) if new else ()
+            self._claim(new, RecordKind.ENTRY_OVERRIDES, name, kind)
             return all(map(self._authz.service_write, names)) and (
-                not envoy_overrides(fields) or self._authz.mesh_write()
+                all(only_keeps(new, old) for old in stored) or self._authz.mesh_write()
             )
         return self._authz.mesh_write()
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from asyncio import Future
 from collections.abc import Collection
 
-from pyconsul.acl.envoy_overrides import Overrides, envoy_overrides
+from pyconsul.acl.envoy_overrides import Overrides, entry_overrides, envoy_overrides
 from pyconsul.acl.record_writes import (
     ABSENT,
     Claims,
@@ -100,6 +100,9 @@ class PendingWrites:
             case RecordKind.CONFIG_ENTRY:
                 row = state.config_entry(key.parent, key.name).value
                 return (row.record.name,) if row else ()
+            case RecordKind.ENTRY_OVERRIDES:
+                row = state.config_entry(key.parent, key.name).value
+                return (entry_overrides(row and row.record.fields),)
             case RecordKind.QUERY:
                 query = state.table(QUERIES).find(key.name)
                 return query_owners(query) if query else ()

@@ -115,6 +115,26 @@ def test_an_override_in_service_defaults_needs_mesh_write(put, key):
     assert put("service", "config", entry) == ""
 
 
+def test_a_team_can_write_back_an_entry_with_an_operators_overrides(cluster, put):
+    config = {
+        "GrpcService": {"Target": {"URI": "127.0.0.1:9191"}},
+        "StatusOnError": 503,
+    }
+    entry = {
+        "Kind": "service-defaults",
+        "Name": "cart",
+        "EnvoyExtensions": [
+            {"Name": "builtin/ext-authz", "Arguments": {"Config": config}}
+        ],
+        "UpstreamConfig": {"Overrides": [{"Name": "a", "EnvoyClusterJSON": JSON}]},
+    }
+    assert put("mesh", "config", entry) == put("service", "config", entry) == ""
+    read = cluster.leader.request("GET", "/v1/config/service-defaults/cart")
+    assert put("service", "config", read | {"Protocol": "http"}) == ""
+    read["UpstreamConfig"]["Overrides"][0]["Name"] = "b"
+    assert "mesh:write" in put("service", "config", read)
+
+
 def test_anti_entropy_can_repeat_a_stored_override_but_not_change_or_move_it(put):
     def register(token, value, destination="web"):
         body = in_catalog("kept", {"envoy_local_cluster_json": value}, destination)
