@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
-from xds_fakes import Agent, cluster, envoy_of, instance, sidecar, simulated
+from xds_fakes import Agent, cluster, envoy_of, gateway, instance, sidecar, simulated
+
+from pyconsul.mesh.envoy import gateways
+from pyconsul.types.config_entries import GatewayService
 
 
 def never_answer(servers, matches):
@@ -56,3 +60,35 @@ async def test_a_reconnected_envoy_gets_endpoints_before_its_new_certificate(ser
     never_answer(servers, lambda method, _: method == "ConnectCA.Sign")
     await envoy.connect(Agent(servers, sidecar("api")), 1)
     assert envoy.hosts(cluster("api")) == [["10.0.0.2"]]
+
+
+@simulated
+async def test_a_terminating_gateway_builds_each_chain_only_a_few_times(servers):
+    count, call, signed = 150, servers.call, []
+    servers.gateway_services = [GatewayService(service=f"s{n}") for n in range(count)]
+
+    async def sign(method, args):
+        signed.append(args)
+        await asyncio.sleep(len(signed) / 10)  # The CA has a rate limit.
+        return call(method, args)
+
+    servers.call = lambda method, args: (
+        asyncio.ensure_future(sign(method, args))
+        if method == "ConnectCA.Sign"
+        else call(method, args)
+    )
+
+    async def directly(function, *args):
+        return function(*args)
+
+    build = gateways._service_chains
+    with (
+        patch("asyncio.to_thread", directly),
+        patch.object(gateways, "_service_chains", side_effect=build) as builds,
+    ):
+        envoy = await envoy_of(servers, gateway("terminating"))
+        assert 50 <= len(signed) <= 60  # Others also need the CA's queue.
+        await asyncio.sleep(60)
+    chains = envoy.get("listeners", "default:0.0.0.0:1")["filter_chains"]
+    assert len(chains) == count + 1
+    assert builds.call_count < 15 * count

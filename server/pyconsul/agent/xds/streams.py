@@ -11,6 +11,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from pyconsul.agent.xds import protobuf
@@ -18,6 +19,7 @@ from pyconsul.agent.xds.authentication import denial
 from pyconsul.agent.xds.watches import ALLOWED, NOT_FOUND
 from pyconsul.lib.grpc import Status
 from pyconsul.lib.operations import OperationGroup
+from pyconsul.lib.tasks import Timer
 from pyconsul.mesh.envoy.builder import ConfigBuilder, Configuration
 from pyconsul.mesh.envoy.delta import DeltaStream, Response
 from pyconsul.mesh.envoy.inputs import InputKey, Proxy, Settings
@@ -39,6 +41,8 @@ IDLE_S = 300.0
 An Envoy that restarts within this time is configured even if no server is reachable.
 """
 _RETRY_S, _RETRY_MAX_S = 1.0, 30.0
+_BATCH_S_PER_INPUT, _BATCH_MAX_S = 0.0001, 0.25
+"""How long a proxy that lacks inputs collects them. Each update visits all inputs."""
 _LOGGED_MAX = 100
 """How many distinct Envoy rejection messages a stream remembers, to log each once."""
 _OLDEST = (1, 15, 0)
@@ -58,8 +62,6 @@ class _ProxyState:
     A proxy normally has one stream, but can briefly have several.
     """
 
-    __slots__ = ("configuration", "configuration_keys", "id", "key", "keys", "streams")
-
     def __init__(self, key: InputKey) -> None:
         self.id = key.name
         self.key = key
@@ -70,6 +72,7 @@ class _ProxyState:
         They include the keys for the ACL checks of the proxy's xDS streams.
         """
         self.streams: set[Stream] = set()
+        self.batch = Timer()
         self.configuration: Configuration | None = None
         self.configuration_keys: set[InputKey] = set()
         """The keys of the inputs that the Envoy configuration is built from.
@@ -117,8 +120,11 @@ class Proxies:
         for changed_key in keys:
             self._builder.changed(changed_key)
             for dependent in self._dependents.get(changed_key, ()):
-                self._due[dependent] = None
-        self._work_soon()
+                if not (dependent.configuration and dependent.configuration.is_pending):
+                    self._queue(dependent)
+                elif not dependent.batch.is_pending:
+                    delay = min(len(dependent.keys) * _BATCH_S_PER_INPUT, _BATCH_MAX_S)
+                    dependent.batch.start(delay, partial(self._queue, dependent))
 
     def key_of(self, node: protobuf.Node, token: str) -> InputKey:
         """Return the key of the registration of an Envoy's proxy.
@@ -177,6 +183,7 @@ class Proxies:
         self._work_soon()
 
     def _update(self, proxy: _ProxyState) -> None:
+        proxy.batch.cancel()
         keys: set[InputKey] = set()
         allowed: list[Stream] = []
         if proxy.streams:

@@ -192,7 +192,7 @@ class ConfigBuilder:
             resources,
             listed,
             built,
-            input_keys={key for result in fragments for key in result.read},
+            input_keys=set[InputKey]().union(*(result.read for result in fragments)),
             is_complete=all(result.is_complete for result in fragments),
             is_pending=any(result.is_pending for result in fragments),
             problems=list(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -77,6 +78,8 @@ from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
 from pyconsul.types.wire_fields import is_zero
 
 S = TypeVar("S", IngressService, LinkedService)
+_CERTIFICATES_AT_ONCE = 50
+"""Limits a terminating gateway's share of the CA's queue to a second by default."""
 _DESTINATION = "destination"
 _ANYWHERE = "0.0.0.0"
 _BY_SERVICE = attrgetter("service")
@@ -314,6 +317,11 @@ def terminating(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     served = tuple(replace(link, hosts=None) for link in links)
     fragments = [Fragment(_external_clusters, (link, dialing)) for link in served]
     fragments += [Fragment(_key_servers, (link.service,)) for link in served]
+    names, step = tuple(link.service for link in served), _CERTIFICATES_AT_ONCE
+    for at, link in enumerate(served):
+        fragments.append(
+            Fragment(_service_routes, (link, names[at % step : at : step]))
+        )
     fragments.append(Fragment(_terminating, (served, bind_addresses(proxy))))
     return fragments
 
@@ -443,50 +451,76 @@ def _route_options(inputs: Inputs, link: GatewayService) -> Plain:
     return options
 
 
+def _service_chains(inputs: Inputs, link: GatewayService) -> dict[str, Plain]:
+    """Return a terminating gateway's filter chains for a service, by cluster name."""
+    chains: dict[str, Plain] = {}
+    service = link.service
+    speaks = inputs.chain(service).protocol
+    host = f"upstream.{service}.default.{inputs.settings.datacenter}"
+    try:
+        socket = tls.downstream_socket(inputs, service)
+    except InputDeniedError:
+        return {}  # The gateway still serves its other services.
+    extensions = central_extensions(inputs, service)
+    if denial := guards.inbound_denial(extensions, runs_extensions=False):
+        inputs.report(f"service {service} denies all callers: {denial}")
+    if link.service_kind == _DESTINATION:
+        names = [target.cluster for target in destinations.targets(inputs, service)]
+    else:
+        names = [group.name for group in _groups(inputs, service)]
+    for name in names:
+        if is_http(speaks):
+            manager = http(inputs, host, speaks, name)
+            manager = rbac.secure_requests(inputs, service, manager)
+            filters = [client_identity.forwarded(inputs, manager)]
+        else:
+            filters = [rbac.network(inputs, service), tcp(host, name)]
+        # The mesh gateway passes a peer's TCP connection through with its SNI.
+        peers = inputs.peers(service) if name == names[0] else {}
+        exported = [inputs.exported_name(service, peer) for peer in peers]
+        chains[name] = {
+            "filter_chain_match": {"server_names": [name, *exported]},
+            "filters": [rbac.DENY_ALL, *filters] if denial else filters,
+            "transport_socket": socket,
+        }
+    return chains
+
+
+def _service_routes(
+    inputs: Inputs, link: GatewayService, after: tuple[str, ...]
+) -> list[Plain]:
+    """Return a service's routes, and request the inputs of its filter chains.
+
+    A build stops at a missing input, so the listener alone would fetch them one by one.
+    The certificates of the services in ``after`` are requested first, in order.
+    """
+    for service in after:
+        unless_unavailable(partial(inputs.leaf, service))
+    names = _service_chains(inputs, link)
+    if not (names and is_http(inputs.chain(link.service).protocol)):
+        return []
+    options = _route_options(inputs, link)
+    inline = {n: routes.inline(n, n, {"cluster": n, **options}) for n in names}
+    return [routes.table(name, one["virtual_hosts"]) for name, one in inline.items()]
+
+
 def _terminating(
     inputs: Inputs, served: tuple[GatewayService, ...], bound: Bound
 ) -> list[Plain]:
-    """Return a terminating gateway's Envoy listeners and routes.
+    """Return a terminating gateway's Envoy listeners.
 
     ``served`` holds the services that are linked to the gateway. ``bound`` holds the
     name, host and port of each listener. A listener has one filter chain for each
     service or service subset, and selects the chain by the connection's SNI.
     """
-    chains: dict[str, Plain] = {}
-    resources: list[Plain] = []
+    # Certificates arrive last and one by one, so build nothing until all are here.
     for link in served:
-        service = link.service
-        speaks = inputs.chain(service).protocol
-        host = f"upstream.{service}.default.{inputs.settings.datacenter}"
-        try:
-            socket = tls.downstream_socket(inputs, service)
-        except InputDeniedError:
-            continue  # The gateway still serves its other services.
-        extensions = central_extensions(inputs, service)
-        if denial := guards.inbound_denial(extensions, runs_extensions=False):
-            inputs.report(f"service {service} denies all callers: {denial}")
-        if link.service_kind == _DESTINATION:
-            names = [target.cluster for target in destinations.targets(inputs, service)]
-        else:
-            names = [group.name for group in _groups(inputs, service)]
-        for name in names:
-            if is_http(speaks):
-                manager = http(inputs, host, speaks, name)
-                manager = rbac.secure_requests(inputs, service, manager)
-                filters = [client_identity.forwarded(inputs, manager)]
-                to = {"cluster": name, **_route_options(inputs, link)}
-                inline = routes.inline(name, name, to)
-                resources.append(routes.table(name, inline["virtual_hosts"]))
-            else:
-                filters = [rbac.network(inputs, service), tcp(host, name)]
-            # The mesh gateway passes a peer's TCP connection through with its SNI.
-            peers = inputs.peers(service) if name == names[0] else {}
-            exported = [inputs.exported_name(service, peer) for peer in peers]
-            chains[name] = {
-                "filter_chain_match": {"server_names": [name, *exported]},
-                "filters": [rbac.DENY_ALL, *filters] if denial else filters,
-                "transport_socket": socket,
-            }
+        with suppress(InputDeniedError):
+            inputs.leaf(link.service)
+    chains: dict[str, Plain] = {}
+    for link in served:
+        chains |= _service_chains(inputs, link)
+    resources: list[Plain] = []
     ordered = [chains[name] for name in sorted(chains)]
     for name, host, port in bound:
         last = {"filters": by_server_name(f"terminating_gateway.{name}")}
