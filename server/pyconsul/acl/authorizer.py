@@ -239,6 +239,7 @@ class Authorizer:
         "_names",
         "_unnamed",
         "allows_all",
+        "digest",
         "last_denied",
         "policies",
         "read_denied",
@@ -260,6 +261,8 @@ class Authorizer:
         """
         self.serial = next(_serials)
         """A number that identifies this authorizer without keeping it in memory."""
+        self.digest = str(self.serial)
+        """Identifies the rules; for a stored token, it is the same on all servers."""
         self.size_bytes = 0
         """The estimated memory, if tokens share this authorizer through a cache."""
         self.trace: Trace | None = None

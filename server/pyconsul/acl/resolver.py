@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from asyncio import Future
 from typing import Protocol
@@ -84,6 +85,18 @@ def is_authenticated(resolver: Resolver, token: str) -> bool:
     except ConsulError:
         return False
     return not is_anonymous(token) or authorizer.can_write_anything()
+
+
+def permissions_digest(resolver: Resolver, token: str) -> str:
+    """Return a text that changes with a resolved token's rules, policies or roles.
+
+    Agentless proxies with equal links share a query, so even a new link that leaves the
+    rules as they are must end it.
+    """
+    record = resolver.token_record(token)
+    links = (*(record.policies or ()), *(record.roles or ())) if record else ()
+    parts = [resolver.resolve(token).digest, *(link.id for link in links)]
+    return hashlib.blake2b(repr(parts).encode(), digest_size=12).hexdigest()
 
 
 class AllowAllResolver:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from asyncio import Future, shield
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -53,6 +54,7 @@ class SharedAuthorizers(WeakCache[tuple[object, ...], Authorizer]):
         """Store and return an authorizer, unless one with these rules is stored."""
         if (known := self.get(key)) is not None:
             return known
+        authorizer.digest = hashlib.sha256(repr(key).encode()).hexdigest()
         size = authorizer.size_bytes = authorizer_bytes(key)
         self._added_bytes += size
         if self._added_bytes > self.max_bytes:

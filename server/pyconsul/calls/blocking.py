@@ -183,6 +183,7 @@ class _Group:
         is_replaced = reply.index < self.reply.index
         # Other permissions can change the result without changing the index.
         is_replaced |= reply.authorizer is not self.reply.authorizer
+        is_replaced |= reply.permissions != self.reply.permissions
         self.reply = reply
         self._watch(reply.cells)
         changed = reply.changed_index or reply.index

@@ -60,6 +60,8 @@ class Watch:
 
     - ``args`` holds the query and its ``max_query_time``. Pass a function if the
       arguments, such as the token, can change between queries.
+    - If ``args`` has ``known_permissions``, a change of the token's permissions is also
+      noticed between two queries.
     - ``index`` makes the first query block, for a caller that already has a reply.
     - A failed query is reported to ``operation`` and to ``on_error``, and is retried
       with ``backoff``. Without either of them, the iterator raises the error.
@@ -87,6 +89,7 @@ class Watch:
         self._args = args
         self.index = index
         """The index that the next query waits on, or 0 if it will not block."""
+        self._permissions: str = ""
         self._on_error = on_error
         self._operation = operation
         self._backoff = backoff or default_backoff()
@@ -125,6 +128,8 @@ class Watch:
         self._datacenter = args.datacenter
         wait = args.max_query_time if self.index else 0
         args = replace(args, min_query_index=self.index, max_query_time=wait)
+        if args.known_permissions and self._permissions:
+            args = replace(args, known_permissions=self._permissions)
         try:
             reply = await await_call(self._caller, self._method, args)
         except asyncio.CancelledError:
@@ -136,7 +141,7 @@ class Watch:
         # An index of 0 would never block, so the loop would spin.
         index = max(reply.index, 1)
         self.index = index if index >= self.index else 0
-        self._has_failed = False
+        self._has_failed, self._permissions = False, reply.permissions
         self._delay_s = 0.0 if self._bucket is None else self._bucket.reserve()
         return reply
 

@@ -35,7 +35,12 @@ import msgspec
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.denials import describe_denial, names_in
-from pyconsul.acl.resolver import AllowAllResolver, Resolver, is_anonymous
+from pyconsul.acl.resolver import (
+    AllowAllResolver,
+    Resolver,
+    is_anonymous,
+    permissions_digest,
+)
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.blocking import BlockingQueries
 from pyconsul.calls.coalescing import ReadCoalescer
@@ -639,7 +644,8 @@ class Server:
         self, method: str, read: ReadHandler, args: QueryOptions
     ) -> Reply | Future[Reply]:
         reply = self.evaluate(method, read, args, blocks=args.min_query_index > 0)
-        if not args.min_query_index or reply.is_newer_than(args.min_query_index):
+        is_due = not args.min_query_index or reply.is_newer_than(args.min_query_index)
+        if is_due or reply.has_other_permissions(args):
             return _resolve_lazy(reply)
         untimed = msgspec.structs.replace(args, min_query_index=0, max_query_time=0)
         key = method.encode() + b"\0" + msgspec.msgpack.encode(untimed)
@@ -684,6 +690,8 @@ class Server:
             reply.cells = result.cells + self.resolver.cells(token)
             if blocks:
                 reply.authorizer = self.resolver.resolve(token)
+        if args.known_permissions:
+            reply.permissions = permissions_digest(self.resolver, token)
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:

@@ -35,6 +35,7 @@ PeerName = Annotated[str, Trait.NEWER]
 _NewerFlag = Annotated[bool, Trait.NEWER]
 
 ANY_SESSION = "*"
+ANY_PERMISSIONS = "*"
 
 EXCLUDE_CRITICAL, ONLY_PASSING = 1, 2
 """The values of ``HealthFilterType``; 0 selects all instances."""
@@ -52,6 +53,11 @@ class QueryOptions(Record, frozen=True, kw_only=True):
     require_consistent: bool = False
     max_stale_duration: int = 0
     filter: str = ""
+    known_permissions: str = ""
+    """The previous ``Reply.permissions``, or ``ANY_PERMISSIONS`` to ask for the first.
+
+    The query does not block if the token's permissions have changed since that reply.
+    """
 
 
 class QuerySource(Record, frozen=True, kw_only=True):
@@ -420,6 +426,8 @@ class Reply(msgspec.Struct, eq=False):
 
     It is compared by identity to detect a change of the token's permissions.
     """
+    permissions: str = ""
+    """Identifies the token's permissions, if the query has ``known_permissions``."""
     encoded: Any = None
     """The encoded response, which identical blocking queries share."""
     changed_index: int = 0
@@ -430,6 +438,10 @@ class Reply(msgspec.Struct, eq=False):
     def is_newer_than(self, index: int) -> bool:
         """Return whether a client with this index might have another result."""
         return (self.changed_index or self.index) > index
+
+    def has_other_permissions(self, args: QueryOptions) -> bool:
+        """Return whether the client's previous result was for other permissions."""
+        return args.known_permissions not in ("", ANY_PERMISSIONS, self.permissions)
 
     def __repr__(self) -> str:
         return "<Reply>"  # The value can contain secrets.

@@ -323,6 +323,25 @@ async def test_a_token_change_discards_the_view_and_ends_its_queries(world):
 
 
 @in_world
+async def test_a_proxy_notices_a_token_that_changed_between_its_queries(world):
+    await world.open(change("a"))
+    # The previous reply came from a server, and was filtered.
+    reply = world.reads.call(METHOD, replace(WATCH, known_permissions="narrower"))
+    assert names(reply) == ["a"]
+    again = replace(WATCH, known_permissions=reply.permissions)
+    unchanged = world.reads.call(METHOD, again)
+    await settle()
+    assert not unchanged.done()
+    unchanged.cancel()
+    changed, world.token = world.token, Signal()
+    changed.fire()
+    wait = world.reads.call(METHOD, again)
+    world.load(10, change("a"), change("b"))
+    assert names(await wait) == ["a", "b"]
+    assert not world.calls
+
+
+@in_world
 async def test_a_token_whose_results_might_be_filtered_asks_the_servers(world):
     world.authorizer = Authorizer((), default_allow=False)
     assert not await world.is_streamed(WATCH)

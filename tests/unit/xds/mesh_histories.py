@@ -18,6 +18,7 @@ from unittest.mock import patch
 from endpoints_fakes import Cluster
 from jumping_time import run
 from mesh_proxies.light_envoy import Packed, plain
+from msgspec.structs import replace
 from xds_fakes import Agent, Envoy
 
 import pyconsul
@@ -26,8 +27,11 @@ from pyconsul.endpoints.context import AclOptions, ConnectOptions
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLPolicySetRequest,
+    ACLRole,
+    ACLRoleSetRequest,
     ACLToken,
     ACLTokenPolicyLink,
+    ACLTokenRoleLink,
     ACLTokenSetRequest,
 )
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
@@ -45,6 +49,7 @@ NAMES = ("a", "c", "d", "D", "e")
 READS = {"a": 'service_prefix "" { policy = "read" }'}
 READS["b"] = " ".join(f'service "{name}" {{ policy = "read" }}' for name in "acd")
 """The rules of each calling service. The second cannot read ``D`` or ``e``."""
+NODES = 'node_prefix "" { policy = "read" }'
 
 
 def entry(kind, name, **fields):
@@ -148,21 +153,52 @@ class Mesh:
         for task in (AclInitializer(server), server.ca, server.virtual_ips):
             task.start()
             await asyncio.sleep(1)
+        self.records = {}
         self.tokens = {name: await self._token(name) for name in READS}
         self.envoys = {name: (await self.connect(name))[1] for name in READS}
         return self
 
     async def _token(self, name):
-        rules = f'{READS[name]} node_prefix "" {{ policy = "read" }}'
-        policy = ACLPolicy(name=name, rules=rules)
+        link = await self.policy(name, f"{READS[name]} {NODES}")
+        write = await self.policy(name * 2, f'service "{name}" {{ policy = "write" }}')
+        return await self.token(name, policies=[link, write])
+
+    async def policy(self, name, rules):
+        """Create or change a policy, and return a link to it."""
+        policy = replace(self.records.get(name, ACLPolicy(name=name)), rules=rules)
         request = ACLPolicySetRequest(policy=policy, token=ROOT)
-        link = ACLTokenPolicyLink(id=(await self.ask("ACL.PolicySet", request)).id)
-        own = ACLPolicy(name=name * 2, rules=f'service "{name}" {{ policy = "write" }}')
-        request = ACLPolicySetRequest(policy=own, token=ROOT)
-        write = ACLTokenPolicyLink(id=(await self.ask("ACL.PolicySet", request)).id)
-        token = ACLToken(policies=[link, write])
-        request = ACLTokenSetRequest(acl_token=token, create=True, token=ROOT)
-        return (await self.ask("ACL.TokenSet", request)).secret_id
+        self.records[name] = await self.ask("ACL.PolicySet", request)
+        return ACLTokenPolicyLink(id=self.records[name].id)
+
+    async def token(self, name, **links):
+        """Create or change a token, and return its secret."""
+        old = self.records.get(("token", name))
+        token = replace(old or ACLToken(), **links)
+        request = ACLTokenSetRequest(acl_token=token, create=not old, token=ROOT)
+        self.records["token", name] = await self.ask("ACL.TokenSet", request)
+        return self.records["token", name].secret_id
+
+    async def change_permissions(self, random):
+        """Change what a proxy can read, by its policy, its role or its token."""
+        name = random.choice(list(READS))
+        names = random.sample(("c", "d", "e"), random.randint(0, 3))
+        rules = [f'service "{one}" {{ policy = "read" }}' for one in (*names, "a")]
+        rules = " ".join([*rules, random.choice((NODES, NODES, ""))])
+        own = [ACLTokenPolicyLink(id=self.records[one].id) for one in (name, name * 2)]
+        way = random.choice(("policy", "policy", "role", "token"))
+        if way == "policy":
+            await self.policy(name, rules)
+            return
+        link = await self.policy(f"extra-{len(self.records)}", rules)
+        if way == "role":
+            role = self.records.get(("role", name), ACLRole(name=name))
+            request = ACLRoleSetRequest(role=replace(role, policies=[link]), token=ROOT)
+            self.records["role", name] = await self.ask("ACL.RoleSet", request)
+            links = [ACLTokenRoleLink(id=self.records["role", name].id)]
+            if not self.records["token", name].roles:
+                await self.token(name, policies=own, roles=links)
+        else:
+            await self.token(name, policies=[*own, link], roles=None)
 
     async def ask(self, method, args):
         return (await self.cluster.ask(method, args)).value
@@ -172,13 +208,17 @@ class Mesh:
         agent = _Agent(self.server, name, self.tokens[name])
         return agent, await Envoy().connect(agent, 2)
 
-    async def change(self, random):
+    async def change(self, random, *, permissions=False):
         """Make a few writes, of which some fall between two queries of a watch."""
         for _ in range(random.randint(1, 3)):
             with suppress(ConsulError):
                 await self.ask(*change(random))
             await asyncio.sleep(random.choice((0, 0.01, 0.1)))
-        await asyncio.sleep(2)
+            if permissions and random.random() < 0.4:
+                await self.change_permissions(random)
+                await asyncio.sleep(random.choice((0, 0.01, 0.1)))
+        # A denied query is retried within 20 s, long before a blocking one times out.
+        await asyncio.sleep(25 if permissions else 2)
 
     async def upstreams(self, name):
         """Return the results and indexes of the queries for a proxy's upstreams."""

@@ -33,12 +33,13 @@ PATHS = ("server", "client", "support", "tools/toolkit", "tools/watch")
 HELPERS = ("tests/support", "tests/unit/xds")
 
 
+@pytest.mark.parametrize("permissions", [False, True], ids=["data", "permissions"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_after_generated_changes_a_proxy_equals_a_new_one(seed):
+def test_after_generated_changes_a_proxy_equals_a_new_one(seed, permissions):
     async def main():
         mesh, random, states = await Mesh().start(), Random(seed), set()
         for step in range(STEPS):
-            await mesh.change(random)
+            await mesh.change(random, permissions=permissions)
             for name, envoy in mesh.envoys.items():
                 agent, new = await mesh.connect(name)
                 agent.stop()

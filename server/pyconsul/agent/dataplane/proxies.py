@@ -16,7 +16,7 @@ from pyconsul.mesh.envoy.inputs import InputKey, Proxy
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.internal import CatalogProxy, CatalogProxyRequest
-from pyconsul.types.messages import Caller
+from pyconsul.types.messages import ANY_PERMISSIONS, Caller
 from pyconsul.types.records import NodeService
 
 _log = logging.getLogger("agent.envoy")
@@ -87,6 +87,7 @@ class _ProxyWatch:
             token=key.token,
             allow_stale=True,
             max_query_time=_WAIT,
+            known_permissions=ANY_PERMISSIONS,
         )
         reads = Operation(
             "proxy-registration", "", f"proxy={key.name}", reveals="node service"

@@ -23,7 +23,7 @@ from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ServiceConfig, ServiceConfigRequest
-from pyconsul.types.messages import Caller
+from pyconsul.types.messages import ANY_PERMISSIONS, Caller
 from pyconsul.types.records import NodeService
 
 _log = logging.getLogger("agent.proxy-settings")
@@ -178,7 +178,9 @@ class ProxySettings:
         async for reply in Watch(
             self._caller,
             "ConfigEntry.ResolveServiceConfig",
-            replace(watch.request, max_query_time=_WAIT),
+            replace(
+                watch.request, max_query_time=_WAIT, known_permissions=ANY_PERMISSIONS
+            ),
             on_error=failed,
             operation=Operation(
                 "proxy-central-config",

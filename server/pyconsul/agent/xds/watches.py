@@ -33,7 +33,7 @@ from pyconsul.types.errors import (
     PermissionDeniedError,
     lacks_method,
 )
-from pyconsul.types.messages import Caller
+from pyconsul.types.messages import ANY_PERMISSIONS, Caller
 from pyconsul.types.peering.calls import lacks_peering
 from pyconsul_client.backoff import Backoff
 from pyconsul_support.outbound import host_ca_pem
@@ -113,7 +113,7 @@ async def watch_query(
     watch = Watch(
         caller,
         query.method,
-        replace(query.args, max_query_time=_WAIT),
+        replace(query.args, max_query_time=_WAIT, known_permissions=ANY_PERMISSIONS),
         on_error=failed,
         backoff=Backoff(_RETRY_S, _RETRY_MAX_S, random.random),
     )

@@ -105,8 +105,8 @@ class ViewReads:
         reply = view.select(args)
         if reply is None:
             return self.servers.call(METHOD, args)
-        if reply.index > args.min_query_index:
-            return self._answer(view, args)
+        if reply.index > args.min_query_index or reply.has_other_permissions(args):
+            return self._answer(view, args, args.min_query_index)
 
         def finish(_: object) -> Reply | Future[Reply]:
             now = _without_wait(args)

@@ -58,6 +58,7 @@ def is_selectable(args: ServiceSpecificRequest) -> bool:
             max_query_time=0,
             allow_stale=False,
             max_stale_duration=0,
+            known_permissions="",
             service_name="",
             peer_name="",
             connect=False,

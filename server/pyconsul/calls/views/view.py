@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
@@ -32,6 +33,7 @@ _UPDATES_PER_EVENT = 2048
 More would stall the event loop. After a larger event, each result is computed again by
 its next query.
 """
+_serials = itertools.count()
 _INSTANCE_BYTES = 1024
 _BYTES_PER_WIRE_BYTE = 12
 """Estimated memory per encoded byte of an instance, for its records and its JSON."""
@@ -129,6 +131,8 @@ class ServiceView:
         """Notifies cached responses and blocking queries of the next change."""
         self.size_bytes = 0
         """The estimated memory that the view uses."""
+        # A view is closed when its token changes, so it stands for the permissions.
+        self._permissions = f"view {next(_serials)}"
         self._owner = owner
         self._instances = _Instances()
         self._snapshot: _Instances | None = None
@@ -164,6 +168,7 @@ class ServiceView:
         if old is not None and old.cells[0] is self.version:
             return old
         reply = selection.reply = StreamedReply(None, self.index, (self.version,))
+        reply.permissions = self._permissions
         if old is None or selection.is_changed:
             reply.value, selection.is_changed = selection.rows(), False
         else:

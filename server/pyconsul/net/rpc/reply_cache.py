@@ -91,6 +91,7 @@ class ReplyCache(Cache[_CachedReply]):
             reply.index,
             last_contact_ms=contact_ms,
             filtered=reply.filtered,
+            permissions=reply.permissions,
         )
 
     def offer(

@@ -13,6 +13,8 @@ from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from pyconsul.calls.cache import Cache, CacheEntry
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
@@ -77,7 +79,7 @@ class ReplyEncoder:
         if not items or (is_short and rows is None):
             return encode_value(method.reply_to_plain(reply, args))
         nothing: Any = [] if rows is None else rows.with_rows(reply.value, [])
-        plain = method.reply_to_plain(_with_value(reply, nothing), args)
+        plain = method.reply_to_plain(replace(reply, value=nothing), args)
         plain[method.many] = None
         # Only query metadata follows the list, so the last match is the right one.
         name = encode_value(method.many)
@@ -147,14 +149,3 @@ def _encode_items(method: RpcMethod, items: list[Any], args: Any) -> bytes:
         return encode_value(write(record))
 
     return b"".join([row.msgpack(encode) for row in cast("list[Row]", items)])
-
-
-def _with_value(reply: Reply, value: Any) -> Reply:
-    return Reply(
-        value,
-        reply.index,
-        known_leader=reply.known_leader,
-        last_contact_ms=reply.last_contact_ms,
-        consistency=reply.consistency,
-        filtered=reply.filtered,
-    )

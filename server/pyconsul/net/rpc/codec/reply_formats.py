@@ -18,6 +18,7 @@ from pyconsul.net.rpc.codec.values import (
     as_bool,
     as_list,
     as_map,
+    as_text,
     as_uint,
     plain_list,
     plain_rows,
@@ -84,6 +85,8 @@ def meta(reply: Reply) -> Plain:
     }
     if reply.filtered:
         plain[_FILTERED] = True
+    if reply.permissions:
+        plain["Permissions"] = reply.permissions
     return plain
 
 
@@ -106,6 +109,8 @@ def reply_from_meta(value: Any, plain: Plain, args: Any) -> Reply:
     if get("KnownLeader") is not True:
         reply.known_leader = as_bool(get("KnownLeader"), "KnownLeader")
     reply.filtered = get(_FILTERED) is True
+    if permissions := get("Permissions"):
+        reply.permissions = as_text(permissions, "Permissions")
     contact = get("LastContact")
     if contact:
         reply.last_contact_ms = as_uint(contact, "LastContact") // _MS
