@@ -77,6 +77,8 @@ def test_snapshot_findings(run, tmp_path, item, status, text):
         ('retry_join = ["provider=triton"]', 3, "would not start"),
         ("unknown = 1", 3, "invalid config key unknown"),
         ("server = true bootstrap_expect = 3", 0, "note: bootstrap_expect"),
+        ('partition = "default"', 0, 'note: "partition"'),
+        ('partition = "team"', 3, "would not start"),
     ],
 )
 def test_configuration_findings(run, tmp_path, settings, status, text):
@@ -301,6 +303,18 @@ def test_in_place_also_checks_a_servers_cluster(
     assert result == status
     assert start in text if start else not agent.asked
     assert "billing" not in text
+
+
+@pytest.mark.parametrize(
+    ("in_files", "running", "count"),
+    [(True, True, 1), (True, False, 1), (False, True, 1), (False, False, 0)],
+)
+def test_leave_on_terminate_is_one_note(agent, run, tmp_path, in_files, running, count):
+    about = {"Config": {"Server": True}, "DebugConfig": {"LeaveOnTerm": running}}
+    serve_cluster(agent, [member("a", "1.22.0")], about)
+    config = server_config(tmp_path, leave_on_terminate=in_files)
+    status, text = check(run, "-in-place", f"-config-file={config}")
+    assert (status, text.count("note: With leave_on_terminate")) == (0, count)
 
 
 @pytest.mark.parametrize(("is_down", "cause"), [(True, "refused"), (False, "denied)")])

@@ -173,6 +173,15 @@ def test_secondary_datacenters_are_migrated_first(agent, run):
     assert status(run)[1]["NextStep"]["Message"].endswith("first: dc2.")
 
 
+@pytest.mark.parametrize("is_server", [True, False])
+def test_a_server_with_leave_on_terminate_gets_a_note(agent, run, is_server):
+    cluster(agent, "go1")
+    about = {"Config": {"Server": is_server}, "DebugConfig": {"LeaveOnTerm": True}}
+    agent.answer("GET /v1/agent/self", about)
+    code, report = status(run)
+    assert (code, "pyconsul join ADDRESS" in str(report["Restart"])) == (0, is_server)
+
+
 def test_a_weak_token_is_an_error(agent, run):
     cluster(agent, "go1", acls="1")
     agent.answer("GET /v1/acl/policies?stale", b"Permission denied", 403)
