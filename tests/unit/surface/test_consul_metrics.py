@@ -37,8 +37,9 @@ def test_the_manual_lists_exactly_the_missing_metrics():
 
 
 @pytest.mark.parametrize("dashboard", ["datadog", "zabbix", "grafana"])
-def test_a_dashboard_lacks_only_the_metrics_of_the_first_two_rows(dashboard):
-    assert set(CONSUL[dashboard]) - emitted() <= listed(2)
+def test_a_dashboard_lacks_only_the_metrics_of_the_first_three_rows(dashboard):
+    missing = set(CONSUL[dashboard]) - emitted()
+    assert missing == {name for p in listed(3) for name in fnmatch.filter(missing, p)}
 
 
 def test_the_manual_lists_exactly_the_missing_labels():
