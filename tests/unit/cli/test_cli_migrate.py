@@ -25,6 +25,14 @@ def jwt_method(**config):
     return record(27, {"Name": "login", "Type": "jwt", "Config": config})
 
 
+KUBERNETES = {"type": "kubernetes", "params": {"role": "mesh"}}
+
+
+def vault_ca(**config):
+    config = {"Address": "http://127.0.0.1:1", "RootPKIPath": "root"} | config
+    return record(15, {"Provider": "vault", "Config": config})
+
+
 def iam_method(**config):
     config |= {"BoundIAMPrincipalARNs": "arn:aws:iam::111122223333:role/app"}
     return record(27, {"Name": "login", "Type": "aws-iam", "Config": config})
@@ -52,10 +60,14 @@ def iam_method(**config):
         (entry("service-splitter", "web", Splits=[]), 2, "service-splitter/web"),
         (entry("service-defaults", "web", Protocol="http"), 0, ""),
         (entry("proxy-defaults", "global", Protocol="http"), 0, ""),
-        (record(15, {"Provider": "vault", "Config": {"AuthMethod": {}}}), 3, "a Token"),
-        (record(15, {"Provider": "vault", "Config": {"token": "t"}}), 0, ""),
+        (vault_ca(AuthMethod={"Type": "aws"}), 3, "replace AuthMethod with a Token"),
+        (vault_ca(token="t"), 0, "private key in Raft"),
+        (vault_ca(AuthMethod={"Type": "aws"}, RootPKIPath=""), 0, "key in Raft"),
+        (vault_ca(auth_method=KUBERNETES), 0, "Vault was not contacted"),
+        (record(15, {"Provider": "consul", "Config": {"LeafCertTTL": "1s"}}), 3, "TTL"),
+        (record(15, {"Provider": "consul", "Config": {"LeafCertTTL": "9h"}}), 0, ""),
     ],
-    ids=range(17),
+    ids=range(21),
 )
 def test_snapshot_findings(run, tmp_path, item, status, text):
     path = tmp_path / "a.snap"
@@ -315,6 +327,31 @@ def test_leave_on_terminate_is_one_note(agent, run, tmp_path, in_files, running,
     config = server_config(tmp_path, leave_on_terminate=in_files)
     status, text = check(run, "-in-place", f"-config-file={config}")
     assert (status, text.count("note: With leave_on_terminate")) == (0, count)
+
+
+@pytest.mark.parametrize(
+    ("is_server", "primary", "status"),
+    [(True, "dc1", 3), (True, "dc0", 0), (False, "dc0", 0), (False, "dc1", 3)],
+)
+def test_another_login_blocks_only_the_primary(agent, run, is_server, primary, status):
+    config = {"Server": is_server, "Datacenter": "dc1", "PrimaryDatacenter": primary}
+    serve_cluster(agent, [member("a", "1.22.0")], {"Config": config})
+    agent.answer("GET /v1/snapshot", archive_of(vault_ca(AuthMethod={"Type": "gcp"})))
+    assert check(run)[0] == status
+
+
+@pytest.mark.parametrize(
+    ("primary", "enabled", "status"),
+    [("dc1", True, 3), ("dc0", True, 0), ("dc1", False, 0)],
+)
+def test_the_files_say_whether_a_server_needs_the_login(
+    agent, run, tmp_path, primary, enabled, status
+):
+    serve_cluster(agent, [member("a", "1.22.0")], {})
+    agent.answer("GET /v1/snapshot", archive_of(vault_ca(AuthMethod={"Type": "gcp"})))
+    connect = {"enabled": enabled}
+    config = server_config(tmp_path, primary_datacenter=primary, connect=connect)
+    assert check(run, "-in-place", f"-config-file={config}")[0] == status
 
 
 @pytest.mark.parametrize(("is_down", "cause"), [(True, "refused"), (False, "denied)")])

@@ -182,6 +182,24 @@ def test_a_server_with_leave_on_terminate_gets_a_note(agent, run, is_server):
     assert (code, "pyconsul join ADDRESS" in str(report["Restart"])) == (0, is_server)
 
 
+@pytest.mark.parametrize(
+    ("reports", "flags", "code", "is_unknown"),
+    [
+        ({"py1": {"CannotSign": True}}, [], 2, False),
+        ({"py1": {"CannotSign": True}}, ["-ignore=leader-cannot-sign"], 0, False),
+        ({"py1": {"CannotSign": True}}, ["-rollback"], 0, False),
+        ({"py1": {"Version": "1"}}, [], 0, False),
+        ({"py2": {"Version": "1"}}, [], 0, True),
+    ],
+)
+def test_a_leader_that_cannot_sign(agent, run, reports, flags, code, is_unknown):
+    cluster(agent, "py1 py2 go1")
+    agent.answer("GET /v1/operator/diagnostics", reports)
+    found, report = status(run, *flags)
+    assert (found, "leader can sign" in str(report["Notes"])) == (code, is_unknown)
+    assert report["NextStep"]["Findings"] == ["leader-cannot-sign"] * bool(code)
+
+
 def test_a_weak_token_is_an_error(agent, run):
     cluster(agent, "go1", acls="1")
     agent.answer("GET /v1/acl/policies?stale", b"Permission denied", 403)

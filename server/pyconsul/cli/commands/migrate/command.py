@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
-from typing import BinaryIO, cast
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import command, wants_json
@@ -19,12 +18,17 @@ from pyconsul.types.errors import ConsulError
 from pyconsul_client.commandline import BOOL, FILE, Flag, Flags
 from pyconsul_client.errors import ClientError
 
+if TYPE_CHECKING:
+    from pyconsul.cli.commands.migrate.mesh_ca import MeshCA
+    from pyconsul.config.model import AgentConfig
+
 _CONFIG_FLAGS = [AGENT_FLAGS[f"config-{name}"] for name in ("dir", "file", "format")]
 _VERDICTS = {
     Severity.NOTE: "Nothing that was checked would be lost.",
     Severity.WARNING: "You can migrate, but review the warnings first.",
     Severity.BLOCKER: "Fix the blockers before you migrate.",
 }
+_INCOMPLETE = "The check is incomplete. Review the findings before you migrate."
 
 
 @command(
@@ -33,14 +37,14 @@ _VERDICTS = {
     "  nothing. Without -snapshot, -config-dir or -config-file, it reads the agent's\n"
     "  datacenter, which needs a management token. With configuration files, it also\n"
     "  reads their data_dir, and compares their join addresses with the members.\n\n"
-    "  The exit status is 0 if nothing would be lost, 2 for warnings, 3 for blockers,\n"
-    "  and 1 if the check could not run.",
+    "  The exit status is 0 if there are only notes, 2 for warnings, 3 for blockers,\n"
+    "  and 1 if the check could not run. What it could not try is a note.",
     Flag("snapshot", "Path to a Consul snapshot to check.", FILE),
     Flag(
         "in-place",
-        "The server will start on Consul's data_dir, so data that it cannot import is "
-        "a blocker instead of a note. Also check the running datacenter, if the agent "
-        "and the token allow it.",
+        "The agent will start here, on Consul's data_dir, so data that it cannot "
+        "import is a blocker, not a note. Also try its TLS files, JWT issuer and Vault "
+        "CA, and check a server's datacenter if the agent and the token allow it.",
         BOOL,
     ),
     *_CONFIG_FLAGS,
@@ -60,8 +64,8 @@ def _check(flags: Flags) -> int:
         results["cluster"] = [
             item for item in results["cluster"] if not item.message.startswith(said)
         ]
-    severities = [item.severity for findings in results.values() for item in findings]
-    worst = max(severities, key=lambda severity: severity.value, default=Severity.NOTE)
+    found = [item for findings in results.values() for item in findings]
+    worst = Severity(max((item.severity.value for item in found), default=0))
     if as_json:
         rows = [
             {"Source": source, "Severity": _label(item), "Message": item.message}
@@ -74,7 +78,8 @@ def _check(flags: Flags) -> int:
         line(f"Checked the {source}:" if reported else f"Checked the {source}.")
         for finding in reported:
             line(f"  {_label(finding):<7}  {one_line(finding.message)}")
-    line(_VERDICTS[worst])
+    is_incomplete = worst is not Severity.BLOCKER and any(f.is_unchecked for f in found)
+    line(_INCOMPLETE if is_incomplete else _VERDICTS[worst])
     return worst.value
 
 
@@ -84,7 +89,9 @@ def _label(finding: Finding) -> str:
 
 def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
     """Yield the name and findings of each selected input, such as a snapshot."""
-    config = settings(flags, _CONFIG_FLAGS)
+    from pyconsul.cli.commands.migrate.mesh_ca import MeshCA
+
+    config, ca = settings(flags, _CONFIG_FLAGS), MeshCA()
     is_in_place = flags.switch("in-place")
     if is_in_place and not config.sources:
         raise CommandError("-in-place needs -config-dir or -config-file")
@@ -93,48 +100,43 @@ def _sources(flags: Flags) -> Iterator[tuple[str, Iterator[Finding]]]:
 
         for path in config.sources:
             os.stat(path)  # A mistyped path is an error and not a finding.
-        findings = check_configuration(config, flags, is_in_place=is_in_place)
+        findings = check_configuration(config, flags, ca, is_in_place=is_in_place)
         yield "configuration", findings
         if is_in_place:
-            yield from _cluster_of_server(config, flags)
+            yield from _cluster_of_server(config, flags, ca)
     if "snapshot" in flags.given:
-        yield "snapshot", _check_file(flags.text("snapshot"))
+        # A file can be outdated, so Vault is never tried with its settings.
+        yield "snapshot", _check_file(flags.text("snapshot"), MeshCA())
     elif not config.sources:
-        yield "cluster", _check_cluster(AgentClient(flags))
+        yield "cluster", _check_cluster(AgentClient(flags), ca)
+    # The caller has read the earlier sources by now.
+    if found := [*ca.findings(is_in_place=is_in_place)]:
+        yield "mesh CA", iter(found)
 
 
 def _cluster_of_server(
-    files: ParsedFlags, flags: Flags
+    files: ParsedFlags, flags: Flags, ca: MeshCA
 ) -> Iterator[tuple[str, Iterator[Finding]]]:
     """Yield the cluster as a source, if the files are those of a server."""
     from pyconsul.agent.main import validated_config
-    from pyconsul.config.virtual_ips import virtual_cidr
 
     try:
         config, _ = validated_config(files)
     except ConsulError:
         return  # The configuration's findings have the cause.
     if config.server:
-        yield (
-            "cluster",
-            _check_in_place(
-                flags,
-                config.node_name,
-                has_grpc_tls=config.ports.grpc_tls > 0,
-                has_range=bool(virtual_cidr(config)),
-            ),
-        )
+        yield "cluster", _check_in_place(flags, config, ca)
 
 
-def _check_in_place(
-    flags: Flags, node: str, *, has_grpc_tls: bool, has_range: bool
-) -> Iterator[Finding]:
+def _check_in_place(flags: Flags, config: AgentConfig, ca: MeshCA) -> Iterator[Finding]:
     from pyconsul.cli.commands.migrate.data import for_server_in_place
+    from pyconsul.config.virtual_ips import virtual_cidr
 
+    has_grpc_tls = config.ports.grpc_tls > 0
     try:
-        findings = _check_cluster(AgentClient(flags), starting=node)
+        findings = _check_cluster(AgentClient(flags), ca, own=config.node_name)
         yield from for_server_in_place(
-            findings, has_grpc_tls=has_grpc_tls, has_range=has_range
+            findings, has_grpc_tls=has_grpc_tls, has_range=bool(virtual_cidr(config))
         )
     except (CommandError, ClientError, OSError) as error:
         # Installers also run this check without a token, or after Consul has stopped.
@@ -144,30 +146,31 @@ def _check_in_place(
                 ". If peers or agentless proxies connect to this server, set "
                 "ports.grpc_tls, which has no default (8503 in Consul)"
             )
-        yield Finding(Severity.NOTE, text)
+        yield Finding.unchecked(text)
 
 
-def _check_file(path: str) -> Iterator[Finding]:
-    # The archive is read twice, and the path might be a pipe.
-    with open(path, "rb") as file, tempfile.TemporaryFile() as archive:
-        shutil.copyfileobj(file, archive)
-        yield from _check_archive(cast(BinaryIO, archive))
+def _check_file(path: str, ca: MeshCA) -> Iterator[Finding]:
+    with open(path, "rb") as file:
+        yield from _check_archive(iter(lambda: file.read(1 << 20), b""), ca)
+    yield from ca.findings()
 
 
-def _check_archive(archive: BinaryIO) -> Iterator[Finding]:
+def _check_archive(chunks: Iterator[bytes], ca: MeshCA) -> Iterator[Finding]:
     from pyconsul.cli.commands.migrate.data import check_snapshot
     from pyconsul.state.snapshot_archive import ArchiveError
     from pyconsul.types.gomsgpack import MsgpackError
 
-    archive.seek(0)
-    try:
-        yield from check_snapshot(archive)
-    except (ArchiveError, MsgpackError) as error:
-        raise CommandError(f"Error reading snapshot: {error}") from None
+    with tempfile.TemporaryFile() as archive:  # The archive is read twice.
+        archive.writelines(chunks)
+        archive.seek(0)
+        try:
+            yield from check_snapshot(cast(BinaryIO, archive), ca)
+        except (ArchiveError, MsgpackError) as error:
+            raise CommandError(f"Error reading snapshot: {error}") from None
 
 
-def _check_cluster(client: AgentClient, starting: str = "") -> Iterator[Finding]:
-    """Check a running datacenter, in which the server ``starting`` can be stopped."""
+def _check_cluster(client: AgentClient, ca: MeshCA, own: str = "") -> Iterator[Finding]:
+    """Check a running datacenter, in which the server ``own`` can be stopped."""
     from pyconsul.cli.commands.migrate.datacenter import (
         PYCONSUL,
         absent_clients,
@@ -181,19 +184,18 @@ def _check_cluster(client: AgentClient, starting: str = "") -> Iterator[Finding]
 
     # The snapshot is first, because a token that can read it can also see all members.
     failing = "Error saving a snapshot (if it is denied, use a management token)"
-    with tempfile.TemporaryFile() as archive:
-        with closing(client.stream("/v1/snapshot", {}, failing=failing)) as chunks:
-            archive.writelines(chunks)
-        yield from _check_archive(cast(BinaryIO, archive))
+    with closing(client.stream("/v1/snapshot", {}, failing=failing)) as chunks:
+        yield from _check_archive(chunks, ca)
     failing = "Error querying the agent"
     members = read_members(client, {}, {})
     tags = {m.name: m.tags for m in members if m.status in ("alive", "failed")}
-    failed = [m.name for m in members if m.status == "failed" and m.name != starting]
+    failed = [m.name for m in members if m.status == "failed" and m.name != own]
     yield from check_members(tags, failed)
     if absent := absent_clients(members, PYCONSUL):
         text = f"These client agents have not returned: {listed(absent)}"
         yield Finding(Severity.NOTE, text)
     about = client.get("/v1/agent/self", failing=failing).record() or {}
+    ca.add_agent(about)
     yield from check_client_certificates(tags, about)
     yield from check_running_agent(about, members, PYCONSUL)
     datacenters = client.get("/v1/catalog/datacenters", failing=failing).strings()

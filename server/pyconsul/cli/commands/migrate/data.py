@@ -12,6 +12,7 @@ from pyconsul.acl import rules
 from pyconsul.cli.commands.migrate.datacenter import dotted
 from pyconsul.cli.commands.migrate.finding import Finding, Severity, listed
 from pyconsul.cli.commands.migrate.members import OTHER_VIRTUAL_IPS
+from pyconsul.cli.commands.migrate.mesh_ca import MeshCA
 from pyconsul.cli.commands.migrate.newer_data import OTHER_RANGE, NewerData
 from pyconsul.cli.commands.migrate.rollback import rollback_limits
 from pyconsul.cli.commands.migrate.usage import read_usage
@@ -19,13 +20,12 @@ from pyconsul.endpoints.authmethod import validators
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.mesh import guards
-from pyconsul.mesh.settings import plain_names
 from pyconsul.state.commands import KVS, REGISTER
 from pyconsul.state.snapshot_archive import read_archive_file
 from pyconsul.state.snapshot_records import RawRecord, split_state, unpack_for_display
 from pyconsul.state.snapshot_report import SnapshotReport, report_archive, report_state
 from pyconsul.state.tables.config_entries import CONFIG_ENTRY, decode_record
-from pyconsul.state.tables.declared import AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES
+from pyconsul.state.tables.declared import AUTH_METHODS, INTENTIONS, POLICIES
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.state.unused_records import describe_unused, imported_from
 from pyconsul.types.acl import ACLAuthMethod
@@ -35,10 +35,7 @@ from pyconsul.types.gomsgpack import pack
 _CHUNK_BYTES = 1 << 20
 _NOTED_SINCE = (1, 11)
 _RESERVED = HIDDEN_PREFIX.encode()
-_INSPECTED = (
-    CONFIG_ENTRY,
-    *(table.number for table in (AUTH_METHODS, CA_CONFIG, INTENTIONS, POLICIES)),
-)
+_INSPECTED = (CONFIG_ENTRY, AUTH_METHODS.number, INTENTIONS.number, POLICIES.number)
 
 _RESERVED_KEYS = Finding(
     Severity.WARNING,
@@ -69,11 +66,6 @@ _JWT_ALGORITHMS = Finding(
     "OIDCDiscoveryURL. Check that it lists the issuer's algorithm in these auth "
     "methods",
 )
-_VAULT_LOGIN = Finding(
-    Severity.BLOCKER,
-    "pyconsul's Vault CA provider cannot log in with an AuthMethod. Replace it with a "
-    "Token in the CA configuration for this Vault",
-)
 _LEGACY_INTENTIONS = Finding(
     Severity.NOTE,
     "Legacy intentions become config entries when the last server older than Consul "
@@ -82,7 +74,7 @@ _LEGACY_INTENTIONS = Finding(
 )
 
 
-def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
+def check_snapshot(archive: BinaryIO, ca: MeshCA | None = None) -> Iterator[Finding]:
     """Check a snapshot archive; raises ``ArchiveError`` or ``MsgpackError``."""
     report = report_archive(archive)
     for reason in report.rejections:
@@ -107,7 +99,7 @@ def check_snapshot(archive: BinaryIO) -> Iterator[Finding]:
                 "cluster whose servers all run such a version or this release of "
                 "pyconsul",
             )
-        yield from _check_records(read())
+        yield from _check_records(read(), ca or MeshCA())
         header, _, records = split_state(read())
         newer = NewerData()
         newer.add_snapshot(header, records)
@@ -130,7 +122,7 @@ def unused_in(records: Iterable[RawRecord]) -> Iterator[Finding]:
     """Report the settings of these records that pyconsul would not apply."""
     state = [pack({}), *(b"%c%b" % record for record in records)]
     yield from _without_effect(report_state(state))
-    for finding in _check_records(state):
+    for finding in _check_records(state, MeshCA()):
         # These records can be outdated, so they must not block a migration.
         if not finding.message.startswith(_JWT_ALGORITHMS.message):
             yield Finding(Severity.WARNING, finding.message)
@@ -153,7 +145,7 @@ def for_server_in_place(
             yield finding
 
 
-def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
+def _check_records(chunks: Iterable[bytes], ca: MeshCA) -> Iterator[Finding]:
     """Report snapshot records that pyconsul restores but Consul treats differently."""
     names: dict[Finding, set[str]] = defaultdict(set)
     services: dict[str, set[str]] = defaultdict(set)
@@ -172,6 +164,8 @@ def _check_records(chunks: Iterable[bytes]) -> Iterator[Finding]:
             if instance.get("Kind"):
                 for guard in guards.unapplied("", as_map(instance.get("Proxy"))):
                     names[_guard_finding(guard)].add(f"{service} on {node}")
+        elif number in ca.RECORDS:
+            ca.add(number, unpack_for_display(packed))
         elif number in _INSPECTED or (number == KVS and _RESERVED in packed):
             body = unpack_for_display(packed)
             for finding, name in _problems(number, body):
@@ -203,10 +197,6 @@ def _problems(number: int, body: Any) -> Iterator[tuple[Finding, str]]:
             yield _RESERVED_KEYS, key
     elif number == INTENTIONS.number:
         yield _LEGACY_INTENTIONS, str(fields.get("DestinationName"))
-    elif number == CA_CONFIG.number:
-        config = plain_names(as_map(fields.get("Config")))
-        if fields.get("Provider") == "vault" and not config.get("token"):
-            yield _VAULT_LOGIN, str(config.get("address"))
     elif number == AUTH_METHODS.number:
         config = as_map(fields.get("Config"))
         if config.get("JWTSupportedAlgs") and not config.get("OIDCDiscoveryURL"):

@@ -18,6 +18,7 @@ from pyconsul.agent.takeover.survey import Survey, entries_after
 from pyconsul.cli.commands.migrate.data import unused_in
 from pyconsul.cli.commands.migrate.finding import Finding, Severity
 from pyconsul.cli.commands.migrate.members import check_untested
+from pyconsul.cli.commands.migrate.mesh_ca import MeshCA
 from pyconsul.cli.commands.migrate.newer_data import (
     OTHER_RANGE,
     NewerData,
@@ -71,15 +72,15 @@ _LOG_CHECKPOINT = 41
 _SERVER_SERVICE = "consul"
 
 
-def check_directory(config: AgentConfig) -> Iterator[Finding]:
+def check_directory(config: AgentConfig, ca: MeshCA) -> Iterator[Finding]:
     """Report what a server would import but not act on."""
-    contents = _Contents(config)
+    contents = _Contents(config, ca)
     try:
         contents.read(Path(config.data_dir, "raft"))
     except (StoreError, OSError, ConsulError) as error:
         # A running Consul can replace its files at any time.
         text = f"The records in data_dir were not checked; try again: {error}"
-        yield Finding(Severity.NOTE, text)
+        yield Finding.unchecked(text)
         return
     yield from contents.findings()
 
@@ -99,7 +100,8 @@ def check_saved_fields(data_dir: str) -> Iterator[Finding]:
 
 
 class _Contents:
-    def __init__(self, config: AgentConfig) -> None:
+    def __init__(self, config: AgentConfig, ca: MeshCA) -> None:
+        self._ca = ca
         addresses = parse_range(virtual_cidr(config))
         self._newer = NewerData(addresses)
         self._lacks_ipv6 = ":" in config.bind_addr and addresses.network.version == 4
@@ -152,6 +154,7 @@ class _Contents:
 
     def _note(self, number: int, body: Any) -> None:
         fields = as_map(body)
+        self._ca.add(number, body)
         if number == commands.REGISTER:
             node, service = str(fields.get("Node")), as_map(fields.get("Service"))
             self._note_service(node, service)

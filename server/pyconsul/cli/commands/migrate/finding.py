@@ -26,6 +26,12 @@ class Finding:
 
     severity: Severity
     message: str
+    is_unchecked: bool = False
+
+    @classmethod
+    def unchecked(cls, message: str) -> Finding:
+        """Return a note about something that the check could not try."""
+        return cls(Severity.NOTE, message, is_unchecked=True)
 
 
 def listed(names: list[str], shown: int = 5) -> str:

@@ -51,6 +51,8 @@ class Evidence(NamedTuple):
     """``None`` while a Consul server is a Raft peer."""
     restart: Sequence[Finding] = ()
     """The findings about the queried agent's files and join addresses."""
+    can_sign: bool | None = True
+    """Whether the leader can issue mesh certificates, or ``None`` if it did not say."""
 
 
 def next_step(
@@ -81,6 +83,9 @@ def _steps(datacenter: Datacenter, evidence: Evidence, target: str) -> Iterator[
             yield _stop(message, difference.finding)
     if evidence.usage is not None:
         yield from _closed_port(datacenter, evidence.usage, target)
+    if evidence.can_sign is False:
+        text = "The leader cannot issue mesh certificates. 'pyconsul doctor' says why."
+        yield _wait(text, "leader-cannot-sign")
     remaining = [agent for agent in datacenter.agents if agent.program != target]
     if servers := [agent for agent in remaining if agent.role != CLIENT]:
         yield from _server_steps(datacenter, evidence.comparison, target, servers)

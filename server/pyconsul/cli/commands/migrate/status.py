@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import BinaryIO, cast
@@ -20,6 +20,7 @@ from pyconsul.cli.commands.migrate.comparison import (
 )
 from pyconsul.cli.commands.migrate.datacenter import (
     CONSUL,
+    LEADER,
     PYCONSUL,
     Agent,
     Datacenter,
@@ -42,6 +43,7 @@ from pyconsul.cli.commands.migrate.rollback import Rollback, rollback_limits
 from pyconsul.cli.commands.migrate.usage import Usage, read_usage
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import STATES, line, print_json, table
+from pyconsul.entry_kinds.malformed import as_map
 from pyconsul.state.features import restored
 from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
 from pyconsul.types.errors import ConsulError
@@ -86,7 +88,8 @@ def _status(flags: Flags) -> int:
     restart = [*check_running_agent(datacenter.about, datacenter.members, target)]
     if target == CONSUL:
         restart += check_for_consul(datacenter)
-    evidence = _gather(client, datacenter)._replace(restart=restart)
+    can_sign = target == CONSUL or _can_sign(client, datacenter)
+    evidence = _gather(client, datacenter)._replace(restart=restart, can_sign=can_sign)
     step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
     if target == CONSUL and step.action == "add-server":
         step = _offer_hand_back(client, datacenter, evidence, step)
@@ -137,6 +140,18 @@ def _gather(client: AgentClient, datacenter: Datacenter) -> Evidence:
     with _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state):
         usage = usage or read_usage(state())
         return Evidence(comparison, usage, rollback_limits(state, datacenter.name))
+
+
+def _can_sign(client: AgentClient, datacenter: Datacenter) -> bool | None:
+    """Ask a pyconsul leader whether it can issue mesh certificates."""
+    leader = next((one for one in datacenter.peers if one.role == LEADER), None)
+    if leader is None or leader.program == CONSUL:  # Consul does not report that.
+        return True
+    with suppress(CommandError):
+        reports = client.get("/v1/operator/diagnostics", failing="").record() or {}
+        if report := as_map(reports.get(leader.name)):
+            return not report.get("CannotSign")
+    return None
 
 
 def _offer_hand_back(
@@ -245,9 +260,11 @@ def _open_findings(report: _Report) -> list[str]:
     return names if finding in names else [finding] if finding else []
 
 
-def _notes(datacenter: Datacenter) -> list[str]:
-    consul = {one.name: one.tags for one in datacenter.servers if one.program == CONSUL}
-    return [finding.message for finding in check_untested(consul)]
+def _notes(report: _Report) -> list[str]:
+    consul = {s.name: s.tags for s in report.datacenter.servers if s.program == CONSUL}
+    notes = [finding.message for finding in check_untested(consul)]
+    unknown = "To see whether the leader can sign, run this command on the leader"
+    return [*notes, unknown] if report.evidence.can_sign is None else notes
 
 
 def _print_report(report: _Report) -> None:
@@ -271,7 +288,7 @@ def _print_report(report: _Report) -> None:
         if len(differences) > _SHOWN:
             lines.append("  Use -format=json to list all differences.")
     lines += [f"Restart: {finding.message}" for finding in report.evidence.restart]
-    lines += [f"Note: {note}" for note in _notes(datacenter)]
+    lines += [f"Note: {note}" for note in _notes(report)]
     if report.ignored:
         lines.append(f"Ignored: {listed(report.ignored, _SHOWN)}")
     lines += [f"Rollback: {_rollback(report)[1]}", f"Next step: {report.step.message}"]
@@ -312,7 +329,7 @@ def _as_json(report: _Report) -> dict[str, object]:
         ],
         "Data": data,
         "Restart": [finding.message for finding in report.evidence.restart],
-        "Notes": _notes(datacenter),
+        "Notes": _notes(report),
         "Ignored": report.ignored,
         "Rollback": {"Version": dotted(version), "Message": message},
         "NextStep": {
