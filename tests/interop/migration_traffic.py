@@ -113,14 +113,15 @@ class Traffic:
         """Request each path of ``expected`` through a sidecar, without retries.
 
         The exception is a listener that Consul has removed. A starting Consul agent
-        does that if Envoy reconnects before the agent has loaded the upstreams.
+        does that if Envoy reconnects before the agent has loaded the upstreams. If
+        ``agent`` is ``None``, there is no exception.
         """
         removals = 0
 
         def request(path):
             nonlocal removals
             response = fetch(port, path)
-            if response == REFUSED and agent.program == "consul":
+            if response == REFUSED and agent and agent.program == "consul":
                 until(lambda: fetch(port, path) != REFUSED, "the listener")
                 logs = (log.read_text() for log in agent.directory.glob("envoy*.log"))
                 before, removals = removals, "".join(logs).count("lds: remove listener")

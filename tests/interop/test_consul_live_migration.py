@@ -6,12 +6,17 @@ The test takes about five minutes. ``pytest -s`` shows its steps.
 import base64
 import contextlib
 import itertools
-import socket
-from functools import partial
 
 import pytest
-from mesh_proxies.real_envoy import ENVOY, Application, envoys, wait_for_response
+from mesh_proxies.real_envoy import ENVOY, wait_for_response
 from migrating_cluster import Datacenter, Network, until
+from migrating_mesh import (
+    ENTRIES,
+    MESH_RESPONSES,
+    start_client,
+    wait_for_healthy_mesh,
+    web_proxy,
+)
 from migration_traffic import Traffic, any_agent, virtual_ip
 from real_consul import needs_new_consul
 from running_agent import free_port
@@ -22,25 +27,6 @@ pytestmark = [
     pytest.mark.skipif(not ENVOY.exists(), reason="envoy is missing"),
 ]
 
-DB_PERMISSIONS = [
-    {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
-    {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
-]
-MESH_RESPONSES = {"/rows": "db /rows", "/admin": "403"}
-ENTRIES = [
-    {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
-    {"Kind": "mesh", "TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}},
-    {"Kind": "service-defaults", "Name": "db", "Protocol": "http"},
-    # The entry keeps the virtual IP while the agent of the only instance restarts.
-    {"Kind": "service-defaults", "Name": "web"},
-    {"Kind": "service-resolver", "Name": "db", "RequestTimeout": "20s"},
-    {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "legacy"}]},
-    {
-        "Kind": "service-intentions",
-        "Name": "db",
-        "Sources": [{"Name": "web", "Permissions": DB_PERMISSIONS}],
-    },
-]
 EXTERNAL = {"Node": "external", "Address": "127.0.0.2"}
 RECORDS = [
     "acl/policies",
@@ -88,50 +74,6 @@ def fill(server):
     server.put("query", {"Name": "q", "Service": {"Service": "db"}}, "POST")
 
 
-def is_listening(*address):
-    with socket.socket() as connection:
-        return connection.connect_ex(address) == 0
-
-
-def start_client(datacenter, name, services):
-    """Start a Consul client agent, and an Envoy for each name and proxy setting."""
-    stack, client = datacenter.network.stack, datacenter.new_client(name)
-    tokens, ports = {}, {}
-    for service, proxy in services.items():
-        application = stack.enter_context(contextlib.closing(Application(service)))
-        token = datacenter.token(ServiceIdentities=[{"ServiceName": service}])
-        tokens[service], port = token, ports.setdefault(service, free_port())
-        # As the guide says, Consul can reset a sidecar's check to its initial status.
-        check = {
-            "tcp": f"{client.address}:{port}",
-            "interval": "1s",
-            "status": "passing",
-        }
-        proxy["config"] = {"bind_address": client.address}
-        sidecar = {"port": port, "proxy": proxy, "checks": [check]}
-        client.settings["services"].append(
-            {
-                "name": service,
-                "port": application.port,
-                "token": token,
-                "connect": {"sidecar_service": sidecar},
-            }
-        )
-    datacenter.start_client(client, "consul")
-    # Current Envoy rejects the bootstrap of Consul 1.20, so pyconsul writes it.
-    http, grpc = (f"{client.address}:{client.ports[port]}" for port in ("http", "grpc"))
-    start_envoy = stack.enter_context(envoys(client.directory, http, drain_s=600))
-    for service, token in tokens.items():
-        client.get(f"agent/connect/ca/leaf/{service}")
-        start_envoy(f"-sidecar-for={service}", f"-grpc-addr={grpc}", f"-token={token}")
-        until(partial(is_listening, client.address, ports[service]), "Envoy")
-
-
-def web_proxy(port):
-    upstream = {"destination_name": "db", "datacenter": "dc1", "local_bind_port": port}
-    return {"upstreams": [upstream]}
-
-
 def start_watches(traffic, dc1, dc2):
     def set_key(number):
         any_agent(dc1.clients, "PUT", "kv/watched", b"%d" % number)
@@ -166,13 +108,6 @@ def start_watches(traffic, dc1, dc2):
         lambda body: int(body["Sources"][0]["Description"]),
         (dc2.clients[0], "config/service-intentions/watched?dc=dc2"),
     )
-
-
-def wait_for_healthy_mesh(dc1, dc2):
-    """Wait until every agent's streaming view has both instances of ``db``."""
-    path = "health/connect/db?dc=dc1&passing&index=1"
-    for client in dc1.clients + dc2.clients:
-        until(lambda client=client: len(client.get(path)) == 2, f"db on {client.name}")
 
 
 def records(datacenter):
