@@ -86,6 +86,8 @@ def test_a_result_and_a_denial_name_only_the_requested_identity():
 
 def test_an_external_provider_gets_only_a_request_for_the_trust_domain():
     class Provider:
+        auth = None
+
         def sign(self, root, csr, domain, ttl):
             received.append((csr, domain))
             return "signed"
