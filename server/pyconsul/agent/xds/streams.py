@@ -43,6 +43,7 @@ An Envoy that restarts within this time is configured even if no server is reach
 _RETRY_S, _RETRY_MAX_S = 1.0, 30.0
 _BATCH_S_PER_INPUT, _BATCH_MAX_S = 0.0001, 0.25
 """How long a proxy that lacks inputs collects them. Each update visits all inputs."""
+_BATCH_INPUTS = 200  # With fewer inputs, a timer costs more than it saves.
 _LOGGED_MAX = 100
 """How many distinct Envoy rejection messages a stream remembers, to log each once."""
 _OLDEST = (1, 15, 0)
@@ -120,7 +121,8 @@ class Proxies:
         for changed_key in keys:
             self._builder.changed(changed_key)
             for dependent in self._dependents.get(changed_key, ()):
-                if not (dependent.configuration and dependent.configuration.is_pending):
+                now = dependent.configuration
+                if len(dependent.keys) < _BATCH_INPUTS or not (now and now.is_pending):
                     self._queue(dependent)
                 elif not dependent.batch.is_pending:
                     delay = min(len(dependent.keys) * _BATCH_S_PER_INPUT, _BATCH_MAX_S)
