@@ -14,6 +14,7 @@ from net_rpc_fakes import METHODS, loopback, run
 from running_agent import free_port
 
 from pyconsul.cli.commands.migrate.configuration import check_configuration
+from pyconsul.cli.commands.migrate.mesh_ca import MeshCA
 from pyconsul.cli.commands.tls.certificates import create_ca, issue_certificate, load_ca
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.net.gateway_dialer import GatewayDialer
@@ -214,7 +215,8 @@ def test_the_configuration_is_checked_before_startup(
     (tmp_path / "a.json").write_text(json.dumps(config | settings))
     flags = parse_flags([f"-config-file={tmp_path / 'a.json'}"], AGENT_FLAGS)
     findings = {
-        item.message: item.severity.name for item in check_configuration(flags, {})
+        item.message: item.severity.name
+        for item in check_configuration(flags, {}, MeshCA())
     }
     assert set(findings.values()) == {"BLOCKER" if error else "NOTE"}, findings
     assert (error or "needs the name NODE.server.dc2.consul") in " ".join(findings)

@@ -372,6 +372,8 @@ def test_a_structure_has_the_fields_of_the_schema(kind: type[msgspec.Struct]):
     ours = {field.encode_name for field in msgspec.structs.fields(kind)}
     theirs = set(wire_fields(WIRE_NAMES.get(name, name)))
     ours -= {field.name for field in newer_fields(kind)} - theirs
+    if issubclass(kind, messages.QueryOptions):
+        ours.remove("KnownPermissions")  # Consul ignores a field that it does not know.
     assert ours - theirs == OURS_ALONE.get(name, set())
     missing = theirs - ours - THEIRS_ALONE.get(name, set())
     if issubclass(kind, messages.QueryOptions):
