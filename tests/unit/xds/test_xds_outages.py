@@ -18,6 +18,7 @@ from xds_fakes import (
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.xds.streams import IDLE_S
 from pyconsul.types.durations import HOUR
+from pyconsul.types.errors import AclNotFoundError, PermissionDeniedError
 
 API, REMOTE_API = cluster("api"), cluster("api", "dc2")
 REMOTE = {"DestinationName": "api", "Datacenter": "dc2"}
@@ -74,6 +75,28 @@ async def test_an_unknown_chain_removes_nothing(servers):
     _, envoy = await start(servers, sidecar("api"))
     servers.failing = {"DiscoveryChain.Get"}
     await envoy.connect(Agent(servers, sidecar("api")))
+    assert UPSTREAM_LISTENER in envoy.resources["listeners"]
+    assert envoy.hosts(API) == [["127.0.1.1"]]
+
+
+@simulated
+async def test_an_upstream_that_was_revoked_during_a_restart_is_removed(servers):
+    _, envoy = await start(servers, sidecar("api"))
+    servers.chain_errors["api"] = AclNotFoundError()  # The token is being replaced.
+    await envoy.connect(Agent(servers, sidecar("api")))
+    assert envoy.hosts(API) == [["127.0.1.1"]]
+    # An agent that has lost its default token cannot read the proxy's own data either.
+    servers.chain_errors["api"] = PermissionDeniedError()
+    servers.failing = {"Intention.Match"}
+    await envoy.connect(Agent(servers, sidecar("api")))
+    await servers.changed(70)
+    assert envoy.hosts(API) == [["127.0.1.1"]]
+    servers.failing = set()
+    await servers.changed(70)
+    assert [*envoy.resources["listeners"]] == [PUBLIC_LISTENER]
+    assert API not in envoy.resources["clusters"]
+    servers.chain_errors.clear()
+    await servers.changed(70)
     assert UPSTREAM_LISTENER in envoy.resources["listeners"]
     assert envoy.hosts(API) == [["127.0.1.1"]]
 

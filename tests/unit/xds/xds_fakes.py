@@ -63,6 +63,8 @@ class Servers:
     def __init__(self):
         self.failing = set()
         """The datacenters and the RPC methods that return errors."""
+        self.chain_errors = {}
+        """The error that a read of a service's discovery chain gets."""
         self.unknown_kinds = set()
         self.instances = {}
         self.gateway_services = []
@@ -96,7 +98,7 @@ class Servers:
             if not future.done():
                 try:
                     future.set_result(self._reply(method, args))
-                except NoLeaderError as error:
+                except ConsulError as error:
                     future.set_exception(error)
         await asyncio.sleep(seconds)
 
@@ -111,6 +113,8 @@ class Servers:
         datacenter = args.datacenter or "dc1"
         if self.failing & {method, datacenter}:
             raise NoLeaderError
+        if method == "DiscoveryChain.Get" and args.name in self.chain_errors:
+            raise self.chain_errors[args.name]
         return Reply(self._value(method, args, datacenter), self._index)
 
     def _value(self, method, args, datacenter):

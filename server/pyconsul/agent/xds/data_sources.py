@@ -35,6 +35,7 @@ from pyconsul.agent.xds.watches import (
 )
 from pyconsul.lib.tasks import Timer
 from pyconsul.mesh.envoy.inputs import (
+    ChainDeniedError,
     Exposed,
     InputDeniedError,
     InputKey,
@@ -43,7 +44,7 @@ from pyconsul.mesh.envoy.inputs import (
     Trust,
 )
 from pyconsul.mesh.proxy_keys import normalized, text
-from pyconsul.types.errors import AclNotFoundError, ConsulError
+from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import IssuedCert, ServiceConfig
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import Locality, NodeService
@@ -259,9 +260,12 @@ class DataSources:
         """
         now = asyncio.get_running_loop().time()
         is_first = key not in self.known
-        if is_first:
-            self.publish(key, InputUnavailableError(str(error)))
-        (value,) = self.known.get(key, (None,))
+        (value,) = self.known.get(key, (InputUnavailableError(str(error)),))
+        if isinstance(value, InputUnavailableError):
+            is_denied = key.what == "chain" and type(error) is PermissionDeniedError
+            if is_first or is_denied != isinstance(value, ChainDeniedError):
+                kind = ChainDeniedError if is_denied else InputUnavailableError
+                self.publish(key, kind(str(error)))
         # An upstream that was never readable is missing, which is not being stale.
         if (
             not isinstance(value, InputUnavailableError)

@@ -34,6 +34,7 @@ from pyconsul.mesh.envoy.inputs import (
     InputUnavailableError,
     Plain,
     Proxy,
+    none_if_denied,
     unless_unavailable,
 )
 from pyconsul.mesh.envoy.settings import Upstream
@@ -65,6 +66,7 @@ def with_locality(proxy: Proxy, parts: list[Fragment]) -> list[Fragment]:
     ]
 
 
+@none_if_denied
 def of_chain(
     inputs: Inputs, upstream: Upstream, here: Locality | None = None
 ) -> list[Plain]:

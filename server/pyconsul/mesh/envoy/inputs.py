@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from msgspec import Struct
 
@@ -29,6 +29,7 @@ from pyconsul_support.redaction import SecretStr, hide_secrets
 
 Plain = dict[str, Any]
 T = TypeVar("T")
+P = ParamSpec("P")
 ADS: Plain = {"ads": {}, "resource_api_version": "V3"}
 """The config source for resources that arrive on the proxy's own xDS stream."""
 
@@ -64,6 +65,10 @@ class InputDeniedError(InputUnavailableError):
     """The proxy's token is valid, but may not read data that an xDS resource needs."""
 
 
+class ChainDeniedError(InputUnavailableError):
+    """The proxy's token is valid, but may not read an upstream service."""
+
+
 class Completeness(Enum):
     """Whether all data that an xDS resource needs was available when it was built."""
 
@@ -94,6 +99,21 @@ def unless_unavailable(read: Callable[[], T]) -> T | None:
         return read()
     except InputUnavailableError:
         return None
+
+
+def none_if_denied(make: Callable[P, list[Plain]]) -> Callable[P, list[Plain]]:
+    """Give a fragment for one upstream no resources if the token may not read it.
+
+    Envoy would otherwise keep them from an earlier stream, with frozen endpoints.
+    """
+
+    def made(*args: P.args, **more: P.kwargs) -> list[Plain]:
+        try:
+            return make(*args, **more)
+        except ChainDeniedError:
+            return []
+
+    return made
 
 
 class Trust(NamedTuple):

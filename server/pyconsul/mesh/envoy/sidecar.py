@@ -35,7 +35,14 @@ from pyconsul.mesh.envoy.chains import (
 from pyconsul.mesh.envoy.clusters import HTTP2
 from pyconsul.mesh.envoy.extensions.aws_lambda import upstream_clusters
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import ROUTED_TO, Exposed, Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import (
+    ROUTED_TO,
+    Exposed,
+    Inputs,
+    Plain,
+    Proxy,
+    none_if_denied,
+)
 from pyconsul.mesh.envoy.listeners import (
     EXPOSED_PREFIX,
     HTTP_MANAGER,
@@ -359,6 +366,7 @@ def _route_fragment(to: Upstream) -> Fragment:
     return Fragment(route_table, (_reach(to),))
 
 
+@none_if_denied
 def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
     """Return the route configuration of an upstream with an HTTP-based protocol.
 
@@ -391,6 +399,7 @@ def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
     return tcp(statistics, _only_cluster(to, chain))
 
 
+@none_if_denied
 def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
         given = parse_custom_json(to.listener_json, "envoy_listener_json")

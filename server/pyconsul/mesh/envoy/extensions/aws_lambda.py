@@ -14,7 +14,7 @@ from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.chains import cluster_name, upstream_chain
 from pyconsul.mesh.envoy.extensions.arguments import check_choice, decode
 from pyconsul.mesh.envoy.extensions.base import Extension
-from pyconsul.mesh.envoy.inputs import Inputs, Plain
+from pyconsul.mesh.envoy.inputs import Inputs, Plain, none_if_denied
 from pyconsul.mesh.envoy.listeners import is_http, typed_filter
 from pyconsul.mesh.envoy.settings import CONNECT_TIMEOUT, Upstream, seconds
 from pyconsul.types.wire_fields import wire_name
@@ -105,6 +105,7 @@ def function_of(inputs: Inputs, chain: CompiledDiscoveryChain) -> AwsLambda | No
     return None
 
 
+@none_if_denied
 def upstream_clusters(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:
     """Return an upstream's clusters, of which some can invoke a function directly."""
     made = clusters.of_chain(inputs, caller, to)
