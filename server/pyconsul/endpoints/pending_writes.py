@@ -59,6 +59,10 @@ class PendingWrites:
         pending = self._claims.get(key.folded()) if self._claims else None
         return (*stored, *pending) if pending else stored
 
+    def is_pending(self, key: RecordKey) -> bool:
+        """Return whether the record has an uncommitted write."""
+        return key.folded() in self._claims
+
     def approved_overrides(self, node: str, service: NodeService) -> Overrides:
         """Return the Envoy overrides that already apply to an instance.
 

@@ -165,6 +165,11 @@ def test_a_check_and_set_from_an_outdated_copy_is_a_conflict():
         nobody = Authorizer([], default_allow=False)
         with pytest.raises(PermissionDeniedError):
             write(cluster, nobody, extensions(A), "upsert-cas", old)
+        # The operator's uncommitted write will outdate the current index.
+        pending = write(cluster, OPERATOR, extensions(A))
+        assert write(cluster, TEAM, extensions(B), "upsert-cas", now).value is False
+        await pending
+        now = stored(cluster).modify_index
         # The index of an uncommitted write is easy to guess.
         pending = write(cluster, OPERATOR, {})
         assert write(cluster, TEAM, extensions(A), "upsert-cas", now + 1).value is False

@@ -11,8 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.envoy_overrides import envoy_overrides
-from pyconsul.acl.record_writes import Claims, RecordWrites
+from pyconsul.acl.record_writes import Claims, RecordKey, RecordKind, RecordWrites
 from pyconsul.acl.rules import Level
 from pyconsul.endpoints.connect.config_entry_changes import (
     check_against_stored,
@@ -180,12 +179,16 @@ def apply(
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry, server))
     entry = request.entry
-    is_cas = args.op == "upsert-cas"
-    if is_cas and envoy_overrides(entry.fields) and _is_stale(server, entry):
+    try:
+        claims = authorize_write(server, authz, entry.kind, entry.name, entry.fields)
+    except PermissionDeniedError:
+        key = RecordKey(RecordKind.CONFIG_ENTRY, entry.name, entry.kind)
+        is_outdated = _is_stale(server, entry) or server.pending.is_pending(key)
+        if args.op != "upsert-cas" or not is_outdated:
+            raise
         # The overrides can be outdated too, and a denial would end a client's retries.
         authorize_write(server, authz, entry.kind, entry.name)
         return Reply(False)
-    claims = authorize_write(server, authz, entry.kind, entry.name, entry.fields)
     _authorize_destinations(authz, entry)
     check_against_stored(server, entry)
     request = replace(request, entry=with_usable_weights(server, request))
