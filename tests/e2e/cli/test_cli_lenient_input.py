@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from intro_tokens import authorization
 from secured_agent import SecuredAgent
 
 UNKNOWN_ID = "0badc0de-0000-4000-8000-00000000dead"
@@ -36,6 +37,28 @@ def test_a_cleanup_can_be_repeated_without_acls(agent):
 @pytest.mark.parametrize("kind", ["token", "policy", "role", "binding-rule"])
 def test_the_api_deletes_an_unknown_record(secured, kind):
     assert secured.request("DELETE", f"/v1/acl/{kind}/{UNKNOWN_ID}") == (200, True)
+
+
+def test_a_deletion_in_another_case_is_reported_as_done(secured):
+    accessor = secured.put("/v1/acl/token", {})["AccessorID"]
+    keys = authorization()["authorization"]["static"]["jwt_validation_pub_keys"]
+    method = {"JWTValidationPubKeys": keys}
+    secured.put(
+        "/v1/acl/auth-method", {"Name": "gitLab", "Type": "jwt", "Config": method}
+    )
+    for words in (
+        ("token", f"-accessor-id={accessor.upper()}"),
+        ("auth-method", "-name=GitLab"),
+    ):
+        first, second = (secured.run("acl", words[0], "delete", words[1]) for _ in "12")
+        assert ("deleted successfully" in first.stdout, first.stderr) == (True, "")
+        assert (second.stdout, "Nothing was deleted" in second.stderr) == ("", True)
+
+
+def test_a_secret_cannot_become_an_accessor(secured):
+    secret = secured.put("/v1/acl/token", {})["SecretID"]
+    status, text = secured.request("PUT", "/v1/acl/token", {"AccessorID": secret})
+    assert (status, text) == (500, "Invalid Token: AccessorID is already in use")
 
 
 def test_a_token_without_acl_access_learns_nothing(secured):
@@ -102,6 +125,15 @@ def test_an_entry_for_all_namespaces_does_not_replace_the_default_one(secured):
     status, text = secured.request("PUT", "/v1/config", entry)
     assert status == 400
     assert '"Namespace": namespaces are not supported' in text
+
+
+@pytest.mark.parametrize(("namespace", "status"), [("team", 400), ("default", 200)])
+def test_a_resolver_cannot_name_another_namespace(secured, namespace, status):
+    to = {"Service": "db", "Namespace": namespace}
+    for fields in {"Redirect": to}, {"Failover": {"*": to}}:
+        entry = {"Kind": "service-resolver", "Name": "old"} | fields
+        assert secured.request("PUT", "/v1/config", entry)[0] == status
+    assert secured.request("DELETE", "/v1/config/service-resolver/old")[0] == 200
 
 
 def test_proxy_defaults_under_another_name(secured):

@@ -53,6 +53,8 @@ Plain = dict[str, Any]
 
 _IGNORED = frozenset(("kind", "createindex", "modifyindex", "hash"))
 _TENANCY = ("namespace", "partition")
+_LOCAL_BLOCKS = ("redirect", "failover")
+"""Consul rejects another namespace here, but not in a route or a split (observed)."""
 _MAX_INDEX = (1 << 64) - 1
 _MAX_DEPTH = 64
 _UNSET_LIMITS = {
@@ -372,6 +374,8 @@ def read_fields(
         plain_key = key.lower().replace("_", "")
         path = f"{where}.{key}" if where else key
         field = names.get(plain_key)
+        if plain_key in _TENANCY and where.lower().startswith(_LOCAL_BLOCKS):
+            field = field if _is_empty(value) or value == "default" else None
         if field is not None:
             if not _is_unset(field, value):
                 result[field.name] = _read(field, value, path, unknown, depth + 1)

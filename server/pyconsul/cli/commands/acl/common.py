@@ -160,10 +160,16 @@ class RecordType:
     def _exists(self, client: AgentClient, wanted: str, dc: str = "") -> bool | None:
         """Return whether a deletion would find the record, or ``None`` if unknown."""
         query = {"consistent": ""} | ({"dc": dc} if dc else {})
-        response = client.optional_get(f"{self.path}/{wanted}", query)
         missing = NO_SUCH_TOKEN if self.kind is kinds.TOKEN else ACL_NOT_FOUND
-        if response.status == 200 or missing.encode() not in response.body:
-            return response.status == 200 or None
+        # A deletion ignores the case of an ID or name, but a read does not.
+        spellings = [wanted, wanted.lower(), wanted.upper()]
+        if self.kind.is_keyed_by_name:
+            names = (r.get("Name") for r in client.optional_records(self.list_path, {}))
+            spellings += [n for n in map(str, names) if n.lower() == wanted.lower()]
+        for spelling in dict.fromkeys(spellings):
+            response = client.optional_get(f"{self.path}/{spelling}", query)
+            if response.status == 200 or missing.encode() not in response.body:
+                return response.status == 200 or None
         if dc or self.kind in (kinds.AUTH_METHOD, kinds.BINDING_RULE):
             return False
         # A secondary forwards the deletion, and its own copy can lag behind.
