@@ -155,6 +155,21 @@ def test_the_check_uses_and_names_the_callers_variables(tmp_path, monkeypatch):
             assert (status, out.endswith(INCOMPLETE)) == (0, True)
             assert ": VAULT_SKIP_VERIFY, VAULT_TOKEN\n" in out
             assert "hunter2" not in out
+            # With a CAFile, no variable of the server can explain a failure.
+            own = tmp_path / "own.pem"
+            own.write_text(Path(files.ca_file).read_text())
+            stored = json.loads(server.succeed("GET", "connect/ca/configuration"))
+            stored["Config"]["CAFile"] = str(own)
+            server.succeed(
+                "PUT", "connect/ca/configuration", json.dumps(stored).encode()
+            )
+            assert check(server)[0] == 0
+            (tmp_path / "other").mkdir()
+            own.write_text(
+                Path(server_files(tmp_path / "other", "dc1")[0].ca_file).read_text()
+            )
+            status, out = check(server)
+            assert (status, "Correct the CA's CAFile" in out) == (3, True)
     finally:
         vault.stop()
 

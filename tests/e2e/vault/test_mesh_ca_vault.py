@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from real_vault import RealVault, needs_vault
 from secured_agent import SecuredAgent
 from tls_in_memory import believes, server_with
-from vault_ca import LOGINS, add_login, kubernetes_api, root_below
+from vault_ca import LOGINS, POLICY, add_login, kubernetes_api, root_below
 
 from pyconsul.endpoints.connect import ca_vault
 from pyconsul.endpoints.connect.ca_manager import command
@@ -159,6 +159,58 @@ def test_rejected_logins_do_not_lock_the_role_out(vault, tmp_path):
             clock.step(LOCKOUT_S)
             await configure(cluster, wanted)  # Vault's own clock has not advanced.
             assert vault.logins("locks") == 5
+
+    asyncio.run(main())
+
+
+def test_a_role_that_is_corrected_in_vault_works_again_soon(vault, tmp_path):
+    cidrs = {"secret_id_bound_cidrs": "127.9.9.9/32"}
+    login = add_login(vault, "approle", tmp_path, "cidrs", **cidrs)
+    wanted, clock = settings(vault, "cidrs", login), SystemClock()
+
+    async def main():
+        async with leader(settings(vault, "cidrs"), clock=clock) as cluster:
+            await until(cluster.server.ca.roots)
+            for _ in range(6):  # Vault would lock the role out if it counted these.
+                with pytest.raises(ConsulError, match="CIDR restrictions"):
+                    await configure(cluster, wanted | {"auth_method": inline(login)})
+                clock.step(RETRY_S + 1)
+            vault.ask("DELETE", "auth/cidrs/role/mesh/secret-id-bound-cidrs")
+            await configure(cluster, wanted | {"auth_method": inline(login)})
+
+    def inline(login):
+        files = login["params"].items()
+        params = {
+            k.removesuffix("_file_path"): Path(v).read_text().strip() for k, v in files
+        }
+        return login | {"params": params}
+
+    asyncio.run(main())
+
+
+def test_a_policy_can_allow_only_the_parameters_that_consul_sends(vault):
+    allowed = " ".join(
+        f'"{name}" = []' for name in ("csr", "use_csr_values", "format", "ttl")
+    )
+    narrow = f"""path "mesh-narrow/root/sign-intermediate" {{
+        capabilities = ["update"] allowed_parameters = {{ {allowed} }}
+    }}"""
+    vault.ask("PUT", "sys/policies/acl/narrow", policy=POLICY + narrow)
+    token = vault.ask("POST", "auth/token/create", policies=["narrow"])["auth"]
+
+    async def main():
+        config = settings(vault, "narrow") | {"token": token["client_token"]}
+        async with leader(config) as first, leader(config, first) as second:
+            (root,) = await until(first.server.ca.roots)
+            await until(second.server.ca.roots)
+            for cluster in first, second:
+                signer = certificates.read_certificate(
+                    cluster.server.ca.signer().certificate
+                )
+                signer.verify_directly_issued_by(
+                    certificates.read_certificate(root.root_cert)
+                )
+                assert signer.subject.rfc4514_string().startswith("CN=sec-")
 
     asyncio.run(main())
 

@@ -241,15 +241,17 @@ class Vault:
 
     def sign(self, root: str, request: str, trust_domain: str, ttl: int) -> str:
         """Sign an intermediate CSR with ``root``; ``ttl`` is in nanoseconds."""
-        return self._certificate(
-            f"{self._issuer(root)}/sign-intermediate",
-            csr=request,
-            common_name=f"sec-{token_hex(4)}.vault.ca.{trust_domain[:_SHORT]}.consul",
-            uri_sans=f"spiffe://{trust_domain}",
-            format="pem",
-            max_path_length=0,
-            ttl=f"{ttl // SECOND}s",
-        )
+        path, ttl_s = f"{self._issuer(root)}/sign-intermediate", f"{ttl // SECOND}s"
+        sign = partial(self._certificate, path, csr=request, format="pem", ttl=ttl_s)
+        name = f"sec-{token_hex(4)}.vault.ca.{trust_domain[:_SHORT]}.consul"
+        try:
+            uri = f"spiffe://{trust_domain}"
+            return sign(common_name=name, uri_sans=uri, max_path_length=0)
+        except DeniedError as error:
+            if "permission denied" not in str(error):
+                raise
+            # A policy can allow only the parameters that Consul sends (observed).
+            return sign(use_csr_values=True)
 
     def cross_sign(self, root: str, certificate: str) -> str:
         """Have Vault cross-sign another root's certificate with ``root``."""

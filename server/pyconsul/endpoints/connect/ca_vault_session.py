@@ -66,7 +66,9 @@ class VaultSession:
             await asyncio.to_thread(vault.log_in, fields)
         except DeniedError as error:
             now = self._server.clock.now_ns() // SECOND
-            await self._store(recent | {role: (now, count + 1, credential, str(error))})
+            # Vault does not count a login from an address that the role excludes.
+            count += "CIDR restrictions" not in str(error)
+            await self._store(recent | {role: (now, count, credential, str(error))})
             raise
         if role in stored:
             await self._store(recent)

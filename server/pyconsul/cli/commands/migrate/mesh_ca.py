@@ -65,8 +65,9 @@ class MeshCA:
             text = "pyconsul stores an intermediate CA's private key in Raft. Protect "
             yield Finding(Severity.NOTE, text + "snapshots, also after a hand-back")
         if vault and is_in_place and self._root:
-            yield from _environment(given)
-            yield from _try_vault(vault, self._root)
+            has_cas = bool(given.get("cafile") or given.get("capath"))
+            yield from _environment(has_cas=has_cas)
+            yield from _try_vault(vault, self._root, has_cas=has_cas)
         elif vault:
             text = "Vault was not contacted. That needs -in-place, and a server's data"
             yield Finding.unchecked(text)
@@ -76,16 +77,18 @@ def _blocker(reason: str) -> Finding:
     return Finding(Severity.BLOCKER, f"pyconsul could not issue certificates: {reason}")
 
 
-def _environment(given: Mapping[str, Any]) -> Iterator[Finding]:
+def _environment(*, has_cas: bool) -> Iterator[Finding]:
     text = "Vault was tried with the caller's environment, which the server also needs"
     yield Finding(Severity.NOTE, text)
-    obeyed = () if given.get("cafile") or given.get("capath") else ca_vault.CA_VARIABLES
+    obeyed = () if has_cas else ca_vault.CA_VARIABLES
     if ignored := [n for n in os.environ if n.startswith("VAULT_") and n not in obeyed]:
         text = "pyconsul ignores these variables, so use the CA's settings instead"
         yield Finding(Severity.NOTE, f"{text}: {listed(ignored, 20)}")
 
 
-def _try_vault(vault: ca_vault.Vault, active_root: str) -> Iterator[Finding]:
+def _try_vault(
+    vault: ca_vault.Vault, active_root: str, *, has_cas: bool
+) -> Iterator[Finding]:
     """Log in once, read the root, and ask whether the token may sign."""
     path, has_token = f"{vault.path}/root/sign-intermediate", False
     try:
@@ -106,5 +109,8 @@ def _try_vault(vault: ca_vault.Vault, active_root: str) -> Iterator[Finding]:
         is_invalid = not has_token or "invalid token" in str(error)
         if isinstance(error, ca_vault.DeniedError) and is_invalid:
             yield _blocker(f"{error}. Correct the Token or AuthMethod of the CA")
+        elif has_cas and "failed to verify certificate" in str(error):
+            # With its own CAs, the provider does not depend on the environment.
+            yield _blocker(f"{error}. Correct the CA's CAFile, CAPath or TLSServerName")
         else:
             yield Finding.unchecked(f"The Vault CA was not fully checked: {error}")
