@@ -318,7 +318,8 @@ class Health(BaseHTTPRequestHandler):
         pass
 
 
-def test_checks_ask_where_a_proxy_lets_them_through() -> None:
+@pytest.mark.parametrize("was_https", [False, True])
+def test_checks_ask_where_a_proxy_lets_them_through(was_https) -> None:
     port, nobody, exposed = free_ports(3)
     ports = {"grpc": port, "expose_min_port": exposed, "expose_max_port": exposed + 1}
     proxy = {"SidecarService": {"Proxy": {"Expose": {"Checks": True}}}}
@@ -341,6 +342,9 @@ def test_checks_ask_where_a_proxy_lets_them_through() -> None:
     with run_agent(settings={"connect": {"enabled": True}, "ports": ports}) as agent:
         trust_domain(agent)
         agent.request("PUT", "/v1/agent/service/register", service)
+        if was_https:  # Only the definition changes then, and not the check's record.
+            https = {"HTTP": check["HTTP"].replace("http", "https")}
+            agent.request("PUT", "/v1/agent/check/register", check | https)
         found = steered(port, "web-sidecar-proxy", exposing)
         assert found == [f"exposed_path_health:0.0.0.0:{exposed}"]
         with ThreadingHTTPServer(("127.0.0.1", exposed), Health) as server:

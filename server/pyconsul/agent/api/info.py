@@ -146,7 +146,7 @@ class FullAgent(Agent):
         """Move the blocking queries of proxies and alias checks to changed tokens."""
         for service in self.services().values():
             self.proxy_settings.use_token(service.id, self.service_read_token(service))
-        self.local.announce_tokens()
+        self.local.announce()
         self.sync.request_full_sync()
 
     # -- status

@@ -536,7 +536,10 @@ class Registrations:
             old.stop()
         if self._definitions.get(check_id) != definition:
             self.exposed_checks.forget(check_id)
+        is_redefined = self._definitions.get(check_id, definition) != definition
         self._definitions[check_id] = definition
+        if is_redefined:
+            self.local.announce()  # A proxy might now be able to expose the check.
         self._check_tags.check_added(check_id, definition)
         changes_service = definition.changes_service
 

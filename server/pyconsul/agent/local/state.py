@@ -228,8 +228,8 @@ class LocalState:
             [key for key, entry in self._checks.items() if entry.token == token],
         )
 
-    def announce_tokens(self) -> None:
-        """Notify the subscribers that the token of a service or check might differ."""
+    def announce(self) -> None:
+        """Notify the subscribers that a token or a check's definition might differ."""
         self._notify()
 
     def remove_service(self, service_id: str) -> bool:
