@@ -163,27 +163,52 @@ def test_rejected_logins_do_not_lock_the_role_out(vault, tmp_path):
     asyncio.run(main())
 
 
+def inline(login):
+    files = login["params"].items()
+    params = {
+        k.removesuffix("_file_path"): Path(v).read_text().strip() for k, v in files
+    }
+    return login | {"params": params}
+
+
 def test_a_role_that_is_corrected_in_vault_works_again_soon(vault, tmp_path):
     cidrs = {"secret_id_bound_cidrs": "127.9.9.9/32"}
     login = add_login(vault, "approle", tmp_path, "cidrs", **cidrs)
-    wanted, clock = settings(vault, "cidrs", login), SystemClock()
+    wanted, clock = settings(vault, "cidrs", inline(login)), SystemClock()
 
     async def main():
         async with leader(settings(vault, "cidrs"), clock=clock) as cluster:
             await until(cluster.server.ca.roots)
             for _ in range(6):  # Vault would lock the role out if it counted these.
                 with pytest.raises(ConsulError, match="CIDR restrictions"):
-                    await configure(cluster, wanted | {"auth_method": inline(login)})
+                    await configure(cluster, wanted)
                 clock.step(RETRY_S + 1)
             vault.ask("DELETE", "auth/cidrs/role/mesh/secret-id-bound-cidrs")
-            await configure(cluster, wanted | {"auth_method": inline(login)})
+            await configure(cluster, wanted)
 
-    def inline(login):
-        files = login["params"].items()
-        params = {
-            k.removesuffix("_file_path"): Path(v).read_text().strip() for k, v in files
-        }
-        return login | {"params": params}
+    asyncio.run(main())
+
+
+def test_a_corrected_list_of_policies_gets_a_new_login(vault, tmp_path):
+    login, clock = add_login(vault, "approle", tmp_path, "typo"), SystemClock()
+    vault.ask("PUT", "auth/typo/role/mesh", token_policies="typo")
+    wanted = settings(vault, "typo", inline(login))
+
+    async def is_denied(cluster):
+        with pytest.raises(ConsulError, match="403"):
+            await configure(cluster, wanted)
+
+    async def main():
+        async with leader(settings(vault, "typo"), clock=clock) as cluster:
+            await until(cluster.server.ca.roots)
+            for _ in range(3):
+                await is_denied(cluster)
+            assert vault.logins("typo") == 1
+            vault.ask("PUT", "auth/typo/role/mesh", token_policies="mesh")
+            clock.step(RETRY_S + 2)
+            await is_denied(cluster)
+            await configure(cluster, wanted)
+            assert vault.logins("typo") == 2
 
     asyncio.run(main())
 

@@ -13,6 +13,7 @@ import logging
 import uuid
 from asyncio import Future
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -296,10 +297,8 @@ class CAManager:
         """
         provider = provider_of(config)
         if provider is not None:
-            await self.vault_session.authenticate(provider)
-            return await asyncio.to_thread(
-                _root_from_provider, provider, config.cluster_id, settings
-            )
+            create = partial(_root_from_provider, provider, config.cluster_id, settings)
+            return await self.vault_session.run(provider, create)
         issuer = await self._issuer(config, settings)
         root = await asyncio.to_thread(_root_of, issuer.certificate, config.cluster_id)
         return root, _provider_state(issuer, settings)
@@ -426,8 +425,8 @@ class CAManager:
         old = self.active_root().root_cert
         try:
             provider = Vault((self.config() or CAConfiguration()).config or {})
-            await self.vault_session.authenticate(provider)
-            return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
+            sign = partial(provider.cross_sign, old, new.root_cert)
+            return await self.vault_session.run(provider, sign)
         except ValueError as error:
             raise CrossSignError(
                 f"the old CA root cannot cross-sign the new root: {error}; set "

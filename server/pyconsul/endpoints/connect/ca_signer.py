@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -104,10 +105,10 @@ class LeafSigner:
                         f"URI, not {uris}"
                     )
                 root, ttl = self._ca.active_root(), signer.settings.intermediate_ttl
-                await self._ca.vault_session.authenticate(provider)
-                return await asyncio.to_thread(
+                sign = partial(
                     provider.sign, root.root_cert, csr, signer.trust_domain, ttl
                 )
+                return await self._ca.vault_session.run(provider, sign)
             serial = await self._ca.next_serial()
             return await asyncio.to_thread(
                 _sign_intermediate, signer, csr, serial, self._server.clock.now_ns()

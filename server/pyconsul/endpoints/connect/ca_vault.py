@@ -54,6 +54,10 @@ class DeniedError(ValueError):
     """Vault rejected a login or a request."""
 
 
+class ForbiddenError(DeniedError):
+    """The token is invalid, or its policies do not allow a request."""
+
+
 class UnreachableError(ValueError):
     """Vault did not respond, failed the TLS handshake, or is sealed or overloaded."""
 
@@ -247,9 +251,7 @@ class Vault:
         try:
             uri = f"spiffe://{trust_domain}"
             return sign(common_name=name, uri_sans=uri, max_path_length=0)
-        except DeniedError as error:
-            if "permission denied" not in str(error):
-                raise
+        except ForbiddenError:
             # A policy can allow only the parameters that Consul sends (observed).
             return sign(use_csr_values=True)
 
@@ -364,11 +366,8 @@ class Vault:
             reason = _error_messages(content) or headers.get("location", "")
             for secret in filter(None, map(body.get, ("jwt", "role_id", "secret_id"))):
                 reason = reason.replace(secret, HIDDEN)
-            kind = (
-                DeniedError
-                if status // 100 == 4 and status != 429
-                else UnreachableError
-            )
+            kind = DeniedError if status // 100 == 4 else UnreachableError
+            kind = {403: ForbiddenError, 429: UnreachableError}.get(status, kind)
             raise kind(f"Vault rejected {path}: {status} {reason}"[:_ERROR_LENGTH_MAX])
         return status, content
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+from collections.abc import Callable
+from typing import TypeVar
 
-from pyconsul.endpoints.connect.ca_vault import DeniedError, Vault
+from pyconsul.endpoints.connect.ca_vault import DeniedError, ForbiddenError, Vault
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.datacenter_id import stored_value
 from pyconsul.state import identity
 from pyconsul.types.durations import SECOND
 from pyconsul.types.gotime import time_text
 
+T = TypeVar("T")
 RETRY_S, LOCKOUT_S = 30, 16 * 60
 """The seconds before a rejected login is repeated.
 
@@ -35,6 +38,7 @@ class VaultSession:
         self._server = server
         self._lock = asyncio.Lock()
         self._latest: Vault | None = None
+        self._login_at = 0
 
     async def authenticate(self, vault: Vault) -> None:
         """Give ``vault`` a token, unless it has a static one; raises ``ValueError``."""
@@ -45,6 +49,17 @@ class VaultSession:
                 fields = await asyncio.to_thread(vault.auth.read)
                 await self._log_in(vault, vault.auth.path, fields)
             self._latest = vault
+
+    async def run(self, vault: Vault, operation: Callable[[], T]) -> T:
+        """Authenticate ``vault``, and run one of its operations in a thread."""
+        await self.authenticate(vault)
+        try:
+            return await asyncio.to_thread(operation)
+        except ForbiddenError:
+            # A token keeps its policies, so a corrected role needs a new login.
+            if abs(self._server.clock.now_ns() // SECOND - self._login_at) > RETRY_S:
+                self._latest = None
+            raise
 
     async def _log_in(self, vault: Vault, path: str, fields: dict[str, str]) -> None:
         role = _digest([path, fields.get("role_id"), fields.get("role")])
@@ -70,6 +85,7 @@ class VaultSession:
             count += "CIDR restrictions" not in str(error)
             await self._store(recent | {role: (now, count, credential, str(error))})
             raise
+        self._login_at = now
         if role in stored:
             await self._store(recent)
 
