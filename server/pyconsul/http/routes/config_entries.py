@@ -374,7 +374,7 @@ def read_fields(
         plain_key = key.lower().replace("_", "")
         path = f"{where}.{key}" if where else key
         field = names.get(plain_key)
-        if plain_key in _TENANCY and where.lower().startswith(_LOCAL_BLOCKS):
+        if plain_key == "namespace" and where.lower().startswith(_LOCAL_BLOCKS):
             field = field if _is_empty(value) or value == "default" else None
         if field is not None:
             if not _is_unset(field, value):
