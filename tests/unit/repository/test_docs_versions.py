@@ -16,7 +16,11 @@ PAGES = sorted(
     }
     - HISTORY
 )
-MINORS = "|".join(map(str, range(int(__version__.split(".")[1]), 0, -1)))
+MAJOR, MINOR = map(int, __version__.split(".")[:2])
+# The minor number restarts at 1.0, so the changelog supplies the earlier versions.
+RELEASED = re.findall(r"(?m)^## 0\.(\d+)", (ROOT / "CHANGES.md").read_text("utf-8"))
+LAST_MINOR = max(*map(int, RELEASED), MINOR if MAJOR == 0 else 0)
+MINORS = "|".join(map(str, range(LAST_MINOR, 0, -1)))
 NUMBER = rf"0\.(?:{MINORS})"
 # A number with a unit, and a number in a table of figures or in code, is no version.
 UNIT = r"(?:[µm]?s|seconds?|times|%|[KMG]i?B|cores?)(?!\w)"
