@@ -73,7 +73,7 @@ def test_roll_back_the_package_and_upgrade_again(dc, version):
     dc.use_package(images.package_of(version))
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
         if version != "0.10":
-            dc.run(code("../../UPGRADING.md", "Roll back to 0.9")[0])
+            dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.9")[0])
         if version not in ("0.10", "0.9"):
             dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.8")[0])
         if version == "0.5":
