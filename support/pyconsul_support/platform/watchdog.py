@@ -302,11 +302,6 @@ def _run_ps() -> list[list[bytes]]:
     return [line.split() for line in output.splitlines()]
 
 
-def descendants(groups: set[int]) -> dict[int, int]:
-    """Map each live process of ``groups``, or of a group below them, to its group."""
-    return ChildTree(*groups, is_whole=True).scan()
-
-
 def _send(groups: set[int], number: int) -> set[int]:
     """Signal process groups, and return those that still exist."""
     if sys.platform == "win32":

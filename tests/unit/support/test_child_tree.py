@@ -14,6 +14,8 @@ import pytest
 from system_features import is_gone, needs_proc
 
 from pyconsul_client.process import Child
+from pyconsul_support.platform import watchdog
+from pyconsul_support.platform.shell import _SHELLS
 from pyconsul_support.platform.watchdog import ChildTree
 
 pytestmark = needs_proc
@@ -177,3 +179,8 @@ def test_a_step_gets_the_signal_if_su_has_already_ended_its_shell(under_su):
     polling.until(lambda: is_gone(shell.pid))
     tree.send(groups, signal.SIGTERM)
     polling.until(lambda: is_gone(pid))
+
+
+def test_the_watchdog_and_the_tools_recognize_the_same_shells():
+    # The watchdog runs as an isolated script, so it cannot import the other list.
+    assert {name.decode() for name in watchdog._SHELLS} == _SHELLS
