@@ -117,3 +117,39 @@ def test_a_cluster_that_changed_between_connections_gets_its_endpoints() -> None
     assert said(stream.handle_request(Request(CLUSTER, known={"api": "1"}))) == "C+api2"
     request = Request(ENDPOINTS, ["api"], known={"api": "1"})
     assert said(stream.handle_request(request)) == "E+api1"
+
+
+def kinds_of(responses):
+    return "".join(SHORT[response.kind] for response in responses)
+
+
+def test_an_empty_first_response_is_sent_once_and_only_after_the_data_has_loaded():
+    stream = DeltaStream()
+    assert stream.handle_request(Request(CLUSTER)) == []
+    assert stream.update(world(), is_complete=False) == []
+    (first,) = stream.update(world(), is_complete=True)
+    assert first[:3] == (CLUSTER, [], [])
+    assert stream.handle_request(Request(CLUSTER, nonce=first.nonce)) == []
+    assert kinds_of(stream.handle_request(Request(LISTENER))) == "L"
+    assert stream.update(world(), is_complete=True) == []
+
+
+def test_no_empty_response_replaces_a_listener_that_waits_for_its_cluster():
+    resources = world(C_api="1", E_api="1")
+    resources[LISTENER]["out"] = Resource(LISTENER, "out", "1", b"", frozenset(["api"]))
+    stream = DeltaStream()
+    stream.update(resources, is_complete=True)
+    assert kinds_of(stream.handle_request(Request(CLUSTER))) == "C"
+    assert stream.handle_request(Request(LISTENER)) == []
+    assert said(stream.handle_request(Request(ENDPOINTS, ["api"]))) == "E+api1 L+out1"
+
+
+def test_the_first_responses_after_a_reconnect_remove_nothing():
+    stream = DeltaStream()
+    stream.update(world(), is_complete=False)
+    for kind in SHORT:
+        names = ["a"] if kind in (ENDPOINTS, ROUTES) else []
+        assert stream.handle_request(Request(kind, names, known={"a": "1"})) == []
+    same = world(C_a="1", E_a="1", L_a="1", R_a="1")
+    responses = stream.update(same, is_complete=True)
+    assert (kinds_of(responses), said(responses)) == ("CELR", "")

@@ -120,6 +120,8 @@ class DeltaStream:
         self._resources: Resources = {}
         self._is_complete = False
         self._subscribed: dict[str, _Subscription] = {}
+        self._answered: set[str] = set()
+        """The resource types that have had a response on this stream."""
         self._nonces = 0
         self._unacknowledged: dict[str, Response] = {}
         self._removed_bytes = 0  # of the names in ``_unacknowledged``
@@ -245,6 +247,11 @@ class DeltaStream:
         for kind in (CLUSTER, ENDPOINTS):
             if kind in kinds:
                 self._add_response(responses, kind, [], self._removed(kind))
+        # Envoy waits for a first response, and takes an empty one as "there are none".
+        for kind in RESOURCE_TYPES if self._is_complete else ():
+            is_waiting = kind in self._subscribed and kind not in self._answered
+            if is_waiting and kind not in self._deferred:
+                responses.append(self._response(kind, [], []))
         return responses
 
     def _changed(self, kind: str) -> list[Resource]:
@@ -346,8 +353,13 @@ class DeltaStream:
         changed: list[Resource],
         gone: list[str],
     ) -> None:
-        if not (changed or gone):
-            return
+        if changed or gone:
+            responses.append(self._response(kind, changed, gone))
+
+    def _response(
+        self, kind: str, changed: list[Resource], gone: list[str]
+    ) -> Response:
+        self._answered.add(kind)
         if kind in (CLUSTER, ENDPOINTS):
             for resource in changed:
                 if resource.needs and resource.name in self._resources[ENDPOINTS]:
@@ -356,11 +368,11 @@ class DeltaStream:
                     self._warming.discard(resource.name)
         self._nonces += 1
         response = Response(kind, changed, gone, f"{self._nonces:08x}")
-        responses.append(response)
         if len(self._unacknowledged) >= _UNACKNOWLEDGED_MAX:
             self._pop_response(next(iter(self._unacknowledged)))
         self._unacknowledged[response.nonce] = response
         self._removed_bytes += _size_of(gone)
+        return response
 
     def _pop_response(self, nonce: str) -> Response | None:
         if (response := self._unacknowledged.pop(nonce, None)) is not None:
