@@ -17,13 +17,14 @@ from random import SystemRandom
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa, types
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul.mesh.server_names import COMMON_NAME_MAX, ServerIdentity
 from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul_client.mesh.names import Name
+from pyconsul_support.formats.x509_signing import key_id_of, sign
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
@@ -112,17 +113,21 @@ def key_pem(key: PrivateKey) -> str:
     ).decode("ascii")
 
 
-def read_key(pem: str) -> PrivateKey:
-    """Parse a PEM private key; raises ``CertificateError``."""
+def read_any_key(pem: str) -> types.PrivateKeyTypes:
+    """Parse a PEM private key of any type; raises ``CertificateError``."""
     _require_pem(pem)
     try:
-        key = serialization.load_pem_private_key(pem.encode(), password=None)
+        return serialization.load_pem_private_key(pem.encode(), password=None)
     except TypeError:
         raise CertificateError("the private key is encrypted") from None
     except (ValueError, UnsupportedAlgorithm):
         # The original error could quote the secret key.
         raise CertificateError("the private key cannot be read") from None
-    if not isinstance(key, PrivateKey):
+
+
+def read_key(pem: str) -> PrivateKey:
+    """Parse a PEM private key for the service mesh; raises ``CertificateError``."""
+    if not isinstance(key := read_any_key(pem), PrivateKey):
         raise CertificateError("the private key is neither EC nor RSA")
     return key
 
@@ -172,7 +177,7 @@ def certificate_info(pem: str) -> CertificateInfo:
         id=certificate.fingerprint(hashes.SHA1()).hex(":"),
         serial_number=certificate.serial_number,
         serial_text=_bytes_of(certificate.serial_number).hex(":"),
-        key_id=_subject_key_id(certificate).hex(":"),
+        key_id=(key_id_of(certificate) or _key_id(key)).hex(":"),
         not_before=_nanoseconds(certificate.not_valid_before_utc),
         not_after=_nanoseconds(certificate.not_valid_after_utc),
         key_type="rsa" if isinstance(key, rsa.RSAPublicKey) else "ec",
@@ -184,16 +189,6 @@ def _public(key: object) -> PublicKey:
     if not isinstance(key, PublicKey):
         raise CertificateError(f"invalid key type: {type(key).__name__}: not EC or RSA")
     return key
-
-
-def _subject_key_id(certificate: x509.Certificate) -> bytes:
-    extensions = certificate.extensions
-    try:
-        return extensions.get_extension_for_class(
-            x509.SubjectKeyIdentifier
-        ).value.digest
-    except x509.ExtensionNotFound:
-        return _key_id(_public(certificate.public_key()))
 
 
 def _bytes_of(number: int) -> bytes:
@@ -250,10 +245,9 @@ def make_root(
     public = key.public_key()
     builder = _with_ca_extensions(
         _builder(name, name, public, serial_number, now, now + settings.root_ttl),
-        _key_id(public),
         path_length=None,
     ).add_extension(_subject_alt_names([f"spiffe://{trust_domain}"]), critical=False)
-    return Issuer(certificate=_signed(builder, key), private_key=pem)
+    return Issuer(certificate=_signed(builder, key, None), private_key=pem)
 
 
 def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
@@ -278,8 +272,7 @@ def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
     for extension in root.extensions:
         if not isinstance(extension.value, x509.AuthorityKeyIdentifier):
             builder = builder.add_extension(extension.value, extension.critical)
-    builder = builder.add_extension(_issued_by(_subject_key_id(by)), critical=False)
-    return _signed(builder, _issuer_key(old.private_key))
+    return _signed(builder, _issuer_key(old.private_key), by)
 
 
 def sign_intermediate(
@@ -307,10 +300,9 @@ def sign_intermediate(
     until = min(since + ttl, certificate_info(by.certificate).not_after)
     builder = _with_ca_extensions(
         _builder(name, issuer.subject, request.public_key, serial_number, since, until),
-        _subject_key_id(issuer),
         path_length=0,
     ).add_extension(_subject_alt_names(request.uris), critical=False)
-    return _signed(builder, _issuer_key(by.private_key))
+    return _signed(builder, _issuer_key(by.private_key), issuer)
 
 
 def _subject(common_name: str) -> x509.Name:
@@ -343,19 +335,12 @@ def _builder(
 
 
 def _with_ca_extensions(
-    builder: x509.CertificateBuilder, issuer_key_id: bytes, *, path_length: int | None
+    builder: x509.CertificateBuilder, *, path_length: int | None
 ) -> x509.CertificateBuilder:
     """Add the extensions that make a certificate a CA."""
     basic = x509.BasicConstraints(ca=True, path_length=path_length)
-    return (
-        builder.add_extension(basic, critical=True)
-        .add_extension(_usage(signs=True), critical=True)
-        .add_extension(_issued_by(issuer_key_id), critical=False)
-    )
-
-
-def _issued_by(key_id: bytes) -> x509.AuthorityKeyIdentifier:
-    return x509.AuthorityKeyIdentifier(key_id, None, None)
+    builder = builder.add_extension(basic, critical=True)
+    return builder.add_extension(_usage(signs=True), critical=True)
 
 
 def _usage(*, signs: bool) -> x509.KeyUsage:
@@ -381,8 +366,10 @@ def _subject_alt_names(
     return x509.SubjectAlternativeName(names)
 
 
-def _signed(builder: x509.CertificateBuilder, key: PrivateKey) -> str:
-    certificate = builder.sign(key, hashes.SHA256())
+def _signed(
+    builder: x509.CertificateBuilder, key: PrivateKey, issuer: x509.Certificate | None
+) -> str:
+    certificate = sign(builder, key, issuer, _key_id(key.public_key()))
     return certificate.public_bytes(serialization.Encoding.PEM).decode("ascii")
 
 
@@ -501,10 +488,9 @@ def sign_leaf(
         .add_extension(_usage(signs=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(basic, critical=True)
-        .add_extension(_issued_by(_subject_key_id(by)), critical=False)
         .add_extension(
             _subject_alt_names([name.uri], request.dns_names, request.addresses),
             critical=False,
         )
     )
-    return _signed(builder, key)
+    return _signed(builder, key, by)

@@ -9,9 +9,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from pyconsul_support.formats.x509_signing import sign
 
 Names = Sequence[str] | None
 _GENERATORS: dict[str, Callable[[], Any]] = {
@@ -85,10 +87,10 @@ def _issue(
 ) -> dict[str, str]:
     key = _load_key(key_pem) if key_pem else rsa.generate_private_key(65537, 2048)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    signer, signer_name = key, subject
+    signer, parent = key, None
     if issuer is not None:
         signer = _load_key(issuer["Key"])
-        signer_name = x509.load_pem_x509_certificate(issuer["Cert"].encode()).subject
+        parent = x509.load_pem_x509_certificate(issuer["Cert"].encode())
     usage = x509.KeyUsage(
         digital_signature=True,
         key_encipherment=True,
@@ -102,12 +104,11 @@ def _issue(
     )
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     own_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    signer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
     now = datetime.now(UTC)
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(signer_name)
+        .issuer_name(parent.subject if parent else subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now)
@@ -116,13 +117,11 @@ def _issue(
         .add_extension(x509.BasicConstraints(is_ca, None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         .add_extension(own_id, critical=False)
-        .add_extension(signer_id, critical=False)
     )
     if alternatives:
         names = x509.SubjectAlternativeName(alternatives)
         builder = builder.add_extension(names, critical=False)
-    digest = None if isinstance(signer, ed25519.Ed25519PrivateKey) else hashes.SHA256()
-    pem = builder.sign(signer, digest).public_bytes(serialization.Encoding.PEM)
+    pem = sign(builder, signer, parent).public_bytes(serialization.Encoding.PEM)
     return {"Cert": pem.decode(), "Key": _key_pem(key)}
 
 

@@ -12,11 +12,12 @@ from datetime import UTC, datetime, timedelta
 from secrets import randbits
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from pyconsul.mesh.certificates import PrivateKey, key_pem, read_key
+from pyconsul.mesh.certificates import PrivateKey, key_pem, read_any_key
+from pyconsul_support.formats.x509_signing import sign
 
 DEFAULT_COMMON_NAME = "Consul Agent CA"
 ORGANIZATION = "pyconsul"
@@ -42,7 +43,7 @@ class CertificateAuthority:
     """A CA certificate together with its private signing key."""
 
     certificate: x509.Certificate
-    key: PrivateKey
+    key: PrivateKey | ed25519.Ed25519PrivateKey
 
 
 def create_ca(
@@ -62,7 +63,7 @@ def create_ca(
     if common_name == DEFAULT_COMMON_NAME:
         common_name = f"{common_name} {serial}"
     subject = _name(common_name)
-    builder = _builder(subject, subject, key, key, serial, days)
+    builder = _builder(subject, subject, key, serial, days, is_ca=True)
     if cluster_id:
         uri = x509.UniformResourceIdentifier(f"spiffe://{cluster_id}.{domain}")
         builder = builder.add_extension(
@@ -73,7 +74,7 @@ def create_ca(
         builder = builder.add_extension(
             x509.NameConstraints(permitted, None), critical=True
         )
-    return _pair(builder.sign(key, hashes.SHA256()), key)
+    return _pair(sign(builder, key, None), key)
 
 
 def load_ca(
@@ -85,9 +86,11 @@ def load_ca(
     except ValueError:
         raise ValueError(f"{paths[0]}: not a valid PEM certificate") from None
     try:
-        private = read_key(key.decode("ascii", "replace"))
+        private = read_any_key(key.decode("ascii", "replace"))
     except ValueError as error:
         raise ValueError(f"{paths[1]}: {error}") from None
+    if not isinstance(private, PrivateKey | ed25519.Ed25519PrivateKey):
+        raise ValueError(f"{paths[1]}: the private key is not EC, RSA or Ed25519")
     if private.public_key() != parsed.public_key():
         raise ValueError("the key does not match the certificate")
     return CertificateAuthority(parsed, private)
@@ -123,13 +126,13 @@ def issue_certificate(
     issuer = authority.certificate
     serial = randbits(_SERIAL_BITS)
     builder = _builder(
-        _name(name), issuer.subject, key, authority.key, serial, days
+        _name(name), issuer.subject, key, serial, days, is_ca=False
     ).add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
     if _USAGES[kind]:
         builder = builder.add_extension(
             x509.ExtendedKeyUsage(_USAGES[kind]), critical=False
         )
-    return _pair(builder.sign(authority.key, hashes.SHA256()), key)
+    return _pair(sign(builder, authority.key, issuer), key)
 
 
 def _check_can_sign(authority: x509.Certificate, names: Sequence[str]) -> None:
@@ -169,13 +172,12 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: PrivateKey,
-    issuer_key: PrivateKey,
     serial: int,
     days: int,
+    *,
+    is_ca: bool,
 ) -> x509.CertificateBuilder:
-    """Start a certificate, which is a CA's if it is self-signed."""
-    is_ca, public = key is issuer_key, key.public_key()
-    now = datetime.now(UTC)
+    public, now = key.public_key(), datetime.now(UTC)
     try:
         until = now + timedelta(days=days)
     except OverflowError:
@@ -192,10 +194,6 @@ def _builder(
         .add_extension(_key_usage(signs=is_ca), critical=True)
         .add_extension(
             x509.SubjectKeyIdentifier.from_public_key(public), critical=False
-        )
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()),
-            critical=False,
         )
     )
 

@@ -1,0 +1,155 @@
+"""Each signer issues valid certificates from CAs that OpenSSL has created."""
+
+import shutil
+import ssl
+import subprocess
+import time
+from contextlib import suppress
+
+import pytest
+from cryptography import x509
+
+from pyconsul.cli.commands.tls.certificates import issue_certificate, load_ca
+from pyconsul.mesh import certificates as mesh
+from pyconsul.mesh.server_names import ServerIdentity
+from pyconsul.mesh.settings import Settings
+from pyconsul.types.durations import HOUR
+from pyconsul_template.functions import sprig_certificates
+
+pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+NAME = "server.dc1.consul"
+DOMAIN = "11111111-2222-3333-4444-555555555555.consul"
+KEYS = {
+    "sec1": "ecparam -name prime256v1 -genkey -noout",
+    "ec-parameters": "ecparam -name secp384r1 -genkey",
+    "ec-pkcs8": "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256",
+    "rsa-pkcs1": "genrsa -traditional",
+    "rsa-pkcs8": "genpkey -algorithm RSA",
+    "ed25519": "genpkey -algorithm ED25519",
+}
+CAS = {
+    **{key: {"key": key} for key in KEYS},
+    "sha1-id": {"key_id": "hash"},
+    "short-id": {"key_id": "01020304"},
+    "no-id": {"key_id": "none"},
+    "printable": {"mask": "default"},
+    "bmp": {"mask": "MASK:0x800", "subject": "/CN=Zoë"},
+    "non-ascii": {"subject": "/CN=Zoë"},
+    "multi-valued": {"subject": "/DC=org/O=b+OU=a/emailAddress=ca@example.org"},
+    "intermediate": {"is_intermediate": True},
+}
+
+
+def openssl(directory, command, *more):
+    arguments = ["openssl", *command.split(), *more]
+    done = subprocess.run(arguments, cwd=directory, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def make_ca(
+    directory,
+    name="ca",
+    key="sec1",
+    key_id="ab" * 32,
+    mask="utf8only",
+    subject="/O=Example/CN=Agent CA",
+    is_intermediate=False,
+    constraints="",
+):
+    """Return a CA's certificate and key, and write its root to ``root.pem``."""
+    (directory / f"{name}.key").write_text(openssl(directory, KEYS[key]))
+    (directory / "req.cnf").write_text(f"[req]\nstring_mask={mask}\n")
+    command = f"req -x509 -new -utf8 -config req.cnf -key {name}.key -out {name}.pem"
+    command += " -addext basicConstraints=critical,CA:TRUE"
+    command += " -addext keyUsage=critical,keyCertSign,cRLSign"
+    command += f" -addext subjectKeyIdentifier={key_id}"
+    if constraints:
+        command += f" -addext nameConstraints=critical,{constraints}"
+    if is_intermediate:
+        make_ca(directory, "root", key_id="hash", subject="/CN=Root")
+        command += " -CA root.pem -CAkey root.key -addext authorityKeyIdentifier=keyid"
+    else:
+        command += " -addext authorityKeyIdentifier=none"
+    openssl(directory, command, "-subj", subject)
+    pem = (directory / f"{name}.pem").read_text()
+    if not is_intermediate:
+        (directory / "root.pem").write_text(pem)
+    return pem, (directory / f"{name}.key").read_text()
+
+
+def by_command(ca, key):
+    authority = load_ca(ca.encode(), key.encode())
+    pair = issue_certificate(authority, "server", "dc1", "consul", 1)
+    return pair.certificate.decode(), pair.key.decode()
+
+
+def by_template(ca, key):
+    own = sprig_certificates.private_key("ecdsa")
+    issuer = {"Cert": ca, "Key": key}
+    return sprig_certificates.signed(NAME, [], [NAME], 1, issuer, own)["Cert"], own
+
+
+def by_mesh(ca, key):
+    issuer = mesh.configured_root(Settings(root_cert=ca, private_key=key))
+    name = ServerIdentity(trust_domain=DOMAIN, datacenter="dc1")
+    return mesh.make_server_leaf(issuer, name, NAME, time.time_ns(), HOUR)
+
+
+def by_secondary(ca, key):
+    own, csr = mesh.make_intermediate_request(Settings(), DOMAIN)
+    issuer, request = (
+        mesh.Issuer(certificate=ca, private_key=key),
+        mesh.read_request(csr),
+    )
+    signed = mesh.sign_intermediate(issuer, request, DOMAIN, 7, time.time_ns(), HOUR)
+    leaf, leaf_key = by_mesh(signed, own)
+    return leaf + signed, leaf_key
+
+
+def by_cross_signed_root(ca, key):
+    new = mesh.make_root(DOMAIN, Settings(), 7, time.time_ns() - HOUR)
+    old = mesh.Issuer(certificate=ca, private_key=key)
+    signed = mesh.cross_sign(old, new.certificate, 8, time.time_ns())
+    leaf, leaf_key = by_mesh(new.certificate, new.private_key)
+    return leaf + signed, leaf_key
+
+
+def handshake(directory, is_strict):
+    """Complete a mutual TLS handshake in which both sides trust only the root."""
+    one, other, ends = ssl.MemoryBIO(), ssl.MemoryBIO(), []
+    for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
+        context = ssl.SSLContext(protocol)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_STRICT if is_strict else 0
+        context.load_verify_locations(directory / "root.pem")
+        context.load_cert_chain(directory / "chain.pem", directory / "leaf.key")
+        name = None if ends else NAME
+        ends.append(context.wrap_bio(one, other, bool(ends), name))
+        one, other = other, one
+    for end in ends * 3:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    assert all(end.getpeercert() for end in ends)
+
+
+@pytest.mark.parametrize(
+    "signer", [by_command, by_template, by_mesh, by_secondary, by_cross_signed_root]
+)
+@pytest.mark.parametrize("kind", CAS)
+def test_a_certificate_from_a_foreign_ca_verifies(tmp_path, kind, signer):
+    ca, key = make_ca(tmp_path, **CAS[kind])
+    if kind == "ed25519" and signer not in (by_command, by_template):
+        with pytest.raises(mesh.CertificateError, match=r"EC (n)?or RSA"):
+            signer(ca, key)
+        return
+    chain, leaf_key = signer(ca, key)
+    (tmp_path / "chain.pem").write_text(chain + ca)
+    (tmp_path / "leaf.key").write_text(leaf_key)
+    *_, issued, issuer = x509.load_pem_x509_certificates((chain + ca).encode())
+    # Go compares the names byte by byte, whereas OpenSSL normalizes them.
+    assert issuer.subject.public_bytes() in issuer.tbs_certificate_bytes
+    assert issuer.subject.public_bytes() in issued.tbs_certificate_bytes
+    openssl(tmp_path, "verify -CAfile root.pem -untrusted chain.pem chain.pem")
+    # Strict verification rejects a CA that has no key identifier.
+    handshake(tmp_path, is_strict=kind != "no-id")
