@@ -24,8 +24,8 @@ from pyconsul.mesh.server_names import COMMON_NAME_MAX, ServerIdentity
 from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul_client.mesh.names import Name
-from pyconsul_support.formats.x509_signing import key_id_of, sign
 from pyconsul_support.redaction import SecretStr, hide_secrets
+from pyconsul_support.system.x509_signing import key_id_of, sign
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
@@ -244,10 +244,10 @@ def make_root(
     name = _subject(f"pri-{suffix}.consul.ca.{trust_domain[:8]}.consul")
     public = key.public_key()
     builder = _with_ca_extensions(
-        _builder(name, name, public, serial_number, now, now + settings.root_ttl),
+        _builder(name, public, serial_number, now, now + settings.root_ttl),
         path_length=None,
     ).add_extension(_subject_alt_names([f"spiffe://{trust_domain}"]), critical=False)
-    return Issuer(certificate=_signed(builder, key, None), private_key=pem)
+    return Issuer(certificate=_signed(builder, key, name), private_key=pem)
 
 
 def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
@@ -263,7 +263,6 @@ def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
     builder = (
         x509.CertificateBuilder()
         .subject_name(root.subject)
-        .issuer_name(by.subject)
         .public_key(public)
         .serial_number(serial_number)
         .not_valid_before(_date(since))
@@ -299,7 +298,7 @@ def sign_intermediate(
     since = now - BACKDATED
     until = min(since + ttl, certificate_info(by.certificate).not_after)
     builder = _with_ca_extensions(
-        _builder(name, issuer.subject, request.public_key, serial_number, since, until),
+        _builder(name, request.public_key, serial_number, since, until),
         path_length=0,
     ).add_extension(_subject_alt_names(request.uris), critical=False)
     return _signed(builder, _issuer_key(by.private_key), issuer)
@@ -315,17 +314,11 @@ def _subject(common_name: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    key: PublicKey,
-    serial_number: int,
-    since: int,
-    until: int,
+    subject: x509.Name, key: PublicKey, serial_number: int, since: int, until: int
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(issuer)
         .public_key(key)
         .serial_number(serial_number)
         .not_valid_before(_date(since))
@@ -367,9 +360,9 @@ def _subject_alt_names(
 
 
 def _signed(
-    builder: x509.CertificateBuilder, key: PrivateKey, issuer: x509.Certificate | None
+    builder: x509.CertificateBuilder, key: PrivateKey, by: x509.Certificate | x509.Name
 ) -> str:
-    certificate = sign(builder, key, issuer, _key_id(key.public_key()))
+    certificate = sign(builder, key, by, _key_id(key.public_key()))
     return certificate.public_bytes(serialization.Encoding.PEM).decode("ascii")
 
 
@@ -473,18 +466,11 @@ def sign_leaf(
 ) -> str:
     """Sign and return a leaf certificate for a service or an agent."""
     by, key = read_certificate(issuer.certificate), _issuer_key(issuer.private_key)
-    since = now - BACKDATED
+    subject, since = _subject(name.common_name), now - BACKDATED
     basic = x509.BasicConstraints(ca=False, path_length=None)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     builder = (
-        _builder(
-            _subject(name.common_name),
-            by.subject,
-            request.public_key,
-            serial_number,
-            since,
-            since + ttl,
-        )
+        _builder(subject, request.public_key, serial_number, since, since + ttl)
         .add_extension(_usage(signs=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(basic, critical=True)

@@ -153,3 +153,36 @@ def test_a_certificate_from_a_foreign_ca_verifies(tmp_path, kind, signer):
     openssl(tmp_path, "verify -CAfile root.pem -untrusted chain.pem chain.pem")
     # Strict verification rejects a CA that has no key identifier.
     handshake(tmp_path, is_strict=kind != "no-id")
+
+
+@pytest.mark.parametrize(
+    ("constraints", "refused"),
+    [
+        ("permitted;DNS:consul,permitted;DNS:localhost", ""),
+        ("permitted;DNS:.CONSUL,permitted;DNS:localhost,permitted;email:a.org", ""),
+        ("permitted;IP:127.0.0.0/255.0.0.0,excluded;IP:::/::", ""),
+        ("excluded;DNS:dc2.consul,excluded;DNS:.localhost,excluded;DNS:host", ""),
+        ("permitted;DNS:consul", "localhost"),
+        ("permitted;DNS:consul,permitted;DNS:.localhost", "localhost"),
+        ("excluded;DNS:dc1.consul", NAME),
+        ("permitted;IP:10.0.0.0/255.0.0.0", "127.0.0.1"),
+        ("excluded;IP:0.0.0.0/0.0.0.0", "127.0.0.1"),
+    ],
+)
+def test_the_command_refuses_exactly_the_names_that_openssl_rejects(
+    tmp_path, constraints, refused
+):
+    ca, key = make_ca(tmp_path, constraints=constraints)
+    names = [NAME, "localhost"]
+    issuer = {"Cert": ca, "Key": key}
+    unchecked = sprig_certificates.signed(NAME, ["127.0.0.1"], names, 1, issuer, key)
+    verify = "verify -CAfile ca.pem leaf.pem"
+    if refused:
+        (tmp_path / "leaf.pem").write_text(unchecked["Cert"])
+        with pytest.raises(AssertionError, match="subtree violation"):
+            openssl(tmp_path, verify)
+        with pytest.raises(ValueError, match=f'name constraints .* "{refused}"'):
+            by_command(ca, key)
+    else:
+        (tmp_path / "leaf.pem").write_text(by_command(ca, key)[0])
+        openssl(tmp_path, verify)

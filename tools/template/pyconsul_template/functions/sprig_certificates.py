@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from pyconsul_support.formats.x509_signing import sign
+from pyconsul_support.system.x509_signing import sign
 
 Names = Sequence[str] | None
 _GENERATORS: dict[str, Callable[[], Any]] = {
@@ -87,7 +87,7 @@ def _issue(
 ) -> dict[str, str]:
     key = _load_key(key_pem) if key_pem else rsa.generate_private_key(65537, 2048)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    signer, parent = key, None
+    signer, parent = key, subject
     if issuer is not None:
         signer = _load_key(issuer["Key"])
         parent = x509.load_pem_x509_certificate(issuer["Cert"].encode())
@@ -108,7 +108,6 @@ def _issue(
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(parent.subject if parent else subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now)

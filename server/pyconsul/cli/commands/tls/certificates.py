@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul.mesh.certificates import PrivateKey, key_pem, read_any_key
-from pyconsul_support.formats.x509_signing import sign
+from pyconsul_support.system.x509_signing import sign
 
 DEFAULT_COMMON_NAME = "Consul Agent CA"
 ORGANIZATION = "pyconsul"
@@ -63,7 +63,7 @@ def create_ca(
     if common_name == DEFAULT_COMMON_NAME:
         common_name = f"{common_name} {serial}"
     subject = _name(common_name)
-    builder = _builder(subject, subject, key, serial, days, is_ca=True)
+    builder = _builder(subject, key, serial, days, is_ca=True)
     if cluster_id:
         uri = x509.UniformResourceIdentifier(f"spiffe://{cluster_id}.{domain}")
         builder = builder.add_extension(
@@ -74,7 +74,7 @@ def create_ca(
         builder = builder.add_extension(
             x509.NameConstraints(permitted, None), critical=True
         )
-    return _pair(sign(builder, key, None), key)
+    return _pair(sign(builder, key, subject), key)
 
 
 def load_ca(
@@ -115,48 +115,51 @@ def issue_certificate(
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"{kind}.{datacenter}.{domain}"
     names = [name, *([f"{node}.{name}"] if node else []), "localhost", *dns_names]
-    _check_can_sign(authority.certificate, names)
     own = [] if kind == "cli" else [_LOOPBACK]
-    alternatives: list[x509.GeneralName] = [
-        x509.DNSName(dns_name) for dns_name in names
-    ]
-    alternatives += [
-        x509.IPAddress(ipaddress.ip_address(address)) for address in (*own, *addresses)
-    ]
-    issuer = authority.certificate
+    ips = [x509.IPAddress(ipaddress.ip_address(text)) for text in (*own, *addresses)]
+    alternatives = [*map(x509.DNSName, names), *ips]
+    _check_can_sign(authority.certificate, alternatives)
     serial = randbits(_SERIAL_BITS)
-    builder = _builder(
-        _name(name), issuer.subject, key, serial, days, is_ca=False
-    ).add_extension(x509.SubjectAlternativeName(alternatives), critical=False)
+    builder = _builder(_name(name), key, serial, days, is_ca=False).add_extension(
+        x509.SubjectAlternativeName(alternatives), critical=False
+    )
     if _USAGES[kind]:
         builder = builder.add_extension(
             x509.ExtendedKeyUsage(_USAGES[kind]), critical=False
         )
-    return _pair(sign(builder, authority.key, issuer), key)
+    return _pair(sign(builder, authority.key, authority.certificate), key)
 
 
-def _check_can_sign(authority: x509.Certificate, names: Sequence[str]) -> None:
+def _check_can_sign(
+    authority: x509.Certificate, names: Sequence[x509.GeneralName]
+) -> None:
     """Raise ``ValueError`` unless the CA is unexpired and can sign for these names."""
     end = authority.not_valid_after_utc
     if end < datetime.now(UTC):
         raise ValueError(f"the CA certificate expired on {end:%Y-%m-%d}")
-    try:
-        limits = authority.extensions.get_extension_for_class(x509.NameConstraints)
-        permitted = limits.value.permitted_subtrees or ()
-    except x509.ExtensionNotFound:
-        permitted = ()
-    allowed = [
-        subtree.value for subtree in permitted if isinstance(subtree, x509.DNSName)
-    ]
-    suffixes = tuple(f".{subtree.lstrip('.').lower()}" for subtree in allowed)
+    values = (extension.value for extension in authority.extensions)
+    limits = next((x for x in values if isinstance(x, x509.NameConstraints)), None)
+    permitted = (limits and limits.permitted_subtrees) or ()
+    excluded = (limits and limits.excluded_subtrees) or ()
     for name in names:
-        if not all(name.split(".")):
-            raise ValueError(f'"{name}" is not a valid DNS name')
-        if suffixes and not f".{name.lower()}".endswith(suffixes):
-            known = ", ".join(allowed)
+        if isinstance(name, x509.DNSName) and not all(name.value.split(".")):
+            raise ValueError(f'"{name.value}" is not a valid DNS name')
+        if any(_is_within(name, subtree) for subtree in excluded):
+            raise ValueError(f'the name constraints of the CA exclude "{name.value}"')
+        allowed = [subtree for subtree in permitted if type(subtree) is type(name)]
+        if allowed and not any(_is_within(name, subtree) for subtree in allowed):
+            known = ", ".join(str(subtree.value) for subtree in allowed)
             raise ValueError(
-                f'the name constraints of the CA allow {known}, but not "{name}"'
+                f'the name constraints of the CA allow {known}, but not "{name.value}"'
             )
+
+
+def _is_within(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
+    if not (isinstance(name, x509.DNSName) and isinstance(subtree, x509.DNSName)):
+        return type(subtree) is type(name) and name.value in subtree.value
+    # A leading dot matches only subdomains, and an empty subtree matches every name.
+    text, suffix = name.value.lower(), subtree.value.lower()
+    return text == suffix or not suffix or text.endswith(f".{suffix.lstrip('.')}")
 
 
 def _name(common_name: str) -> x509.Name:
@@ -169,13 +172,7 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    key: PrivateKey,
-    serial: int,
-    days: int,
-    *,
-    is_ca: bool,
+    subject: x509.Name, key: PrivateKey, serial: int, days: int, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     public, now = key.public_key(), datetime.now(UTC)
     try:
@@ -185,7 +182,6 @@ def _builder(
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(issuer)
         .public_key(public)
         .serial_number(serial or 1)
         .not_valid_before(now)

@@ -17,16 +17,17 @@ def key_id_of(certificate: x509.Certificate) -> bytes:
 def sign(
     builder: x509.CertificateBuilder,
     key: types.CertificateIssuerPrivateKeyTypes,
-    issuer: x509.Certificate | None,
-    default_id: bytes = b"",
+    issuer: x509.Certificate | x509.Name,
+    key_id: bytes = b"",
 ) -> x509.Certificate:
-    """Sign with a CA's key; ``issuer`` is ``None`` for a self-signed certificate.
+    """Sign as ``issuer``, which is the CA, or the subject of a self-signed certificate.
 
     Tools derive key identifiers differently, and OpenSSL rejects a mismatch, so the
-    CA's is copied. Without one, ``default_id`` or the key's SHA-1 hash is used.
+    CA's is copied. Without one, ``key_id`` or else the key's SHA-1 hash is used.
     """
+    if not isinstance(issuer, x509.Name):
+        issuer, key_id = issuer.subject, key_id_of(issuer) or key_id
     derived = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
-    key_id = (issuer and key_id_of(issuer)) or default_id or derived
-    authority = x509.AuthorityKeyIdentifier(key_id, None, None)
+    authority = x509.AuthorityKeyIdentifier(key_id or derived, None, None)
     digest = None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
-    return builder.add_extension(authority, critical=False).sign(key, digest)
+    return builder.issuer_name(issuer).add_extension(authority, False).sign(key, digest)
