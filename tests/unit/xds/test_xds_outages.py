@@ -60,7 +60,8 @@ async def test_an_agent_that_restarts_in_an_outage_changes_nothing(servers):
     assert envoy.responses == []
     servers.failing = {"Health.ServiceNodes", "PreparedQuery.Execute"}
     await servers.changed()
-    assert envoy.responses == [("secrets", ["leaf/web"], [])]
+    changes = [response for response in envoy.responses if any(response[1:])]
+    assert changes == [("secrets", ["leaf/web"], [])]
     servers.failing = set()
     await servers.changed()
     assert [kind for kind, names, _ in envoy.responses if API in names] == [

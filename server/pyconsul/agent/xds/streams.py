@@ -383,10 +383,10 @@ class Stream:
         text = "this server has too many xDS streams open, please try another"
         self._call.end(Status.RESOURCE_EXHAUSTED, text)
 
-    def send_updates(self, configuration: Configuration) -> None:
+    def send_updates(self, now: Configuration) -> None:
         """Send Envoy the resources that have changed."""
-        resources, is_complete = configuration.resources, configuration.is_complete
-        self._send(self._delta.update(resources, is_complete=is_complete))
+        state = {"is_complete": now.is_complete, "can_start": now.can_start}
+        self._send(self._delta.update(now.resources, **state))
 
     def close(self) -> None:
         """Unsubscribe this stream from its proxy after the gRPC call has ended."""

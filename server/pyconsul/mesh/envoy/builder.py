@@ -128,6 +128,14 @@ class Configuration(NamedTuple):
     """Whether data for the configuration is being fetched for the first time."""
     problems: list[str]
 
+    @property
+    def can_start(self) -> bool:
+        """Whether a new Envoy may get its first listeners, which make it ready."""
+        built = (result for _, result in self.parts)
+        if self.proxy.service.kind.endswith("-gateway"):
+            return bool(self.resources[LISTENER]) or not any(x.problems for x in built)
+        return bool(self.resources[SECRET]) and not next(built).is_pending
+
 
 class ConfigBuilder:
     """Builds the xDS configurations of proxies, caching the parts that they share.

@@ -118,7 +118,7 @@ class DeltaStream:
 
     def __init__(self) -> None:
         self._resources: Resources = {}
-        self._is_complete = False
+        self._is_complete = self._can_start = False
         self._subscribed: dict[str, _Subscription] = {}
         self._answered: set[str] = set()
         """The resource types that have had a response on this stream."""
@@ -156,6 +156,7 @@ class DeltaStream:
         if subscription is None:
             subscription = self._subscribed[request.kind] = _Subscription(request.known)
             subscription.all = has_wildcard and not request.subscribe
+            self._can_start |= request.kind == LISTENER and bool(request.known)
         elif not (request.subscribe or request.unsubscribe or request.is_nack):
             return []
         for name in request.subscribe:
@@ -173,17 +174,20 @@ class DeltaStream:
         subscription.measure(self._resources.get(request.kind, {}))
         return responses
 
-    def update(self, resources: Resources, *, is_complete: bool) -> list[Response]:
+    def update(
+        self, resources: Resources, *, is_complete: bool, can_start: bool = True
+    ) -> list[Response]:
         """Set the current resources and return the responses that update Envoy.
 
-        Removals are reported only if ``is_complete`` is true.
+        Removals are reported only if ``is_complete`` is true. An Envoy without
+        listeners gets none until ``can_start`` is true.
         """
         before, self._resources = self._resources, resources
         if self._is_complete and is_complete:  # most changes affect one resource type
             kinds = {kind for kind in resources if resources[kind] is not before[kind]}
         else:
             kinds = {*resources}
-        self._is_complete = is_complete
+        self._is_complete, self._can_start = is_complete, self._can_start or can_start
         responses = self._pending_responses(kinds)
         for kind, subscription in self._subscribed.items():
             if subscription.foreign_bytes and kind in kinds:
@@ -234,6 +238,8 @@ class DeltaStream:
             return []
         responses: list[Response] = []
         kinds, self._deferred = kinds | self._deferred, set()
+        if not self._can_start:
+            kinds, self._deferred = kinds - {LISTENER}, {LISTENER}
         if CLUSTER in kinds:
             self._add_response(responses, CLUSTER, self._changed(CLUSTER), [])
         if self._warming or ENDPOINTS in kinds:
@@ -251,7 +257,7 @@ class DeltaStream:
         for kind in RESOURCE_TYPES if self._is_complete else ():
             is_waiting = kind in self._subscribed and kind not in self._answered
             if is_waiting and kind not in self._deferred:
-                responses.append(self._response(kind, [], []))
+                self._add_response(responses, kind, [], [], is_first=True)
         return responses
 
     def _changed(self, kind: str) -> list[Resource]:
@@ -352,13 +358,10 @@ class DeltaStream:
         kind: str,
         changed: list[Resource],
         gone: list[str],
+        is_first: bool = False,
     ) -> None:
-        if changed or gone:
-            responses.append(self._response(kind, changed, gone))
-
-    def _response(
-        self, kind: str, changed: list[Resource], gone: list[str]
-    ) -> Response:
+        if not (changed or gone or is_first):
+            return
         self._answered.add(kind)
         if kind in (CLUSTER, ENDPOINTS):
             for resource in changed:
@@ -368,11 +371,11 @@ class DeltaStream:
                     self._warming.discard(resource.name)
         self._nonces += 1
         response = Response(kind, changed, gone, f"{self._nonces:08x}")
+        responses.append(response)
         if len(self._unacknowledged) >= _UNACKNOWLEDGED_MAX:
             self._pop_response(next(iter(self._unacknowledged)))
         self._unacknowledged[response.nonce] = response
         self._removed_bytes += _size_of(gone)
-        return response
 
     def _pop_response(self, nonce: str) -> Response | None:
         if (response := self._unacknowledged.pop(nonce, None)) is not None:

@@ -88,7 +88,8 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     name, gateway = settings.destination_service_name, settings.mesh_gateway.mode
     given = [upstream(to, gateway) for to in settings.upstreams or ()]
     explicit = [to for to in given if to.port or to.socket]
-    fragments = [Fragment(_local, (proxy,)), Fragment(_public, (proxy,))]
+    # A new Envoy's listeners wait for the first fragment.
+    fragments = [Fragment(_public, (proxy,)), Fragment(_local, (proxy,))]
     fragments.append(Fragment(jwt_authn.key_server_clusters, (name,)))
     for to in explicit:
         fragments += explicit_upstream_fragments(name, to)

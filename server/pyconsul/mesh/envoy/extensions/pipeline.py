@@ -100,7 +100,8 @@ def with_extensions(
                 added.append(Fragment(clusters.of_chain, (service, to)))
                 added.append(Fragment(endpoints.of_chain, (to,)))
     plan = plan._replace(callouts=tuple(callouts.items()))
-    wrapped = [Fragment(_extended, (plan, part)) for part in [*added, *parts]]
+    first = parts[:1] if kind == SIDECAR else []  # The public listener stays first.
+    wrapped = [Fragment(_extended, (plan, part)) for part in [*first, *added, *parts]]
     return [*dict.fromkeys(wrapped)]
 
 
