@@ -105,3 +105,21 @@ async def test_an_error_is_not_reported_as_an_empty_list_of_listeners(servers):
     invalid = sidecar(Config={"envoy_public_listener_json": "{"})
     for proxy in (invalid, replace(gateway("mesh"), kind="")):
         assert "listeners" not in answered(await Envoy().connect(Agent(servers, proxy)))
+
+
+@simulated
+async def test_no_listener_lacks_an_extension_whose_inputs_are_loading(servers):
+    arguments = {"ProxyType": "connect-proxy", "Listener": "inbound"}
+    # An extension that mentions its own service is compared with proxy-defaults.
+    lua = {"Name": "builtin/lua", "Arguments": arguments | {"Script": "-- web only"}}
+    proxy = sidecar(Config={"protocol": "http"}, EnvoyExtensions=[lua])
+    running = await Envoy().connect(Agent(servers, proxy))
+    delay(servers, lambda _, args: getattr(args, "kind", "") == "proxy-defaults")
+    agent = Agent(servers, proxy)
+    await running.connect(agent)
+    new = await Envoy().connect(agent)
+    assert "listeners" not in answered(new)
+    (listener,) = running.resources["listeners"].values()
+    assert b"web only" in listener.value
+    await servers.changed()
+    assert new.resources["listeners"] == running.resources["listeners"]

@@ -223,7 +223,7 @@ class ConfigBuilder:
             parts = with_access_logs(inputs, proxy, parts)
             parts = with_extensions(inputs, proxy, parts)
         except (MissingError, InputUnavailableError):
-            is_complete = False
+            parts, is_complete = [], False  # They might lack their extensions.
         except KeyError:
             inputs.report(f"service {proxy.service.id} is not a proxy")
         return self._track(BuiltFragment(inputs, (), is_complete=is_complete)), parts
