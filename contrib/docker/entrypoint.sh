@@ -2,13 +2,24 @@
 # Starts pyconsul with the conventions of the official Consul image.
 set -eu
 
+# The kernel drops a signal for PID 1 unless it has a handler or is blocked. Our programs
+# unblock SIGTERM when they have a handler.
+trap 'exit 143' TERM
+start() {
+    if [ $$ = 1 ] && env --block-signal=TERM true 2>/dev/null; then
+        exec env --block-signal=TERM "$@"
+    fi
+    exec "$@"
+}
+
 case ${1:-} in
     consul | pyconsul) shift ;;
     agent | watch | -* | "") ;;
-    # Another program, such as sh or pyconsul-template.
+    pyconsul-template | pyconsul-replicate | envconsul) start "$@" ;;
+    # Another program, such as sh.
     *) pyconsul "$1" -h >/dev/null 2>&1 || exec "$@" ;;
 esac
-[ "${1:-}" = agent ] || exec pyconsul "$@"
+[ "${1:-}" = agent ] || start pyconsul "$@"
 shift
 
 interface_address() { # interface_address VARIABLE NAME
@@ -56,4 +67,4 @@ if ! $is_dev; then
     printf 'data_dir = "%s"\n' "${CONSUL_DATA_DIR:-/consul/data}" >"$generated/defaults.hcl"
     set -- "-config-file=$generated/defaults.hcl" "$@"
 fi
-exec pyconsul agent "$@"
+start pyconsul agent "$@"

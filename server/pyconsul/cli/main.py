@@ -7,9 +7,9 @@ Consul 1.10.11 CLI.
 
 from __future__ import annotations
 
-from pyconsul_support.runtime.startup import loading
+from pyconsul_support.runtime.startup import starting
 
-with loading():
+with starting():
     import sys
     from collections.abc import Sequence
     from importlib import import_module

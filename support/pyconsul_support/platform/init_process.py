@@ -11,13 +11,31 @@ import contextlib
 import os
 import signal
 import sys
+import threading
 
-from .signals import forwarded
+from .signals import forwarded, unblock
 
 _PR_SET_CHILD_SUBREAPER = 36
 """Source: prctl(2)."""
 _SI_KERNEL = 0x80
 """The origin of a terminal's signals. Source: sigaction(2)."""
+
+
+def exit_at_terminate() -> None:
+    """Let SIGTERM end PID 1, for which the kernel drops a signal without a handler.
+
+    The image's entrypoint blocks the signal, so that it stays pending until now.
+    """
+
+    def terminate(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)  # This ends a forked child.
+        os._exit(128 + number)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, terminate)
+    unblock([signal.SIGTERM])
 
 
 def fork_under_init() -> None:

@@ -1,10 +1,23 @@
-"""Keeps the garbage collector from slowing down the start of a tool."""
+"""Prepares the process while a program imports its modules."""
 
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+
+HANDOVER = "PYCONSUL_HANDOVER"
+"""The variable of an agent that restarts in place, and therefore holds its signals."""
+
+
+def starting() -> AbstractContextManager[None]:
+    """Like ``loading``, for the first imports of a program."""
+    if os.getpid() == 1 and HANDOVER not in os.environ:
+        from pyconsul_support.platform.init_process import exit_at_terminate
+
+        exit_at_terminate()
+    return loading()
 
 
 @contextmanager

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import os
-import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from pyconsul_support.runtime.startup import starting
 
-from pyconsul_client.commandline import run
-from pyconsul_client.errors import FlagError, reason_of
-from pyconsul_support.platform.service import run_program
-from pyconsul_support.runtime import exits
-from pyconsul_support.runtime.exits import ToolError
-from pyconsul_support.system.terminal import printable
-from pyconsul_toolkit.commandline import Tool, ToolArguments
+with starting():
+    import os
+    import sys
+    from collections.abc import Sequence
+    from typing import TYPE_CHECKING
 
-from .config import FLAGS, CommandLine
+    from pyconsul_client.commandline import run
+    from pyconsul_client.errors import FlagError, reason_of
+    from pyconsul_support.platform.service import run_program
+    from pyconsul_support.runtime import exits
+    from pyconsul_support.runtime.exits import ToolError
+    from pyconsul_support.system.terminal import printable
+    from pyconsul_toolkit.commandline import Tool, ToolArguments
+
+    from .config import FLAGS, CommandLine
 
 if TYPE_CHECKING:
     from .runner import Runner

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
-import os
-import sys
-from typing import TYPE_CHECKING
+from pyconsul_support.runtime.startup import starting
 
-from pyconsul_client.commandline import run
-from pyconsul_client.errors import FlagError
-from pyconsul_support.platform.service import run_program
-from pyconsul_support.runtime import exits
-from pyconsul_support.runtime.exits import ToolError
-from pyconsul_toolkit import common
-from pyconsul_toolkit.commandline import Tool
-from pyconsul_toolkit.logins import Logins
-from pyconsul_toolkit.reloading import serve
+with starting():
+    import asyncio
+    import gc
+    import os
+    import sys
+    from typing import TYPE_CHECKING
 
-from .config import FLAGS, Config, load
-from .runner import Runner
+    from pyconsul_client.commandline import run
+    from pyconsul_client.errors import FlagError
+    from pyconsul_support.platform.service import run_program
+    from pyconsul_support.runtime import exits
+    from pyconsul_support.runtime.exits import ToolError
+    from pyconsul_toolkit import common
+    from pyconsul_toolkit.commandline import Tool
+    from pyconsul_toolkit.logins import Logins
+    from pyconsul_toolkit.reloading import serve
+
+    from .config import FLAGS, Config, load
+    from .runner import Runner
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,9 +8,9 @@ With ``-exec``, the tool exits with the child's status when the child exits.
 
 from __future__ import annotations
 
-from pyconsul_support.runtime.startup import loading
+from pyconsul_support.runtime.startup import loading, starting
 
-with loading():
+with starting():
     import gc
     import json
     import logging

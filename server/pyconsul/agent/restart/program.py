@@ -18,10 +18,11 @@ from pyconsul.agent.restart.held_signals import HeldSignals
 from pyconsul.agent.restart.messages import FORMAT, Failed, Stopped
 from pyconsul.types.errors import format_os_error
 from pyconsul_support.platform import child_io, processes, signals
+from pyconsul_support.runtime.startup import HANDOVER
 
 FLAG = "handover-format"
 """The flag of a bridge. An older release rejects it, but would ignore a variable."""
-VARIABLE = "PYCONSUL_HANDOVER"
+VARIABLE = HANDOVER
 """The channel's descriptor. The bridge also gets the agent's standard error, and the
 main process its signals and the bridge.
 """
