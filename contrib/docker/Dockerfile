@@ -22,12 +22,15 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates curl jq \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb
 # /pyconsul is where earlier builds of this image kept its files.
+# HashiCorp's Helm chart runs /bin/consul, and its test writes to the working directory.
 # /var/lib/pyconsul is the data_dir that `pyconsul secure-init` configures.
 RUN groupadd --gid 1000 pyconsul \
     && useradd --uid 1000 --gid 1000 --no-create-home --shell /usr/sbin/nologin pyconsul \
     && install -d -o pyconsul -g pyconsul -m 0700 /consul/data /pyconsul/data \
     && install -d -o pyconsul -g pyconsul -m 0755 /consul/config /pyconsul/config \
-    && ln -s /consul/data /var/lib/pyconsul
+    && ln -s /consul/data /var/lib/pyconsul \
+    && ln -s /opt/pyconsul/bin/consul /bin/consul \
+    && ln -s /tmp/members.txt /members.txt
 COPY --from=build /opt/pyconsul /opt/pyconsul
 COPY contrib/docker/entrypoint.sh /usr/local/bin/docker-entrypoint.sh
 ENV PATH=/opt/pyconsul/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1

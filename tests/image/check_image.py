@@ -9,12 +9,14 @@ It needs root, buildah, debootstrap and iproute2.
 """
 
 import contextlib
+import functools
 import json
 import os
 import shutil
 import signal
 import ssl
 import subprocess
+import time
 from pathlib import Path
 
 import polling
@@ -266,3 +268,86 @@ def test_a_secure_init_cluster_denies_strangers_and_keeps_its_data(container):
     assert all("raft" in one.data_files() for one in servers)
     start()
     assert administer("consul kv get secret") == "value"
+
+
+class Pod:
+    """Runs the image as HashiCorp's chart does: as PID 1, user 100, and read-only."""
+
+    def __init__(self, image, log):
+        self.root = image.call("mount", image.call("from", "localhost/pyconsul"))
+        self.environment = dict(one.split("=", 1) for one in image.config["Env"])
+        self.log = log
+        self.process = None
+
+    def start(self, command):
+        script = f"""
+            cd {self.root}; ip link set lo up; mount --bind -o ro . .; cd "$PWD"
+            mount -t proc none proc; mount --rbind /dev dev
+            for path in tmp consul/data; do mount -t tmpfs none $path; done
+            exec chroot --userspec=100:1000 . docker-entrypoint.sh {command}
+        """
+        unshare = "unshare --net --mount --pid --fork --kill-child sh -ec".split()
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(
+                [*unshare, script], env=self.environment, stdout=log, stderr=log
+            )
+
+    @functools.cached_property
+    def pid(self):
+        children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
+        return int(polling.eventually(children.read_text))
+
+    def command(self, *words):
+        enter = ["nsenter", f"--target={self.pid}", "--all", "--root", "--wd"]
+        return [*enter, "--setuid=100", "--setgid=1000", *words]
+
+    def wait_for_log(self, text):
+        polling.until(lambda: text in self.log.read_text(), self.log.read_text)
+
+    def stop(self, number):
+        os.kill(self.pid, number)
+        return self.process.wait(WAIT_S)
+
+
+@pytest.fixture
+def pod(image, tmp_path):
+    pod = Pod(image, tmp_path / "log")
+    yield pod
+    if pod.process is not None:
+        pod.process.kill()
+        pod.process.wait()
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.05, 0.2, 0.5])
+def test_an_early_sigterm_stops_pid_1(pod, delay_s):
+    pod.start("consul agent -server -bootstrap -bind=127.0.0.1")
+    command_line = Path(f"/proc/{pod.pid}/cmdline")
+    for _ in polling.attempts(WAIT_S, 0.001):
+        if b"/pyconsul\0agent\0" in command_line.read_bytes():
+            break
+    time.sleep(delay_s)
+    assert pod.stop(signal.SIGTERM) in (128 + signal.SIGTERM, NOT_LEFT)
+
+
+def test_pid_1_reloads_restarts_in_place_and_leaves(pod):
+    pod.start("consul agent -bind=127.0.0.1 -retry-join=127.0.0.2 -retry-interval=1s")
+    pod.wait_for_log("Consul agent running!")
+    server = "agent -dev -node=server -bind=127.0.0.2 -client=127.0.0.2".split()
+    with subprocess.Popen(
+        pod.command("/bin/consul", *server), stdout=subprocess.DEVNULL
+    ):
+        try:
+            output(*pod.command("/bin/consul", "wait"))
+            assert "Read-only" in output(*pod.command("sh", "-c", "touch /a 2>&1; :"))
+            os.kill(pod.pid, signal.SIGHUP)
+            pod.wait_for_log("Caught: signal=hangup")
+            output(*pod.command("/bin/consul", "restart"))
+            pod.wait_for_log("Restart complete")
+            assert pod.stop(signal.SIGTERM) == 0
+        finally:
+            pod.process.kill()
+
+
+def test_pid_1_passes_on_the_exit_status(pod):
+    pod.start("sh -c 'echo text > members.txt && exit 7'")
+    assert pod.process.wait(WAIT_S) == 7
