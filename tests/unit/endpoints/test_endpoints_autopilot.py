@@ -258,6 +258,24 @@ def test_a_newcomer_replaces_the_peer_at_its_address() -> None:
     run(main)
 
 
+@pytest.mark.parametrize("numbers", [(1,), (1, 2), (1, 2, 3)])
+def test_the_leader_updates_its_own_address(numbers) -> None:
+    async def main() -> None:
+        fleet = Fleet(*map(server, numbers[1:]))
+        fleet.log.configuration = peers(*numbers)
+        fleet.log.lead(True)
+        fleet.tell("update", server(1, port="9300"))
+        await settle()
+        await settle()
+        found = fleet.log.configuration.servers
+        assert [(one.address, one.suffrage) for one in found] == [
+            (f"10.0.0.{n}:{9300 if n == 1 else 8300}", VOTER) for n in numbers
+        ]
+        fleet.server.stop()
+
+    run(main)
+
+
 def test_a_replacement_that_would_cost_the_quorum_is_refused() -> None:
     async def main() -> None:
         fleet = Fleet(server(2))

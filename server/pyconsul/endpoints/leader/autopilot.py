@@ -64,7 +64,7 @@ WARNING_DELAY_S = 10.0
 SUMMARY_MAX_AGE_S = 15.0
 """How long a follower reports the leader's health summary; it spans three polls."""
 _SMALL_CLUSTER = 3
-"""The number of Raft peers below which the leader does not update its own address."""
+"""The number of Raft peers below which the leader removes no peer for its own sake."""
 
 
 def raft_stats(log: Log) -> RaftStats:
@@ -209,12 +209,14 @@ class Autopilot:
         configuration = self._server.log.configuration
         if not server.id or not configuration.servers:
             return False
+        known = configuration.get(server.id)
+        duplicate = rules.duplicate_of(configuration, server)
         if (
             server.id == self._server.options.node_id
             and len(configuration.servers) < _SMALL_CLUSTER
+            and (known is None or known.address == server.address or duplicate)
         ):
             return False
-        known = configuration.get(server.id)
         if known is None and self._is_too_old(server):
             return False
         if self._would_lose_data(server, is_peer=known is not None):
@@ -224,7 +226,6 @@ class Autopilot:
             return False
         if known is not None:
             self._prepare_for(server, is_newcomer=False)
-        duplicate = rules.duplicate_of(configuration, server)
         if duplicate is not None:
             if not rules.may_replace(configuration, duplicate):
                 self._keep_out(
