@@ -389,6 +389,7 @@ def test_hand_back_converts_a_directory_and_leaves_no_lock_file(run, tmp_path):
     [
         ("-consul-version=1.19", "supports Consul 1.20 and later"),
         ("-consul-version=new", "MAJOR.MINOR"),
+        ("-ignore=unusable-records", "only the value manual-virtual-ips"),
         ("-data-dir=", "Missing the required -data-dir"),
         ("-data-dir=/nonexistent", "/nonexistent/raft does not exist"),
         ("-consul-version=1.20", "is used by another agent"),

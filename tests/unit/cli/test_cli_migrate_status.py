@@ -165,6 +165,28 @@ def test_a_hand_back_that_would_fail_is_not_offered(agent, run):
     assert "not offered: Consul cannot use the auth method" in step["Message"]
 
 
+def test_the_loss_of_manual_virtual_ips_can_be_accepted(agent, run):
+    def data(offset, *manual):
+        enabled = record(31, {"Key": "virtual-ips", "Value": "true"})
+        return enabled, virtual_ip("web", offset, ManualIPs=[*manual])
+
+    def step(*flags):
+        return status(run, "-rollback", *flags)[1]["NextStep"]["Message"]
+
+    flag = "-ignore=manual-virtual-ips"
+    cluster(agent, "py1")
+    same_data(agent, "py1", *data(1, "127.0.9.1"))
+    assert "not offered: Consul would lose the manual virtual IPs of web" in step()
+    assert f"-consul-version=1.20 {flag}', and start Consul" in step(flag)
+    cluster(agent, "py1 py2 go1")
+    same_data(agent, "py1 py2", *data(1, "127.0.9.1"))
+    agent.answer(SERVER + "go1", archive_of(*data(1)))
+    assert "the servers disagree" in step()
+    assert step(flag).startswith("Hand the data back")
+    agent.answer(SERVER + "go1", archive_of(*data(2)))
+    assert "the servers disagree" in step(flag)
+
+
 def test_secondary_datacenters_are_migrated_first(agent, run):
     cluster(agent, "go1")
     remote = member("go9")

@@ -175,6 +175,27 @@ def test_data_that_consul_would_lose_is_named(tmp_path, written, cause, applied)
     assert_refused(raft, f"Nothing was changed.*{cause}")
 
 
+@pytest.mark.parametrize("applied", [0, 4])
+def test_manual_virtual_ips_are_printed_if_their_loss_is_accepted(tmp_path, applied):
+    written = [
+        metadata("virtual-ips", "true"),
+        PROXY,
+        encode_manual("db", ["10.0.0.1"]),
+    ]
+    raft = pyconsul_directory(tmp_path, log_of(written), applied)
+    text = export(raft, (1, 20), ["manual-virtual-ips"])
+    body = '{"Service": "db", "ManualVIPs": ["10.0.0.1"]}'
+    assert text.endswith(f"\nSet again in Consul: {body}")
+    assert "You can start Consul" in hand_back(raft)
+
+
+def test_accepting_the_manual_virtual_ips_accepts_no_other_loss(tmp_path):
+    written = [put("lease", ttl=10**9, expires_at=10**18)]
+    raft = pyconsul_directory(tmp_path, log_of(written), 0)
+    with pytest.raises(StoreError, match="TTLs of keys"):
+        export(raft, (1, 20), ["manual-virtual-ips"])
+
+
 def bound_route(kind, *services, certificate=""):
     listed = [{"Name": name} for name in services]
     own = {"Rules": [{"Services": listed}]} if kind == "http" else {"Services": listed}

@@ -99,6 +99,12 @@ class Difference(NamedTuple):
     """The servers whose fields differ from those of the first one with the record."""
 
     @property
+    def is_manual(self) -> bool:
+        """Whether only the manual addresses of a virtual IP's record can differ."""
+        is_whole = self.kind == "virtual IP" and not self.missing_on
+        return is_whole and {*self.fields} <= {"ManualIPs", "ModifyIndex"}
+
+    @property
     def finding(self) -> str:
         """The name for ``-ignore``, which needs no quotes in a shell."""
         name = quote(self.name, errors="replace")

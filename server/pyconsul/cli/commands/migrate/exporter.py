@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator
+import json
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from pyconsul.agent.cluster.way_back import has_consul_backup
@@ -35,7 +36,7 @@ _TRAILING_TYPES = (
 _ENTRY_OVERHEAD = 128
 
 
-def export(directory: Path, version: Version) -> str:
+def export(directory: Path, version: Version, ignored: Collection[str] = ()) -> str:
     """Convert a ``raft`` directory, and return the message for the operator.
 
     The caller holds the ``data_dir`` lock. Raises ``ConsulError`` or ``OSError``.
@@ -62,23 +63,29 @@ def export(directory: Path, version: Version) -> str:
                 "wait until the servers have a leader"
             )
         server = StoppedServer(directory, closing)
-        _stage(conversion, server, version)
+        manual_ips = _stage(conversion, server, version, ignored)
     expects_consul = has_consul_backup(directory)
     backup = conversion.commit_hand_back()
     text = f"Converted {directory} for Consul. pyconsul's files are in {backup}."
     if len(server.members.servers) > 1 and not expects_consul:
         # Only a leader with Consul's backup writes by Consul's rules in the meantime.
         text += "\nStop and convert all servers before you start Consul on any of them."
-    return text
+    return text + "".join(f"\nSet again in Consul: {body}" for body in manual_ips)
 
 
-def _stage(conversion: Conversion, server: StoppedServer, version: Version) -> None:
+def _stage(
+    conversion: Conversion,
+    server: StoppedServer,
+    version: Version,
+    ignored: Collection[str],
+) -> list[str]:
+    """Write Consul's files, and return the requests that set the manual virtual IPs."""
     with contextlib.ExitStack() as closing:
         state = StateStore()
         closing.callback(state.free)
         server.load_committed(state)
         committed = state.snapshot()
-        if losses := find_losses(server, state, committed, version):
+        if losses := find_losses(server, state, committed, version, ignored):
             lines = "".join(f"\n  {one_line(loss)}." for loss in losses)
             raise StoreError(
                 f"it would lose or change data. Nothing was changed.{lines}"
@@ -94,6 +101,8 @@ def _stage(conversion: Conversion, server: StoppedServer, version: Version) -> N
             with replacing(conversion.new / BOLT_FILE) as file:
                 write_log(file, _vote(server), _exported_entries(server, state))
             conversion.stage_guard()
+        rows = (row for row in state.virtual_ips.by_key.values() if row.manual)
+        return [json.dumps({"Service": x.name, "ManualVIPs": x.manual}) for x in rows]
 
 
 def _exported_entries(server: StoppedServer, state: StateStore) -> Iterator[Entry]:

@@ -30,19 +30,26 @@ OLDEST_HAND_BACK = (1, 20)
         "Consul version that will run on the data, as MAJOR.MINOR[.PATCH].",
         default="1.20",
     ),
+    Flag(
+        "ignore",
+        "With the value manual-virtual-ips, accept that Consul loses those addresses, "
+        "and print them.",
+    ),
     client=False,
 )
 def _hand_back(flags: Flags) -> int:
     require_arguments(flags, 0)
     directory = Path(required_flag(flags, "data-dir"), "raft")
     version = _parse_version(flags.text("consul-version"))
+    if (ignored := flags.text("ignore")) not in ("", "manual-virtual-ips"):
+        raise CommandError("-ignore accepts only the value manual-virtual-ips")
     if not directory.is_dir():
         raise CommandError(
             f"{directory} does not exist. Pass the data_dir of a server; a client "
             "agent's needs no conversion"
         )
     try:
-        line(asyncio.run(_convert(directory, version)))
+        line(asyncio.run(_convert(directory, version, ignored)))
     except ConsulError as error:
         raise CommandError(f"Cannot hand the data back to Consul: {error}") from None
     return 0
@@ -62,11 +69,11 @@ def _parse_version(text: str) -> Version:
     return (*version, int(match[3])) if match[3] else version
 
 
-async def _convert(directory: Path, version: Version) -> str:
+async def _convert(directory: Path, version: Version, ignored: str) -> str:
     from pyconsul.agent.data_dir import lock_data_dir
     from pyconsul.cli.commands.migrate.exporter import export
 
     async with contextlib.AsyncExitStack() as closing:
         # A lock file that root has created would keep the server's user out.
         closing.callback(await lock_data_dir(str(directory.parent), closing, wait_s=0))
-        return export(directory, version)
+        return export(directory, version, [ignored])

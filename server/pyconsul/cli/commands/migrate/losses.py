@@ -5,7 +5,7 @@ Consul loads a snapshot as it is, but it applies the later entries by its own ru
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from pyconsul.cli.commands.migrate.comparison import differences_of, hash_records
 from pyconsul.cli.commands.migrate.finding import listed
@@ -27,6 +27,8 @@ from pyconsul.types.consul_versions import Version
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import unpack
 
+MANUAL_IPS = "manual-virtual-ips"
+"""The loss that ``-ignore`` can accept. Consul has it whenever it loads a snapshot."""
 _OWN_COMMANDS = {
     commands.KV_HISTORY: "a change of the KV history",
     commands.VIRTUAL_IPS: "an assignment of virtual IPs",
@@ -39,7 +41,11 @@ _REPLAY_REMEDY = (
 
 
 def find_losses(
-    server: StoppedServer, state: StateStore, committed: Snapshot, version: Version
+    server: StoppedServer,
+    state: StateStore,
+    committed: Snapshot,
+    version: Version,
+    ignored: Collection[str] = (),
 ) -> list[str]:
     """Describe each loss. ``state`` has the committed state, and gets the rest."""
     datacenter = _datacenter(state, server.node_id)
@@ -57,7 +63,7 @@ def find_losses(
             state.apply(index, command)
         except (CommandError, *MALFORMED_ERRORS):
             misread.append(f"the unreadable log entry {index}")
-    if losses := [*state_losses(state, datacenter, version)]:
+    if losses := [*state_losses(state, datacenter, version, ignored)]:
         return losses
     if has_own_rules and not misread:
         misread += _changed_by_consul(server, state, committed)
@@ -88,7 +94,9 @@ def _lacking(features: Iterable[Feature], version: Version) -> list[Feature]:
     return [f for f in features if f.consul_since is None or f.consul_since > version]
 
 
-def state_losses(state: StateStore, datacenter: str, version: Version) -> Iterator[str]:
+def state_losses(
+    state: StateStore, datacenter: str, version: Version, ignored: Collection[str] = ()
+) -> Iterator[str]:
     """Describe what Consul would lose if it loaded a snapshot of ``state``."""
     rollback = rollback_limits(state.snapshot().chunks, datacenter)
     for loss in rollback.losses:
@@ -109,10 +117,11 @@ def state_losses(state: StateStore, datacenter: str, version: Version) -> Iterat
             f"Consul would change the virtual IPs of {listed(names)}. Roll back server "
             "by server, which keeps them"
         )
-    if manual := [one.name for one in addresses if one.manual]:
+    manual = [one.name for one in addresses if one.manual]
+    if manual and MANUAL_IPS not in ignored:
         yield (
             f"Consul would lose the manual virtual IPs of {listed(manual)}. Remove "
-            "them, and set them again in Consul"
+            f"them or pass -ignore={MANUAL_IPS}, and set them again in Consul"
         )
     if state.rules.version < DEFAULT.version:
         yield "Consul would merge the IDs that differ only by case. Rename one of each"

@@ -116,15 +116,18 @@ def _client_steps(
         yield Step("done", f"None. Every agent of {datacenter.name} runs {target}.")
 
 
-def with_hand_back(step: Step, datacenter: Datacenter, version: Version) -> Step:
+def with_hand_back(
+    step: Step, datacenter: Datacenter, version: Version, loses_ips: bool = False
+) -> Step:
     """Offer a hand-back before the step ``add-server``, which scripts still get."""
     server = datacenter.peer(PYCONSUL)
     if server is None:
         return step
+    flag = " -ignore=manual-virtual-ips" if loses_ips else ""
     message = (
         f"Hand the data back to Consul {dotted(version)} or later: on {server.name}, "
         "stop pyconsul, run 'pyconsul migrate hand-back -data-dir=DIRECTORY "
-        f"-consul-version={dotted(version)}', and start Consul."
+        f"-consul-version={dotted(version)}{flag}', and start Consul."
     )
     if len(datacenter.peers) > 1 and not datacenter.peer(CONSUL):
         message += (

@@ -29,7 +29,7 @@ from pyconsul.cli.commands.migrate.datacenter import (
 )
 from pyconsul.cli.commands.migrate.finding import listed, one_line
 from pyconsul.cli.commands.migrate.hand_back import OLDEST_HAND_BACK
-from pyconsul.cli.commands.migrate.losses import state_losses
+from pyconsul.cli.commands.migrate.losses import MANUAL_IPS, state_losses
 from pyconsul.cli.commands.migrate.members import check_untested
 from pyconsul.cli.commands.migrate.next_step import (
     Evidence,
@@ -90,9 +90,12 @@ def _status(flags: Flags) -> int:
         restart += check_for_consul(datacenter)
     can_sign = target == CONSUL or _can_sign(client, datacenter)
     evidence = _gather(client, datacenter)._replace(restart=restart, can_sign=can_sign)
-    step, ignored = next_step(datacenter, evidence, target, {*flags.many("ignore")})
+    accepted = {*flags.many("ignore")}
+    if MANUAL_IPS in accepted and not isinstance(evidence.comparison, str):
+        accepted |= {d.finding for d in evidence.comparison.differences if d.is_manual}
+    step, ignored = next_step(datacenter, evidence, target, accepted)
     if target == CONSUL and step.action == "add-server":
-        step = _offer_hand_back(client, datacenter, evidence, step)
+        step = _offer_hand_back(client, datacenter, evidence, step, accepted)
     report = _Report(datacenter, evidence, step, ignored)
     if as_json:
         print_json(_as_json(report))
@@ -155,7 +158,11 @@ def _can_sign(client: AgentClient, datacenter: Datacenter) -> bool | None:
 
 
 def _offer_hand_back(
-    client: AgentClient, datacenter: Datacenter, evidence: Evidence, step: Step
+    client: AgentClient,
+    datacenter: Datacenter,
+    evidence: Evidence,
+    step: Step,
+    ignored: set[str],
 ) -> Step:
     """Put the hand-back before ``step``, if it would accept the cluster's data."""
     if evidence.rollback is not None:
@@ -170,13 +177,13 @@ def _offer_hand_back(
             _snapshot(client, "/v1/snapshot", {"stale": ""}, failing) as (_, state),
             restored(state()) as store,
         ):
-            obstacle = next(state_losses(store, datacenter.name, version), "")
+            obstacle = next(state_losses(store, datacenter.name, version, ignored), "")
     except (CommandError, ConsulError) as error:
         obstacle = str(error)
     if obstacle:
         message = f"{step.message} A hand-back is not offered: {obstacle}."
         return step._replace(message=message)
-    return with_hand_back(step, datacenter, version)
+    return with_hand_back(step, datacenter, version, MANUAL_IPS in ignored)
 
 
 def _compare(
