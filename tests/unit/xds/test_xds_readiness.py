@@ -84,6 +84,17 @@ async def test_a_sidecar_is_not_ready_while_its_intentions_are_loading(servers):
 
 
 @simulated
+async def test_a_sidecar_whose_public_listener_fails_gets_its_upstreams(servers):
+    servers.instances["db", "dc1"] = [instance("127.0.1.1")]
+    invalid = sidecar("db", Config={"envoy_public_listener_json": "{"})
+    for proxy, failing in ((invalid, set()), (sidecar("db"), {"Intention.Match"})):
+        servers.failing = failing
+        envoy = await Envoy().connect(Agent(servers, proxy))
+        (name,) = envoy.resources["listeners"]
+        assert name.startswith("db:")
+
+
+@simulated
 async def test_a_slow_datacenter_does_not_delay_the_public_listener(servers):
     delay(servers, lambda _, args: args.datacenter == "dc2")
     proxy = sidecar({"DestinationName": "api", "Datacenter": "dc2"})

@@ -134,7 +134,11 @@ class Configuration(NamedTuple):
         built = (result for _, result in self.parts)
         if self.proxy.service.kind.endswith("-gateway"):
             return bool(self.resources[LISTENER]) or not any(x.problems for x in built)
-        return bool(self.resources[SECRET]) and not next(built).is_pending
+        if not self.resources[LISTENER] or (public := next(built)).is_pending:
+            return False
+        # Despite a failed public listener, a certificate lets it call its upstreams.
+        leaves = (known for key, known in public.read.items() if key.what == "leaf")
+        return not any(known and isinstance(known[0], Exception) for known in leaves)
 
 
 class ConfigBuilder:
