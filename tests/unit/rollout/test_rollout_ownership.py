@@ -222,6 +222,35 @@ def test_slow_reads_do_not_hold_back_the_owners_heartbeats(
     in_world(monkeypatch, scenario)
 
 
+def test_a_slow_link_keeps_its_connection_and_reads_again_later(monkeypatch):
+    async def scenario(world):
+        tool, cancelled = await serving(world), []
+        request = tool.request
+
+        async def recording(method, *args, **options):
+            try:
+                return await request(method, *args, **options)
+            except asyncio.CancelledError:
+                cancelled.append(method)
+                raise
+
+        tool.request, tool.latency_s = recording, {"GET": 1.5, "PUT": 1.5}
+        await asyncio.sleep(10 * TTL_S)
+        assert len(cancelled) == 1
+        tool.latency_s = {"GET": 0, "PUT": 0}
+        await asyncio.sleep(TTL_S)
+        green = Tool(world, is_server=True, port=GREEN)
+        green.listen()
+        await world.settle()
+        green.listen(False)
+        await world.settle()
+        for _ in range(40):
+            await asyncio.sleep(0.25)
+            assert (world.owner, world.status) == (green, "critical")
+
+    in_world(monkeypatch, scenario)
+
+
 @pytest.mark.parametrize(("read_s", "write_s"), [(3600, 0), (2.5, 2.5)])
 def test_slow_reads_keep_the_start_the_drain_and_the_stop(monkeypatch, read_s, write_s):
     async def scenario(world):
