@@ -137,6 +137,7 @@ def test_a_disabled_wait_does_not_disable_a_later_one(tmp_path):
         ("", {"CONSUL_HTTP_ADDR": "127.0.0.2:80"}, "127.0.0.2:80"),
         ("", {}, "http://127.0.0.1:8500"),
         ("unix:///run/consul.sock", {}, "unix:///run/consul.sock"),
+        ("localhost:8500/", {}, "localhost:8500"),
         ("localhost:8501", {"CONSUL_HTTP_SSL": "true"}, "https://localhost:8501"),
         ("http://localhost:8501", {"CONSUL_HTTP_SSL": "1"}, "https://localhost:8501"),
     ],
