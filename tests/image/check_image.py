@@ -286,7 +286,16 @@ class Pod:
             for path in tmp consul/data; do mount -t tmpfs none $path; done
             exec chroot --userspec=100:1000 . docker-entrypoint.sh {command}
         """
-        unshare = "unshare --net --mount --pid --fork --kill-child sh -ec".split()
+        unshare = [
+            "unshare",
+            "--net",
+            "--mount",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "sh",
+            "-ec",
+        ]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [*unshare, script], env=self.environment, stdout=log, stderr=log
@@ -332,7 +341,7 @@ def test_an_early_sigterm_stops_pid_1(pod, delay_s):
 def test_pid_1_reloads_restarts_in_place_and_leaves(pod):
     pod.start("consul agent -bind=127.0.0.1 -retry-join=127.0.0.2 -retry-interval=1s")
     pod.wait_for_log("Consul agent running!")
-    server = "agent -dev -node=server -bind=127.0.0.2 -client=127.0.0.2".split()
+    server = ["agent", "-dev", "-node=server", "-bind=127.0.0.2", "-client=127.0.0.2"]
     with subprocess.Popen(
         pod.command("/bin/consul", *server), stdout=subprocess.DEVNULL
     ):

@@ -51,7 +51,16 @@ def as_pid_1(directory, command, **variables):
     (directory / "in.tpl").write_text('{{ key "a" }}')
     environment = {"PATH": f"{BIN}:{os.environ['PATH']}", "TMPDIR": str(directory)}
     environment |= {"CONSUL_CONFIG_DIR": str(directory), **variables}
-    unshare = "unshare --net --pid --fork --kill-child --mount-proc sh -c".split()
+    unshare = [
+        "unshare",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-c",
+    ]
     script = f"ip link set lo up && exec {command} > log 2>&1"
     with subprocess.Popen([*unshare, script], cwd=directory, env=environment) as parent:
         try:
