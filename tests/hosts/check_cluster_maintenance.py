@@ -67,14 +67,14 @@ def test_reboot_all_hosts(dc):
 
 @pytest.mark.parametrize("version", images.ROLLBACK_VERSIONS)
 def test_roll_back_the_package_and_upgrade_again(dc, version):
-    before = dc.node_ids()
+    before, release = dc.node_ids(), tuple(map(int, version.split(".")))
     check = quoted(PAGE, "Roll back the package", "journalctl")
     assert not any(dc.on_each(f"{check} || [ $? = 1 ]").values())
     dc.use_package(images.package_of(version))
     with dc.procedure(PAGE, "Roll back the package") as (loop,):
-        if version != "0.10":
+        if release <= (0, 9):
             dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.9")[0])
-        if version not in ("0.10", "0.9"):
+        if release <= (0, 8):
             dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.8")[0])
         if version == "0.5":
             dc.run(code("../../UPGRADING-OLDER.md", "Roll back to 0.5")[0])
