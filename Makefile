@@ -34,7 +34,7 @@
 #   make test-dist  tests that build in roots without Python, with and without glibc
 #   make test-dist-arm64  builds the arm64 files and tests them under QEMU
 #   make test-hosts runs the guides on five hosts with systemd (as root)
-#   make test-pods  runs the Helm chart's README in real pods (as root)
+#   make test-pods  runs the guides of both Helm charts in real pods (as root)
 #   make docs-site  the manual as a searchable site, in build/docs-site
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then

@@ -1,4 +1,4 @@
-"""Run the Helm chart's README in real pods. Additional arguments go to pytest."""
+"""Run the Helm charts' guides in real pods. Additional arguments go to pytest."""
 
 import argparse
 import os
@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from .bed import CACHE, HERE, obstacle, prepare
+from .consul_images import missing
 
 PARTS = sorted(path.stem.removeprefix("check_") for path in HERE.glob("check_*.py"))
 
@@ -42,7 +43,10 @@ if options.run:
 
 
 def run_part(part):
-    pytest = [sys.executable, "-um", "pytest", "-qsx", "--tb=short", "--timeout=900"]
+    pytest = [sys.executable, "-um", "pytest", "-qsx", "--tb=short", "--timeout=1200"]
+    if part.startswith("consul_") and (reason := missing(part)):
+        print(f"[{part}] SKIPPED: {reason}.", flush=True)
+        return 0
     command = [HERE / "node.sh", *pytest, *arguments, HERE / f"check_{part}.py"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:
         for line in node.stdout:

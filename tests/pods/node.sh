@@ -96,7 +96,9 @@ if [ $$ = 1 ]; then
   protect_kernel_settings
   mount_directories
   create_network
-  unset http_proxy https_proxy HTTP_PROXY HTTPS_PROXY "${!CONSUL_@}" "${!HELM_@}" "${!XDG_@}"
+  unset http_proxy https_proxy HTTP_PROXY HTTPS_PROXY "${!HELM_@}" "${!XDG_@}"
+  # These variables could point to a real cluster. The others name the test's programs.
+  unset $(compgen -e CONSUL_ | grep -vxE 'CONSUL_(CHART|NEW|K8S|DATAPLANE)')
   export HOME=$STATE/home KUBECONFIG=$STATE/kubeconfig IMAGE=localhost/pyconsul
   if ! "$HERE/cluster.sh"; then
     tail -n 5 "$STATE"/*.log >&2
