@@ -222,6 +222,22 @@ def test_slow_reads_do_not_hold_back_the_owners_heartbeats(
     in_world(monkeypatch, scenario)
 
 
+def test_an_owner_with_slow_writes_notices_a_takeover(monkeypatch):
+    async def scenario(world):
+        blue = await serving(world)
+        blue.latency_s["PUT"] = 1.2
+        await asyncio.sleep(TTL_S)
+        green = Tool(world, is_server=True, port=GREEN)
+        green.listen()
+        await asyncio.sleep(2 * TTL_S)
+        blue.stop()
+        for _ in range(40):
+            await asyncio.sleep(0.25)
+            assert (world.owner, world.status) == (green, "passing")
+
+    in_world(monkeypatch, scenario)
+
+
 def test_a_slow_link_keeps_its_connection_and_reads_again_later(monkeypatch):
     async def scenario(world):
         tool, cancelled = await serving(world), []
