@@ -175,7 +175,7 @@ convert() {
     pyconsul migrate hand-back -data-dir=/consul/data "$@"' - -consul-version="$version" $IGNORE) ||
     image=$PYCONSUL_IMAGE is_refused=true
   sed '/^Set again in Consul: /d' <<<"$report"
-  [[ $report != Converted* ]] || manual_ips=$(sed -n 's/^Set again in Consul: //p' <<<"$report")
+  [[ $report != Converted* ]] || sed -n 's/^Set again in Consul: //p' <<<"$report" | save_manual_ips
   k set image "pod/$1" "consul=$image" >/dev/null
   wait_until "the kubelet of $1" has_kubelet_seen_image "$1"
   k exec "$1" -c hand-back -- touch /dev/shm/done || true
@@ -244,9 +244,22 @@ require_offer() { # require_offer POD FLAG...
     fail "The status does not offer a hand-back, so pyconsul keeps running on $1."
 }
 
-# The leader skips a write that would not change its own copy, so each list is cleared.
+# A hand-back prints the addresses only once, and this script can be interrupted.
+save_manual_ips() {
+  k create configmap $TOOL --from-file=ips=/dev/stdin --dry-run=client -o json |
+    k apply --server-side -f - >/dev/null
+}
+
 restore_manual_ips() {
-  [ -z "$manual_ips" ] || in_tool "$name-0" "$manual_ips" python3 -c '
+  local ips
+  ips=$(k get configmap $TOOL --ignore-not-found -o 'jsonpath={.data.ips}')
+  [ -z "$ips" ] || wait_until "the leader to accept the manual virtual IPs" set_manual_ips "$ips"
+  k delete configmap $TOOL --ignore-not-found >/dev/null
+}
+
+# The leader skips a write that would not change its own copy, so each list is cleared.
+set_manual_ips() {
+  in_tool "$name-0" "$1" python3 -c '
 import json, os, ssl, sys, httpx
 context = ssl.create_default_context(cafile=os.environ.get("CONSUL_CACERT"))
 headers = {"X-Consul-Token": os.environ["CONSUL_HTTP_TOKEN"]}
@@ -273,12 +286,12 @@ hand_back() {
   version=$(k logs $TOOL -c version | sed -n 's/^Consul v\([0-9.]*\).*/\1/p')
   [ -n "$version" ] && ! k logs $TOOL -c version | grep -q pyconsul ||
     fail "CONSUL_IMAGE is not an image of Consul."
-  converted=" " manual_ips=
+  converted=" "
   while wait_until "healthy servers" choose_next && [ -n "$next" ]; do
     if $is_running; then require_offer "$next" "$@"; fi
     convert "$next"
   done
-  wait_until "Consul to accept the manual virtual IPs" restore_manual_ips
+  restore_manual_ips
   remove_pause
   has_paused=false
   if ! has_image "$CONSUL_IMAGE"; then
@@ -295,6 +308,7 @@ cancel() {
   remove_pause
   wait_until "healthy servers" are_stable
   resume_updates
+  restore_manual_ips
   echo "The hand-back is cancelled."
 }
 

@@ -20,10 +20,10 @@ kubectl() {
 }
 export -f kubectl
 """
-# The script is killed while the first new pod is paused.
+# The script is killed when it calls kubectl with the text in KILL_AT.
 KILLED = """
 kubectl() {
-  [[ $* != *"migrate hand-back"* ]] || { kill -KILL $$ && exit 1; }
+  [[ $* != *"$KILL_AT"* ]] || { kill -KILL $$ && exit 1; }
   command kubectl "$@"
 }
 export -f kubectl
@@ -126,7 +126,10 @@ def test_the_hand_back_returns_to_consul(consul_release):
     manual = {"Service": "db", "ManualVIPs": ["10.244.9.10"]}
     assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
     with replacing_servers(release, "Go back", "consul"):
-        release.run(KILLED + steps("Go back"), fails=True)
+        # The first new pod is still paused, and then all servers are converted.
+        for text in ("migrate hand-back", "service-virtual-ip"):
+            release.environment["KILL_AT"] = text
+            assert "Killed" in release.run(KILLED + steps("Go back"), fails=True)
         assert "The hand-back is complete" in release.run(steps("Go back"))
     assert_is_as_helm_made_it(release)
     for pod in release.get(SERVER_PODS)["items"]:
