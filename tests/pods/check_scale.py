@@ -1,6 +1,15 @@
 """Change the number of servers. Each test ends with three."""
 
-from .release import UPGRADE, steps
+import pytest
+
+from .release import UPGRADE, steps, until
+
+
+@pytest.fixture(autouse=True)
+def _servers_are_available(release):
+    """The chart rejects a scale-down until the servers have been ready for 15 s."""
+    servers = "statefulset pyconsul-server"
+    until(lambda: release.get(servers)["status"].get("availableReplicas") == 3)
 
 
 def scale(count):
