@@ -30,6 +30,8 @@ pytestmark = [
 
 ROOT = "11111111-2222-3333-4444-555555555555"
 SHOP = "/api/v1/namespaces/shop"
+ENDPOINT = "192.0.2.7"
+"""Kubernetes rejects a loopback address as an endpoint. Nothing dials this one."""
 RESOURCES = {
     "consul.hashicorp.com/v1alpha1": """ControlPlaneRequestLimit ExportedServices
         GatewayClassConfig GatewayPolicy IngressGateway JWTProvider Mesh MeshService
@@ -177,10 +179,9 @@ def start_pod(kubernetes):
 
 
 def set_endpoints(kubernetes, field):
-    # Kubernetes rejects a loopback address here. The injector uses the pod's instead.
     target = {"kind": "Pod", "name": "web-1", "namespace": "shop"}
     subset = {
-        field: [{"ip": "192.0.2.7", "targetRef": target}],
+        field: [{"ip": ENDPOINT, "targetRef": target}],
         "ports": [{"port": 8080}],
     }
     body = {"metadata": {"name": "web"}, "subsets": [subset]}
@@ -257,7 +258,8 @@ def test_a_pod_becomes_a_service_with_a_sidecar(kubernetes, server, tmp_path):
         set_endpoints(kubernetes, "notReadyAddresses")
         [instance] = wait("health/service/web?", bool)
         [proxy] = wait("health/connect/web?", bool)
-        assert instance["Service"]["Address"] == pod["status"]["podIP"]
+        # The injector's version decides which of these addresses it registers.
+        assert instance["Service"]["Address"] in (pod["status"]["podIP"], ENDPOINT)
         assert [check["Status"] for check in proxy["Checks"]] == ["critical"]
         [upstream] = proxy["Service"]["Proxy"]["Upstreams"]
         assert upstream["DestinationName"] == "db"
