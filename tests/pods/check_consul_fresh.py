@@ -1,6 +1,7 @@
 """Install HashiCorp's chart with pyconsul's image."""
 
-from .consul_release import steps, values
+from .consul_release import values
+from .consul_switch import steps
 from .release import until
 
 CONTROLLERS = "connect-injector", "sync-catalog"

@@ -12,20 +12,13 @@ from http.client import HTTPConnection, HTTPSConnection
 from itertools import pairwise
 from types import SimpleNamespace
 
-from typed_docs import blocks, script
-
 from . import consul_images as images
 from .bed import HERE, ROOT
 from .release import until
 from .writer import Writer
 
-GUIDE = "docs/how-to/operate/consul-helm-chart.md"
 BY_KUBERNETES, BY_CONSUL = "http://web.apps/", "http://web.virtual.consul/"
 """The second name needs a server for each lookup."""
-
-
-def steps(section):
-    return "".join(script([*blocks(GUIDE, "Prepare"), *blocks(GUIDE, section)]))
 
 
 def longest_gap(times):

@@ -3,10 +3,13 @@
 import json
 from contextlib import contextmanager
 
+from typed_docs import blocks, script
+
 from . import consul_images as images
-from .consul_release import BY_CONSUL, BY_KUBERNETES, steps, values
+from .consul_release import BY_CONSUL, BY_KUBERNETES, values
 from .release import until
 
+PAGE = "docs/how-to/operate/consul-helm-chart.md"
 # A Consul follower fails the lookups of its dataplanes for the last 5 s of its leave.
 # Each dataplane then needs a few seconds to find another server.
 LEAVING_CONSUL_S = 20
@@ -28,6 +31,10 @@ kubectl() {
 }
 export -f kubectl
 """
+
+
+def steps(section):
+    return "".join(script([*blocks(PAGE, "Prepare"), *blocks(PAGE, section)]))
 
 
 @contextmanager

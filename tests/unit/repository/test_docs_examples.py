@@ -71,7 +71,8 @@ def sections_run_by(source: str) -> list[tuple[str, str]]:
     guides = re.findall(r'\b(?:procedure|code)\(\s*"([^"]+)"(?:, "([^"]+)")?', source)
     found += [(normpath(f"docs/how-to/{page}"), section) for page, section in guides]
     if page := re.search(r'^PAGE = "(.+)"$', source, re.M):
-        found += [(page[1], name) for name in re.findall(r'steps\("([^"]+)"', source)]
+        names = re.findall(r'(?:steps\(|blocks\(PAGE, )"([^"]+)"', source)
+        found += [(page[1], name) for name in names]
     return found
 
 
