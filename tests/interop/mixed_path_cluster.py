@@ -272,6 +272,14 @@ class MixedCluster(contextlib.ExitStack):
         )
         for path in self.paths:
             self._until(path.entry, "GET", "agent/connect/ca/leaf/ready")
+        # Gossip can miss a simultaneous join, which the next push/pull repairs.
+        for agent in self._agents:
+            count = sum(one.datacenter == agent.datacenter for one in self._agents)
+            agent.eventually(
+                "/v1/agent/members",
+                lambda members, count=count: len(members) == count,
+                TIMEOUT_S,
+            )
 
     def _until(self, agent, method, path):
         polling.until(
