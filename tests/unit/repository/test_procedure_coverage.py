@@ -5,7 +5,7 @@ import re
 from typed_docs import ROOT
 
 EXEMPT = {
-    "operate/consul-helm-chart.md": "The pod tests run it under traffic.",
+    "operate/consul-helm-chart.md": "make test-pods runs it under traffic",
     "operate/docker.md": "starts new containers; make test-image runs it",
     "operate/doctor.md": "only reads",
     "operate/federation.md": "starts new agents; second-datacenter.md adds a real one",
