@@ -7,6 +7,8 @@ USAGE="Usage: migrate.sh check | status | cancel | hand-back [-ignore=FINDING]..
 Set NAMESPACE, RELEASE and PYCONSUL_IMAGE, and CONSUL_IMAGE for hand-back."
 WAIT_S=900
 CONTAINER='[?(@.name=="consul")]'
+READY='.status.conditions[?(@.type=="Ready")].status'
+REVISION=.metadata.labels.controller-revision-hash
 TOOL=pyconsul-migrate
 # consul-k8s gives each mesh service a manual virtual IP, which Consul does not load from
 # a snapshot. The hand-back prints these addresses, and this script sets them again.
@@ -124,7 +126,7 @@ status() {
 # the pod continues after two minutes. OnDelete keeps Kubernetes from replacing pods.
 add_pause() {
   local pause=/spec/template/spec/initContainers/0
-  k patch "$statefulset" -p 'spec: {updateStrategy: {type: OnDelete, rollingUpdate: null}}' >/dev/null
+  stop_updates
   remove_pause
   patch_and_wait --type=json -p "
     - {op: copy, from: /spec/template/spec/containers/0, path: $pause}
@@ -135,6 +137,10 @@ add_pause() {
     - {op: add, path: $pause/command, value: [sh, -c, 'trap exit TERM; n=0;
        until [ -e /dev/shm/done ] || [ \$n = 120 ]; do
        sleep 1; [ -e /dev/shm/busy ] && n=0 || n=\$((n + 1)); done']}"
+}
+
+stop_updates() {
+  patch_and_wait -p 'spec: {updateStrategy: {type: OnDelete, rollingUpdate: null}}'
 }
 
 patch_and_wait() {
@@ -314,12 +320,20 @@ cancel() {
 
 has_image() { is "$statefulset" ".spec.template.spec.containers$CONTAINER.image" "$1"; }
 
-# "kubectl rollout status" would not wait if the template has returned to an old revision.
+# A rolling update could stop a server before the previous one votes, and lose the quorum.
 resume_updates() {
+  local pod revision
   echo "Restarting the servers without the init container"
+  has_paused=true
+  stop_updates
+  revision=$(field "$statefulset" .status.updateRevision)
+  for pod in "${servers[@]}"; do
+    is "pod/$pod" $REVISION "$revision" || k delete pod "$pod" >/dev/null
+    wait_until "the new pod $pod" is "pod/$pod" "$REVISION} {$READY" "$revision True"
+    wait_until "healthy servers" are_stable
+  done
   patch_and_wait -p 'spec: {updateStrategy: {type: RollingUpdate}}'
-  wait_until "the new pods" is "$statefulset" .status.updatedReplicas ${#servers[@]}
-  wait_until "healthy servers" are_stable
+  has_paused=false
 }
 
 clean_up() {
