@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul.cli.commands.tls.certificates import issue_certificate, load_ca
 from pyconsul.mesh import certificates as mesh
@@ -26,6 +27,11 @@ KEYS = {
     "rsa-pkcs1": "genrsa -traditional",
     "rsa-pkcs8": "genpkey -algorithm RSA",
     "ed25519": "genpkey -algorithm ED25519",
+    "ed448": "genpkey -algorithm ED448",
+    "pss": "genpkey -algorithm RSA-PSS",
+    "pss-sha256": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha256",
+    "pss-sha384": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha384"
+    " -pkeyopt rsa_pss_keygen_mgf1_md:sha512 -pkeyopt rsa_pss_keygen_saltlen:64",
 }
 CAS = {
     **{key: {"key": key} for key in KEYS},
@@ -37,6 +43,11 @@ CAS = {
     "non-ascii": {"subject": "/CN=Zoë"},
     "multi-valued": {"subject": "/DC=org/O=b+OU=a/emailAddress=ca@example.org"},
     "intermediate": {"is_intermediate": True},
+    "pss-intermediate": {"key": "pss-sha384", "is_intermediate": True},
+    **{
+        f"t61-{key}": {"key": key, "mask": "default", "subject": "/O=Müller/CN=CA"}
+        for key in ("sec1", "rsa-pkcs8", "ed25519", "pss")
+    },
 }
 
 
@@ -139,17 +150,21 @@ def handshake(directory, is_strict):
 @pytest.mark.parametrize("kind", CAS)
 def test_a_certificate_from_a_foreign_ca_verifies(tmp_path, kind, signer):
     ca, key = make_ca(tmp_path, **CAS[kind])
-    if kind == "ed25519" and signer not in (by_command, by_template):
+    is_edwards = CAS[kind].get("key", "").startswith("ed")
+    if is_edwards and signer not in (by_command, by_template):
         with pytest.raises(mesh.CertificateError, match=r"EC (n)?or RSA"):
             signer(ca, key)
         return
     chain, leaf_key = signer(ca, key)
     (tmp_path / "chain.pem").write_text(chain + ca)
     (tmp_path / "leaf.key").write_text(leaf_key)
-    *_, issued, issuer = x509.load_pem_x509_certificates((chain + ca).encode())
+    issued = x509.load_pem_x509_certificates(chain.encode())[-1]
+    (tmp_path / "issued.pem").write_bytes(issued.public_bytes(Encoding.PEM))
     # Go compares the names byte by byte, whereas OpenSSL normalizes them.
-    assert issuer.subject.public_bytes() in issuer.tbs_certificate_bytes
-    assert issuer.subject.public_bytes() in issued.tbs_certificate_bytes
+    dump = "x509 -noout -nameopt dump_all,dump_der,sep_comma_plus -in"
+    subject = openssl(tmp_path, f"{dump} ca.pem -subject")
+    issuer = openssl(tmp_path, f"{dump} issued.pem -issuer")
+    assert issuer.removeprefix("issuer") == subject.removeprefix("subject")
     openssl(tmp_path, "verify -CAfile root.pem -untrusted chain.pem chain.pem")
     # Strict verification rejects a CA that has no key identifier.
     handshake(tmp_path, is_strict=kind != "no-id")

@@ -13,11 +13,11 @@ from secrets import randbits
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul.mesh.certificates import PrivateKey, key_pem, read_any_key
-from pyconsul_support.system.x509_signing import sign
+from pyconsul_support.system.x509_signing import EdwardsKey, sign
 
 DEFAULT_COMMON_NAME = "Consul Agent CA"
 ORGANIZATION = "pyconsul"
@@ -43,7 +43,7 @@ class CertificateAuthority:
     """A CA certificate together with its private signing key."""
 
     certificate: x509.Certificate
-    key: PrivateKey | ed25519.Ed25519PrivateKey
+    key: PrivateKey | EdwardsKey
 
 
 def create_ca(
@@ -89,8 +89,8 @@ def load_ca(
         private = read_any_key(key.decode("ascii", "replace"))
     except ValueError as error:
         raise ValueError(f"{paths[1]}: {error}") from None
-    if not isinstance(private, PrivateKey | ed25519.Ed25519PrivateKey):
-        raise ValueError(f"{paths[1]}: the private key is not EC, RSA or Ed25519")
+    if not isinstance(private, PrivateKey | EdwardsKey):
+        raise ValueError(f"{paths[1]}: the private key is not EC, RSA or EdDSA")
     if private.public_key() != parsed.public_key():
         raise ValueError("the key does not match the certificate")
     return CertificateAuthority(parsed, private)
