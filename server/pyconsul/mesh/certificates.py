@@ -25,7 +25,7 @@ from pyconsul.mesh.settings import Settings
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul_client.mesh.names import Name
 from pyconsul_support.redaction import SecretStr, hide_secrets
-from pyconsul_support.system.x509_signing import key_id_of, sign
+from pyconsul_support.system.x509_signing import extensions_of, key_id_of, name_of, sign
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
@@ -223,7 +223,7 @@ def configured_root(settings: Settings) -> Issuer:
 
 
 def _is_ca(certificate: x509.Certificate) -> bool:
-    extensions = certificate.extensions
+    extensions = extensions_of(certificate)
     try:
         return bool(extensions.get_extension_for_class(x509.BasicConstraints).value.ca)
     except x509.ExtensionNotFound:
@@ -262,16 +262,18 @@ def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
     until = since + CROSS_SIGNED
     builder = (
         x509.CertificateBuilder()
-        .subject_name(root.subject)
+        .subject_name(name_of(root))
         .public_key(public)
         .serial_number(serial_number)
         .not_valid_before(_date(since))
         .not_valid_after(_date(until))
     )
-    for extension in root.extensions:
+    for extension in extensions_of(root):
         if not isinstance(extension.value, x509.AuthorityKeyIdentifier):
             builder = builder.add_extension(extension.value, extension.critical)
-    return _signed(builder, _issuer_key(old.private_key), by)
+    key = _issuer_key(old.private_key)
+    signed = sign(builder, key, by, _key_id(key.public_key()), root)
+    return signed.public_bytes(serialization.Encoding.PEM).decode("ascii")
 
 
 def sign_intermediate(

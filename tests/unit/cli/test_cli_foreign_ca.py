@@ -32,9 +32,12 @@ KEYS = {
     "pss-sha256": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha256",
     "pss-sha384": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha384"
     " -pkeyopt rsa_pss_keygen_mgf1_md:sha512 -pkeyopt rsa_pss_keygen_saltlen:64",
+    "pss-unsupported": "genpkey -algorithm RSA-PSS"
+    " -pkeyopt rsa_pss_keygen_md:sha512-256",
 }
+T61 = {"mask": "default", "subject": "/O=Müller/CN=CA"}
 CAS = {
-    **{key: {"key": key} for key in KEYS},
+    **{key: {"key": key} for key in KEYS if key != "pss-unsupported"},
     "sha1-id": {"key_id": "hash"},
     "short-id": {"key_id": "01020304"},
     "no-id": {"key_id": "none"},
@@ -43,9 +46,10 @@ CAS = {
     "non-ascii": {"subject": "/CN=Zoë"},
     "multi-valued": {"subject": "/DC=org/O=b+OU=a/emailAddress=ca@example.org"},
     "intermediate": {"is_intermediate": True},
+    "t61-authority": {**T61, "authority": "keyid:always,issuer:always"},
     "pss-intermediate": {"key": "pss-sha384", "is_intermediate": True},
     **{
-        f"t61-{key}": {"key": key, "mask": "default", "subject": "/O=Müller/CN=CA"}
+        f"t61-{key}": {"key": key, **T61}
         for key in ("sec1", "rsa-pkcs8", "ed25519", "pss")
     },
 }
@@ -67,6 +71,7 @@ def make_ca(
     subject="/O=Example/CN=Agent CA",
     is_intermediate=False,
     constraints="",
+    authority="none",
 ):
     """Return a CA's certificate and key, and write its root to ``root.pem``."""
     (directory / f"{name}.key").write_text(openssl(directory, KEYS[key]))
@@ -81,7 +86,7 @@ def make_ca(
         make_ca(directory, "root", key_id="hash", subject="/CN=Root")
         command += " -CA root.pem -CAkey root.key -addext authorityKeyIdentifier=keyid"
     else:
-        command += " -addext authorityKeyIdentifier=none"
+        command += f" -addext authorityKeyIdentifier={authority}"
     openssl(directory, command, "-subj", subject)
     pem = (directory / f"{name}.pem").read_text()
     if not is_intermediate:
@@ -168,6 +173,23 @@ def test_a_certificate_from_a_foreign_ca_verifies(tmp_path, kind, signer):
     openssl(tmp_path, "verify -CAfile root.pem -untrusted chain.pem chain.pem")
     # Strict verification rejects a CA that has no key identifier.
     handshake(tmp_path, is_strict=kind != "no-id")
+
+
+@pytest.mark.parametrize("kind", ["sec1", "multi-valued", "t61-authority"])
+def test_a_foreign_root_is_cross_signed(tmp_path, kind):
+    new, new_key = make_ca(tmp_path, **CAS[kind])
+    old, old_key = make_ca(tmp_path, "old", subject="/CN=Old", key_id="hash")
+    issuer = mesh.Issuer(certificate=old, private_key=old_key)
+    signed = mesh.cross_sign(issuer, new, 8, time.time_ns())
+    leaf, leaf_key = by_mesh(new, new_key)
+    (tmp_path / "chain.pem").write_text(leaf + signed)
+    (tmp_path / "leaf.key").write_text(leaf_key)
+    handshake(tmp_path, is_strict=True)
+
+
+def test_a_key_that_needs_an_unsupported_hash_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="limited to an unsupported hash"):
+        by_command(*make_ca(tmp_path, key="pss-unsupported"))
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from pyconsul.mesh.certificates import PrivateKey, key_pem, read_any_key
-from pyconsul_support.system.x509_signing import EdwardsKey, sign
+from pyconsul_support.system.x509_signing import EdwardsKey, extensions_of, sign
 
 DEFAULT_COMMON_NAME = "Consul Agent CA"
 ORGANIZATION = "pyconsul"
@@ -137,7 +137,7 @@ def _check_can_sign(
     end = authority.not_valid_after_utc
     if end < datetime.now(UTC):
         raise ValueError(f"the CA certificate expired on {end:%Y-%m-%d}")
-    values = (extension.value for extension in authority.extensions)
+    values = (extension.value for extension in extensions_of(authority))
     limits = next((x for x in values if isinstance(x, x509.NameConstraints)), None)
     permitted = (limits and limits.permitted_subtrees) or ()
     excluded = (limits and limits.excluded_subtrees) or ()
