@@ -13,6 +13,8 @@ TOOL=pyconsul-migrate
 # consul-k8s gives each mesh service a manual virtual IP, which Consul does not load from
 # a snapshot. The hand-back prints these addresses, and this script sets them again.
 IGNORE=-ignore=manual-virtual-ips
+# It prints them only once, and this script can be interrupted, so the volume keeps them.
+REPORT=/consul/data/hand-back-report
 
 fail() {
   echo "$*" >&2
@@ -150,8 +152,8 @@ patch_and_wait() {
 }
 
 remove_pause() {
-  k patch "$statefulset" -p 'spec: {template: {spec:
-    {initContainers: [{name: hand-back, $patch: delete}]}}}' >/dev/null
+  patch_and_wait -p 'spec: {template: {spec:
+    {initContainers: [{name: hand-back, $patch: delete}]}}}'
 }
 
 # A pod can be paused after an interruption, or because something else has replaced it.
@@ -178,10 +180,11 @@ convert() {
   k delete pod "$1" >/dev/null
   wait_until "the new pod $1" is_paused "$1"
   report=$(k exec "$1" -c hand-back -- sh -c 'touch /dev/shm/busy; trap "rm /dev/shm/busy" EXIT
-    pyconsul migrate hand-back -data-dir=/consul/data "$@"' - -consul-version="$version" $IGNORE) ||
+    report=$(pyconsul migrate hand-back -data-dir=/consul/data "$@") || exit
+    case $report in Converted*) printf "%s\n" "$(date +%s)" "$report" >"$0" || exit ;; esac
+    printf "%s\n" "$report"' $REPORT -consul-version="$version" $IGNORE) ||
     image=$PYCONSUL_IMAGE is_refused=true
   sed '/^Set again in Consul: /d' <<<"$report"
-  [[ $report != Converted* ]] || sed -n 's/^Set again in Consul: //p' <<<"$report" | save_manual_ips
   k set image "pod/$1" "consul=$image" >/dev/null
   wait_until "the kubelet of $1" has_kubelet_seen_image "$1"
   k exec "$1" -c hand-back -- touch /dev/shm/done || true
@@ -198,6 +201,27 @@ has_kubelet_seen_image() {
 has_exited() {
   local state=".status.containerStatuses$CONTAINER.state"
   is_set "pod/$1" "$state.terminated" || is "pod/$1" "$state.waiting.reason" CrashLoopBackOff
+}
+
+# OnDelete keeps a pod that cannot start, even after the cause has been corrected.
+replace_stuck_pods() {
+  local pod revision
+  revision=$(field "$statefulset" .status.updateRevision)
+  for pod in "${servers[@]}"; do
+    if is_stuck "$pod" 2>/dev/null && ! is "pod/$pod" $REVISION "$revision"; then
+      echo "Replacing $pod, which cannot start"
+      k delete pod "$pod" >/dev/null
+      wait_until "the new pod $pod" is "pod/$pod" $REVISION "$revision"
+    fi
+  done
+}
+
+is_stuck() {
+  ! is_set "pod/$1" ".status.containerStatuses$CONTAINER.state.running" || return
+  case $(field "pod/$1" '.status..waiting.reason} {.status.conditions[*].reason') in
+    *Err* | *Invalid* | *BackOff* | *Unschedulable*) ;;
+    *) has_exited "$1" ;;
+  esac
 }
 
 # This prints consul, pyconsul, or "fresh" for a pyconsul server that never ran Consul.
@@ -250,17 +274,18 @@ require_offer() { # require_offer POD FLAG...
     fail "The status does not offer a hand-back, so pyconsul keeps running on $1."
 }
 
-# A hand-back prints the addresses only once, and this script can be interrupted.
-save_manual_ips() {
-  k create configmap $TOOL --from-file=ips=/dev/stdin --dry-run=client -o json |
-    k apply --server-side -f - >/dev/null
-}
-
+# Each report begins with its time, and the newest one has the current addresses.
 restore_manual_ips() {
-  local ips
-  ips=$(k get configmap $TOOL --ignore-not-found -o 'jsonpath={.data.ips}')
+  local pod report ips newest=
+  for pod in "${servers[@]}"; do
+    report=$(k exec "$pod" -c consul -- sh -c "[ ! -e $REPORT ] || cat $REPORT")
+    [[ $report < $newest ]] || newest=$report
+  done
+  ips=$(sed -n 's/^Set again in Consul: //p' <<<"$newest")
   [ -z "$ips" ] || wait_until "the leader to accept the manual virtual IPs" set_manual_ips "$ips"
-  k delete configmap $TOOL --ignore-not-found >/dev/null
+  for pod in "${servers[@]}"; do
+    k exec "$pod" -c consul -- rm -f $REPORT
+  done
 }
 
 # The leader skips a write that would not change its own copy, so each list is cleared.
@@ -283,6 +308,7 @@ hand_back() {
     "" | 0) ;;
     *) fail "Set server.updatePartition=0 first." ;;
   esac
+  replace_stuck_pods
   require_backups
   # This also proves that Consul's image can be pulled, before a server stops.
   start_tool "$name-0" "- {op: copy, from: /spec/containers/0, path: $copy}
@@ -310,8 +336,9 @@ hand_back() {
 
 cancel() {
   has_image "$PYCONSUL_IMAGE" || fail "Set global.image to $PYCONSUL_IMAGE first."
-  start_tool "$name-0" "" "$(without_data)"
   remove_pause
+  replace_stuck_pods
+  start_tool "$name-0" "" "$(without_data)"
   wait_until "healthy servers" are_stable
   resume_updates
   restore_manual_ips

@@ -31,6 +31,27 @@ kubectl() {
 }
 export -f kubectl
 """
+# The script is killed just after its first conversion.
+KILLED_AFTER_CONVERSION = """
+kubectl() {
+  command kubectl "$@" || return
+  [[ $* != *"migrate hand-back"* ]] || { kill -KILL $$ && exit 1; }
+}
+export -f kubectl
+"""
+# A server's pod cannot be scheduled, and the StatefulSet is then corrected.
+STUCK = """
+select_nodes() {
+  local patch="spec: {template: {spec: {nodeSelector: $1}}}"
+  kubectl patch -n consul statefulset consul-server -p "$patch"
+  sleep 2
+}
+select_nodes '{missing: label}'
+kubectl delete -n consul pod consul-server-0
+select_nodes null
+kubectl get -n consul pod consul-server-0 -o yaml | grep Unschedulable
+contrib/consul-k8s/migrate.sh cancel
+"""
 
 
 def steps(section):
@@ -63,6 +84,18 @@ def assert_is_as_helm_made_it(release):
 
 def server_ids(release):
     return {pod["metadata"]["uid"] for pod in release.get(SERVER_PODS)["items"]}
+
+
+def set_manual_ip(release, address):
+    manual = {"Service": "db", "ManualVIPs": [address]}
+    assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
+
+
+def assert_has_manual_ip(release, address):
+    for pod in release.get(SERVER_PODS)["items"]:
+        path, server = "discovery-chain/db?stale", pod["status"]["podIP"]
+        chain = release.request(path, address=server)["Chain"]
+        assert chain["ManualVirtualIPs"] == [address]
 
 
 def test_consul_changes_between_two_of_its_own_tags(consul_release, request):
@@ -118,6 +151,7 @@ def test_pyconsul_serves_again_after_a_refused_hand_back(consul_release):
         assert "pyconsul starts there again" in report, report
         until(release.is_healthy, 180)
         assert release.request("kv/expires")
+        assert "Replacing consul-server-0" in release.run(STUCK)
         release.run(steps("Cancel a hand-back"))
     assert release.servers == 1 or figures.failed_share[BY_CONSUL] <= 0.02
     assert_is_as_helm_made_it(release)
@@ -131,8 +165,7 @@ def test_the_hand_back_returns_to_consul(consul_release):
     proxy["Proxy"] = {"DestinationServiceName": "db"}
     node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
     release.request("catalog/register", json.dumps(node))
-    manual = {"Service": "db", "ManualVIPs": ["10.244.9.10"]}
-    assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
+    set_manual_ip(release, "10.244.9.10")
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
         for text in ("migrate hand-back", "service-virtual-ip"):
@@ -140,19 +173,20 @@ def test_the_hand_back_returns_to_consul(consul_release):
             assert "Killed" in release.run(KILLED + steps("Go back"), fails=True)
         assert "The hand-back is complete" in release.run(steps("Go back"))
     assert_is_as_helm_made_it(release)
-    for pod in release.get(SERVER_PODS)["items"]:
-        path, address = "discovery-chain/db?stale", pod["status"]["podIP"]
-        chain = release.request(path, address=address)["Chain"]
-        assert chain["ManualVirtualIPs"] == manual["ManualVIPs"]
+    assert_has_manual_ip(release, "10.244.9.10")
 
 
 def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     release, pod = consul_release, f"consul-server-{consul_release.servers - 1}"
     revision = release.run("helm status consul -n consul | sed -n 's/^REVISION: //p'")
     switch(release)
+    set_manual_ip(release, "10.244.9.11")
     limits = {"outage_s": 180} if release.servers == 1 else {}
     with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
         release.run(f"helm rollback consul -n consul {revision}")
         until(lambda: "invalid database" in release.kubectl(f"logs {pod} || true"))
-        assert "The hand-back is complete" in release.run(steps("Repair a rollback"))
+        repair = steps("Repair a rollback")
+        assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
+        assert "The hand-back is complete" in release.run(repair)
     assert_is_as_helm_made_it(release)
+    assert_has_manual_ip(release, "10.244.9.11")
