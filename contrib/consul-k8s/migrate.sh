@@ -8,6 +8,7 @@ Set NAMESPACE, RELEASE and PYCONSUL_IMAGE, and CONSUL_IMAGE for hand-back."
 WAIT_S=900
 CONTAINER='[?(@.name=="consul")]'
 READY='.status.conditions[?(@.type=="Ready")].status'
+PAUSE='.status.initContainerStatuses[?(@.name=="hand-back")].state.running'
 REVISION=.metadata.labels.controller-revision-hash
 TOOL=pyconsul-migrate
 # consul-k8s gives each mesh service a manual virtual IP, which Consul does not load from
@@ -166,9 +167,7 @@ resume_pods() {
   done
 }
 
-is_paused() {
-  is_set "pod/$1" '.status.initContainerStatuses[?(@.name=="hand-back")].state.running'
-}
+is_paused() { is_set "pod/$1" "$PAUSE"; }
 
 # Only the pod's image changes, so that Helm remains the owner of the StatefulSet's.
 convert() {
@@ -204,24 +203,18 @@ has_exited() {
 }
 
 # OnDelete keeps a pod that cannot start, even after the cause has been corrected.
+# One query returns the revision, and the start time of a running server or pause.
 replace_stuck_pods() {
-  local pod revision
+  local pod revision found
   revision=$(field "$statefulset" .status.updateRevision)
   for pod in "${servers[@]}"; do
-    if is_stuck "$pod" 2>/dev/null && ! is "pod/$pod" $REVISION "$revision"; then
-      echo "Replacing $pod, which cannot start"
-      k delete pod "$pod" >/dev/null
-      wait_until "the new pod $pod" is "pod/$pod" $REVISION "$revision"
-    fi
+    found=$(field "pod/$pod" "$REVISION}{.status.containerStatuses$CONTAINER.state.running}{$PAUSE") ||
+      continue
+    [[ $found != "$revision" && $found != *startedAt* ]] || continue
+    echo "Replacing $pod, which does not run"
+    k delete pod "$pod" >/dev/null
+    wait_until "the new pod $pod" is "pod/$pod" $REVISION "$revision"
   done
-}
-
-is_stuck() {
-  ! is_set "pod/$1" ".status.containerStatuses$CONTAINER.state.running" || return
-  case $(field "pod/$1" '.status..waiting.reason} {.status.conditions[*].reason') in
-    *Err* | *Invalid* | *BackOff* | *Unschedulable*) ;;
-    *) has_exited "$1" ;;
-  esac
 }
 
 # This prints consul, pyconsul, or "fresh" for a pyconsul server that never ran Consul.
@@ -289,16 +282,20 @@ restore_manual_ips() {
 }
 
 # The leader skips a write that would not change its own copy, so each list is cleared.
+# If the leader has a list, that one is at least as new as the report's.
 set_manual_ips() {
   in_tool "$name-0" "$1" python3 -c '
 import json, os, ssl, sys, httpx
 context = ssl.create_default_context(cafile=os.environ.get("CONSUL_CACERT"))
 headers = {"X-Consul-Token": os.environ["CONSUL_HTTP_TOKEN"]}
-url = os.environ["CONSUL_HTTP_ADDR"] + "/v1/internal/service-virtual-ip"
+url, name = os.environ["CONSUL_HTTP_ADDR"] + "/v1/", {"sni_hostname": "localhost"}
 with httpx.Client(verify=context, headers=headers, timeout=30, trust_env=False) as client:
     for body in map(json.loads, sys.stdin):
-        for sent in body | {"ManualVIPs": []}, body:
-            client.put(url, json=sent, extensions={"sni_hostname": "localhost"}).raise_for_status()'
+        chain = client.get(url + "discovery-chain/" + body["Service"], extensions=name)
+        current = chain.is_success and chain.json()["Chain"].get("ManualVirtualIPs")
+        for ips in [], current or body["ManualVIPs"]:
+            sent = body | {"ManualVIPs": ips}
+            client.put(url + "internal/service-virtual-ip", json=sent, extensions=name).raise_for_status()'
 }
 
 hand_back() {

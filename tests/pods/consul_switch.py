@@ -86,14 +86,14 @@ def server_ids(release):
     return {pod["metadata"]["uid"] for pod in release.get(SERVER_PODS)["items"]}
 
 
-def set_manual_ip(release, address):
-    manual = {"Service": "db", "ManualVIPs": [address]}
+def set_manual_ip(release, service, address):
+    manual = {"Service": service, "ManualVIPs": [address]}
     assert release.request("internal/service-virtual-ip", json.dumps(manual))["Found"]
 
 
-def assert_has_manual_ip(release, address):
+def assert_has_manual_ip(release, service, address):
     for pod in release.get(SERVER_PODS)["items"]:
-        path, server = "discovery-chain/db?stale", pod["status"]["podIP"]
+        path, server = f"discovery-chain/{service}?stale", pod["status"]["podIP"]
         chain = release.request(path, address=server)["Chain"]
         assert chain["ManualVirtualIPs"] == [address]
 
@@ -160,27 +160,30 @@ def test_pyconsul_serves_again_after_a_refused_hand_back(consul_release):
 
 def test_the_hand_back_returns_to_consul(consul_release):
     release = consul_release
-    # The injector does not know this address, so only the script can restore it.
-    proxy = {"Kind": "connect-proxy", "Service": "db-proxy", "Port": 1}
-    proxy["Proxy"] = {"DestinationServiceName": "db"}
-    node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
-    release.request("catalog/register", json.dumps(node))
-    set_manual_ip(release, "10.244.9.10")
+    # The injector does not know these addresses, so only the script can restore them.
+    for service, address in {"db": "10.244.9.10", "cache": "10.244.9.20"}.items():
+        proxy = {"Kind": "connect-proxy", "Service": f"{service}-proxy", "Port": 1}
+        proxy["Proxy"] = {"DestinationServiceName": service}
+        node = {"Node": "outside", "Address": "10.244.9.9", "Service": proxy}
+        release.request("catalog/register", json.dumps(node))
+        set_manual_ip(release, service, address)
     with replacing_servers(release, "Go back", "consul"):
         # The first new pod is still paused, and then all servers are converted.
         for text in ("migrate hand-back", "service-virtual-ip"):
             release.environment["KILL_AT"] = text
             assert "Killed" in release.run(KILLED + steps("Go back"), fails=True)
+        set_manual_ip(release, "cache", "10.244.9.21")
         assert "The hand-back is complete" in release.run(steps("Go back"))
     assert_is_as_helm_made_it(release)
-    assert_has_manual_ip(release, "10.244.9.10")
+    assert_has_manual_ip(release, "db", "10.244.9.10")
+    assert_has_manual_ip(release, "cache", "10.244.9.21")
 
 
 def test_the_hand_back_repairs_a_plain_rollback(consul_release):
     release, pod = consul_release, f"consul-server-{consul_release.servers - 1}"
     revision = release.run("helm status consul -n consul | sed -n 's/^REVISION: //p'")
     switch(release)
-    set_manual_ip(release, "10.244.9.11")
+    set_manual_ip(release, "db", "10.244.9.11")
     limits = {"outage_s": 180} if release.servers == 1 else {}
     with replacing_servers(release, "Repair", "consul", may_exit=[pod], **limits):
         release.run(f"helm rollback consul -n consul {revision}")
@@ -189,4 +192,4 @@ def test_the_hand_back_repairs_a_plain_rollback(consul_release):
         assert "Killed" in release.run(KILLED_AFTER_CONVERSION + repair, fails=True)
         assert "The hand-back is complete" in release.run(repair)
     assert_is_as_helm_made_it(release)
-    assert_has_manual_ip(release, "10.244.9.11")
+    assert_has_manual_ip(release, "db", "10.244.9.11")
