@@ -36,7 +36,7 @@ def test_snapshot_agents_survive_their_servers_and_leave_the_catalog(release):
     before = instances()
     # One agent keeps running. The other can neither deregister nor register at first.
     with release.procedure("Replace the servers and a snapshot agent", outage_s=60):
-        release.kubectl(f"delete pods {SERVERS}")
+        release.delete_pods(SERVERS)
         release.kubectl("delete pod pyconsul-snapshot-1")
         until(lambda: len(instances() & before) == 1, 240)
         until(lambda: len(instances("?passing")) == len(instances()) == 2)

@@ -15,7 +15,7 @@ def test_a_rolling_restart_fails_no_write(release):
 @pytest.mark.parametrize("selector", ["--all", SERVERS], ids=["all", "servers"])
 def test_writes_resume_soon_after_the_pods_are_deleted(release, selector):
     with release.procedure(f"Delete pods {selector}", outage_s=30):
-        release.kubectl(f"delete pods {selector}")
+        release.delete_pods(selector)
 
 
 def test_a_reinstallation_keeps_the_data(release):

@@ -93,6 +93,12 @@ class Release:
     def get(self, what):
         return json.loads(self.kubectl(f"get -o json {what}"))
 
+    def delete_pods(self, selector):
+        """kubectl's own wait can hang if a StatefulSet replaces a pod meanwhile."""
+        before = self.pod_ids("" if selector == "--all" else selector)
+        self.kubectl(f"delete pods {selector} --wait=false")
+        until(lambda: not before & self.pod_ids())
+
     def pod_ids(self, selector=""):
         return {pod["metadata"]["uid"] for pod in self.get(f"pods {selector}")["items"]}
 
