@@ -70,6 +70,9 @@ def replace_server(datacenter, program):
         while leader_of(datacenter) is server:
             until(lambda: server.run(transfer).returncode == 0, "the transfer")
         report = follow(server, check)
+        if "reset by peer" in report and leader_of(datacenter).program == "consul":
+            # Consul can reset a snapshot's connection between two of its own servers.
+            report = follow(server, check)
         assert report.count("Nothing that was checked would be lost.") == 1, report
         is_primary = datacenter.name == datacenter.network.primary
         assert ("may sign" in report) == is_primary, report
