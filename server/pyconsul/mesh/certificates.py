@@ -219,6 +219,8 @@ def configured_root(settings: Settings) -> Issuer:
         raise CertificateError(
             "the root certificate cannot sign certificates: not a CA"
         )
+    # An RSA-PSS key may be unable to sign, which must fail before the rotation.
+    _signed(_builder(x509.Name([]), key.public_key(), 1, 0, 0), key, root)
     return Issuer(certificate=settings.root_cert, private_key=settings.private_key)
 
 

@@ -92,8 +92,12 @@ def _sign(
         arguments: list[Any] = [assemble(b"").signature_algorithm_parameters]
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             arguments.append(assemble(b"").signature_hash_algorithm)
+        if isinstance(arguments[-1], hashes.SHA1):
+            raise UnsupportedAlgorithm("TLS peers reject a signature with SHA-1")
     except UnsupportedAlgorithm:
-        raise ValueError("the CA's key is limited to an unsupported hash") from None
+        raise ValueError(
+            "the CA's key is limited to an unsupported hash; it must allow SHA-256"
+        ) from None
     return assemble(key.sign(body, *filter(None, arguments)))
 
 

@@ -32,12 +32,15 @@ KEYS = {
     "pss-sha256": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha256",
     "pss-sha384": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha384"
     " -pkeyopt rsa_pss_keygen_mgf1_md:sha512 -pkeyopt rsa_pss_keygen_saltlen:64",
-    "pss-unsupported": "genpkey -algorithm RSA-PSS"
-    " -pkeyopt rsa_pss_keygen_md:sha512-256",
+    "pss-sha224": "genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:sha224",
+}
+REFUSED_KEYS = {
+    f"pss-{digest}": f"genpkey -algorithm RSA-PSS -pkeyopt rsa_pss_keygen_md:{digest}"
+    for digest in ("sha1", "sha512-224", "sha512-256")
 }
 T61 = {"mask": "default", "subject": "/O=Müller/CN=CA"}
 CAS = {
-    **{key: {"key": key} for key in KEYS if key != "pss-unsupported"},
+    **{key: {"key": key} for key in KEYS},
     "sha1-id": {"key_id": "hash"},
     "short-id": {"key_id": "01020304"},
     "no-id": {"key_id": "none"},
@@ -74,7 +77,8 @@ def make_ca(
     authority="none",
 ):
     """Return a CA's certificate and key, and write its root to ``root.pem``."""
-    (directory / f"{name}.key").write_text(openssl(directory, KEYS[key]))
+    generate = (KEYS | REFUSED_KEYS)[key]
+    (directory / f"{name}.key").write_text(openssl(directory, generate))
     (directory / "req.cnf").write_text(f"[req]\nstring_mask={mask}\n")
     command = f"req -x509 -new -utf8 -config req.cnf -key {name}.key -out {name}.pem"
     command += " -addext basicConstraints=critical,CA:TRUE"
@@ -131,6 +135,9 @@ def by_cross_signed_root(ca, key):
     return leaf + signed, leaf_key
 
 
+SIGNERS = [by_command, by_template, by_mesh, by_secondary, by_cross_signed_root]
+
+
 def handshake(directory, is_strict):
     """Complete a mutual TLS handshake in which both sides trust only the root."""
     one, other, ends = ssl.MemoryBIO(), ssl.MemoryBIO(), []
@@ -149,9 +156,7 @@ def handshake(directory, is_strict):
     assert all(end.getpeercert() for end in ends)
 
 
-@pytest.mark.parametrize(
-    "signer", [by_command, by_template, by_mesh, by_secondary, by_cross_signed_root]
-)
+@pytest.mark.parametrize("signer", SIGNERS)
 @pytest.mark.parametrize("kind", CAS)
 def test_a_certificate_from_a_foreign_ca_verifies(tmp_path, kind, signer):
     ca, key = make_ca(tmp_path, **CAS[kind])
@@ -187,9 +192,18 @@ def test_a_foreign_root_is_cross_signed(tmp_path, kind):
     handshake(tmp_path, is_strict=True)
 
 
-def test_a_key_that_needs_an_unsupported_hash_is_refused(tmp_path):
+@pytest.mark.parametrize("signer", SIGNERS)
+@pytest.mark.parametrize("key", REFUSED_KEYS)
+def test_a_key_that_needs_an_unsupported_hash_is_refused(tmp_path, key, signer):
     with pytest.raises(ValueError, match="limited to an unsupported hash"):
-        by_command(*make_ca(tmp_path, key="pss-unsupported"))
+        signer(*make_ca(tmp_path, key=key))
+
+
+@pytest.mark.parametrize("key", REFUSED_KEYS)
+def test_the_mesh_refuses_a_root_that_cannot_sign_before_it_rotates(tmp_path, key):
+    ca, private_key = make_ca(tmp_path, key=key)
+    with pytest.raises(ValueError, match="it must allow SHA-256"):
+        mesh.configured_root(Settings(root_cert=ca, private_key=private_key))
 
 
 @pytest.mark.parametrize(
