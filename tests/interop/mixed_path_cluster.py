@@ -241,7 +241,11 @@ class MixedCluster(contextlib.ExitStack):
             "tls": {"internal_rpc": tls | {"verify_outgoing": True}},
             "auto_encrypt": {"allow_tls": True},
             "auto_config": {"authorization": {"enabled": True, "static": keys}},
-            "autopilot": {"server_stabilization_time": "1s"},
+            # With the default of 200 ms, a stall makes one cluster's server unhealthy.
+            "autopilot": {
+                "server_stabilization_time": "1s",
+                "last_contact_threshold": "20s",
+            },
             "gossip_wan": _PROBES,
             "retry_interval_wan": "1s",
         }
