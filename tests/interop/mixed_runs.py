@@ -140,7 +140,8 @@ class _Run:
         for kind, token in tokens.items():
             send = self._http if step.request else self._rpc
             result = send(step, _expand(token, self.values))
-            self.results[step.name, kind] = result
+            if not self._has_left_the_path(result):
+                self.results[step.name, kind] = result
         for name, key in step.saves.items():
             is_saved = result["status"] == 200
             self.values[name] = result["body"][key] if is_saved else requests.MISSING
@@ -151,6 +152,18 @@ class _Run:
             owner = self.cluster.remote if is_local else self.cluster.leader
             response = owner.http("GET", _expand(step.effect, self.values), None, ROOT)
             self.results[step.name, "effect"] = _result(*response)
+
+    def _has_left_the_path(self, result):
+        """Return whether the client agent answered for a Consul server off the path.
+
+        The agent selects a server at random. If gossip shows that it is Consul, the
+        agent rejects a remote transfer and opens no connection for a relay to redirect.
+        """
+        follower = self.cluster.follower
+        address = follower.settings["advertise_addr"], self.cluster.ports["server"]
+        error = "server {}:{} cannot forward a leadership transfer".format(*address)
+        is_off_path = follower.program == "consul" and follower not in self.path.agents
+        return is_off_path and str(result.get("body")).startswith(error)
 
     def _http(self, step, token):
         method, path = _expand(step.request, self.values).split()
