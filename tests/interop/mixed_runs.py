@@ -163,7 +163,7 @@ class _Run:
         address = follower.settings["advertise_addr"], self.cluster.ports["server"]
         error = "server {}:{} cannot forward a leadership transfer".format(*address)
         is_off_path = follower.program == "consul" and follower not in self.path.agents
-        return is_off_path and str(result.get("body")).startswith(error)
+        return is_off_path and error in str(result.get("body"))
 
     def _http(self, step, token):
         method, path = _expand(step.request, self.values).split()
