@@ -36,7 +36,7 @@ from pyconsul.config import json_text, kv_files
 from pyconsul.filter.schema import HEALTH_CHECK
 from pyconsul.gossip import codec as gossip_codec
 from pyconsul.gossip.keyring import Keyring
-from pyconsul.gossip.messages import MESSAGE_BYTES_MAX
+from pyconsul.gossip.messages import LAN, MESSAGE_BYTES_MAX
 from pyconsul.gossip.stream import StreamReader, decompressed
 from pyconsul.http.bodies import decoding
 from pyconsul.lib import protobuf
@@ -56,6 +56,8 @@ from pyconsul.peering.tokens import decode_token
 from pyconsul.raft import codec as raft_codec
 from pyconsul.serf import codec as serf_codec
 from pyconsul.serf import messages as serf_messages
+from pyconsul.serf.core import Serf
+from pyconsul.serf.settings import CONSUL
 from pyconsul.serf.snapshot import SnapshotLog
 from pyconsul.serf.tags import decode_tags, encode_tags
 from pyconsul.state.snapshot_archive import ArchiveError
@@ -184,6 +186,21 @@ def _serf(data: bytes) -> object:
         return serf_codec.decode_relay(data)
     message = serf_codec.decode(data)
     return [serf_codec.decode_filter(item) for item in getattr(message, "filters", ())]
+
+
+def _serf_merge(data: bytes) -> Generator:
+    serf = Serf(
+        "me",
+        "127.0.0.1",
+        8301,
+        settings=CONSUL,
+        memberlist_settings=LAN,
+        keyring=None,
+        tags={},
+        rng=Random(1),
+        now=0.0,
+    )
+    return serf.delegate.merge_state(data, False)
 
 
 def _http_response(data: bytes) -> None:
@@ -569,6 +586,12 @@ def _gossip_parsers() -> dict[str, Parser]:
     def state_with_members() -> bytes:
         return b"\x02" + pack({"StatusLTimes": {f"n{at}": at for at in range(169_990)}})
 
+    def state_with_left_members() -> bytes:
+        return b"\x02" + pack({"LeftMembers": [f"n{at}" for at in range(339_980)]})
+
+    state = serf_codec.encode_push_pull(
+        serf_messages.PushPull(status_ltimes={"a": 1}, left_members=["a"])
+    )
     query = serf_messages.Query(
         ltime=1, name="a", filters=[serf_codec.encode_tag_filter("a", "b")]
     )
@@ -614,9 +637,7 @@ def _gossip_parsers() -> dict[str, Parser]:
                 serf_codec.encode(query),
                 serf_codec.encode(serf_messages.EventMessage(ltime=1, name="a")),
                 serf_codec.encode_relay(("127.0.0.1", 1), "a", b"b"),
-                serf_codec.encode_push_pull(
-                    serf_messages.PushPull(status_ltimes={"a": 1}, left_members=["a"])
-                ),
+                state,
             ],
             largest=[partial(state_with_events, 6_249), state_with_members],
             beyond=[
@@ -624,6 +645,16 @@ def _gossip_parsers() -> dict[str, Parser]:
                 (partial(state_with_events, 20_000_000), "limit serf_state_values"),
             ],
             cpu_s=1.0,
+            memory_mib=64,
+        ),
+        "serf state merge": Parser(
+            modules="serf/delegate",
+            parse=_serf_merge,
+            errors=(),
+            samples=[state],
+            largest=[state_with_left_members],
+            limited_by="serf_state_values, beyond which the state is ignored",
+            cpu_s=6.0,  # It takes a step for each member.
             memory_mib=64,
         ),
         "serf tags": Parser(

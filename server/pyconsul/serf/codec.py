@@ -144,7 +144,8 @@ def decode_push_pull(payload: bytes) -> SlicedWork[PushPull]:
     for part in _state_parts(payload):
         yield from _check_size_in_steps(part)
         state = _decode_state(part)
-        status_ltimes |= state.status_ltimes
+        # Copy the names, because msgpack interns keys and those are slow to free.
+        status_ltimes |= {f"{name} "[:-1]: t for name, t in state.status_ltimes.items()}
         left_members += state.left_members
         yield
     return replace(state, status_ltimes=status_ltimes, left_members=left_members)

@@ -229,13 +229,14 @@ class PoolDelegate:
         self._table.clock.witness(remote.ltime - 1)
         self._merge_event_clock(remote.event_ltime, join)
         self.query_manager.clock.witness(remote.query_ltime - 1)
-        left = dict.fromkeys(remote.left_members)  # in order, each once
-        for name in left:
+        left = dict[str, None]()  # A large set takes longer to free.
+        for name in remote.left_members:
             # Synthesize a leave intent just after the join, in case it was missed.
             ltime = remote.status_ltimes.get(name, 0) + 1
             intent = LeaveIntent(ltime=ltime, node=name)
-            if self._table.leave_intent(intent, self._serf.now):
+            if name not in left and self._table.leave_intent(intent, self._serf.now):
                 self._request_refutation(intent)
+            left[name] = None
             yield
         for at, (name, ltime) in enumerate(remote.status_ltimes.items()):
             if name not in left and self._table.is_newer(name, ltime):

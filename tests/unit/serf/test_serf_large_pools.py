@@ -1,6 +1,7 @@
 """Push/pull and reaping in pools that are too large for one step."""
 
 import random
+import sys
 
 import pytest
 from gossip_peers import compress, encode_compress
@@ -284,6 +285,15 @@ def test_serfs_state_is_decoded_in_parts(count):
     for damaged in (data[:-1], data + b"\0"):
         with pytest.raises(MsgpackError):
             run_to_end(serf_codec.decode_push_pull(damaged))
+
+
+@pytest.mark.parametrize("name", ["node-1", "node 1 ", "nœud", "invalid-\udcff"])
+def test_the_names_in_serfs_state_are_not_interned(name):
+    """Freeing the names of the largest state would then block the event loop."""
+    data = serf_codec.encode_push_pull(PushPull(status_ltimes={name: 1}))
+    [decoded] = run_to_end(serf_codec.decode_push_pull(data)).status_ltimes
+    assert decoded == name
+    assert sys.intern("".join(list(name))) is not decoded
 
 
 def test_a_push_pull_with_17_000_left_members_repairs_an_event(serf):
