@@ -14,6 +14,7 @@ from certificates import server_files
 from intro_tokens import authorization, intro_token
 from msgspec.structs import replace
 from polling import until_async
+from running_agent import free_port
 
 from pyconsul.agent.cluster import auto_config_client, auto_encrypt
 from pyconsul.agent.cluster.auto_config import authorization_options
@@ -65,8 +66,7 @@ def run_server(directory, token=None, **more):
     # As in public bundles, a comment is not ASCII. The key must stay on the server.
     texts = [Path(name).read_text() for name in (files.ca_file, files.key_file)]
     (bundle := directory / "bundle.pem").write_text("# Zürich\n".join(texts), "utf-8")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        segment_port = free.getsockname()[1]
+    segment_port = free_port()
     settings = {
         "ca_file": files.ca_file,
         "tls": {"internal_rpc": {"ca_file": str(bundle)}},

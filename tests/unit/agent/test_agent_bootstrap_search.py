@@ -1,11 +1,11 @@
 """The search for an existing cluster, while client agents wait for certificates."""
 
 import asyncio
-import socket
 import sys
 from types import SimpleNamespace
 
 import pytest
+from running_agent import free_port
 
 from pyconsul.agent.cluster import bootstrap_guard
 from pyconsul.net.tls import TAG_TLS_INSECURE
@@ -19,8 +19,7 @@ def test_waiting_clients_do_not_crowd_out_an_added_server(monkeypatch):
     monkeypatch.setattr(bootstrap_guard, "_peers", peers)
     monkeypatch.setattr(bootstrap_guard, "_MAX_HOSTS", 2)
     monkeypatch.setattr(bootstrap_guard, "listen_time_s", lambda _: 20)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     config = SimpleNamespace(bind_addr="127.0.0.1", ports=SimpleNamespace(server=port))
 
     async def connect(host, data):
