@@ -1,4 +1,4 @@
-# Every target but help creates .venv if it is missing. You need Python 3.11+,
+# Every target but help creates .venv if it is missing. You need Python 3.14+,
 # make and a shell. Without a target, make runs the tests.
 #
 # Everyday targets:
@@ -24,7 +24,7 @@
 #   make test-windows  the Windows client agent and tools, under Wine
 #   make test-posix the demo, README and fixtures without Linux's features, as on macOS
 #   make lowest     tests with the lowest supported dependency versions
-#   make newest     the TLS tests on a newer Python (NEWEST_PYTHON)
+#   make newest     the fast and the TLS tests on a newer Python (NEWEST_PYTHON)
 #   make mutate MODULE=FILE  the mutants of a source file that the tests miss
 #   make differential  generated writes in a mixed cluster with Consul (CONSUL_NEW)
 #   make compare    the tools, compared with earlier releases and the original programs
@@ -43,9 +43,9 @@
 #                   agents under churn, to find leaks (CHURN_SECONDS)
 
 # This prints the interpreter $(1) if pyconsul supports its version.
-supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $(1))
+supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && echo $(1))
 first_supported = $(if $(1),$(or $(call supported,$(firstword $(1))),$(call first_supported,$(wordlist 2,99,$(1)))))
-PYTHON ?= $(or $(call first_supported,python3 $(addprefix python3.,12 11 13 14 15 16 17 18 19)),python3)
+PYTHON ?= $(or $(call first_supported,python3 $(addprefix python3.,14 15 16 17 18 19)),python3)
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
@@ -80,8 +80,8 @@ BENCHMARKS := $(addprefix bench-,acl advice agentless audit disk envoys events e
 
 INSTALL = $(BIN)/python -m pip install --quiet --upgrade pip && \
 	$(BIN)/python -m pip install --quiet --editable .
-TOO_OLD = pyconsul needs Python 3.11 or later, which "$(PYTHON)" is not. Install it, \
-	for example with "brew install python@3.12" or "sudo apt install python3.12-venv"
+TOO_OLD = pyconsul needs Python 3.14 or later, which "$(PYTHON)" is not. Install it, \
+	for example with "brew install python@3.14" or "uv python install 3.14"
 # A failed or interrupted attempt removes its environment, so that the next starts afresh.
 # Another directory or a link belongs to the user, and is never removed.
 REMOVE_VENV = test "$(VENV)" != .venv || test -L .venv || test ! -f .venv/pyvenv.cfg || rm -rf .venv
@@ -175,7 +175,7 @@ differential: $(VENV)/.dev
 compare: $(VENV)/.dev
 	PYTHONPATH=tests:tests/support $(BIN)/python -m differential.tools $(ARGS)
 
-# This target is not part of CI. It needs root, buildah, debootstrap and iproute2.
+# This target is not part of CI. It needs root, buildah, debootstrap, iproute2 and micromamba.
 test-image: $(VENV)/.dev
 	$(BIN)/python -m pytest -v --timeout=0 tests/image/check_image.py $(ARGS)
 
@@ -228,13 +228,14 @@ $(LOWEST)/.dev: $(VENV)/.dev
 	  --resolution lowest-direct --editable . --group dev
 	touch $@
 
-# The TLS tests on a newer Python, whose ssl module has stricter defaults.
+# A newer Python's ssl module can have stricter defaults.
 TLS_TESTS = $(shell find tests/unit -name 'test_*tls*.py' -o -name 'test_outbound*.py' \
 	-o -name test_agent_https.py -o -name test_proxies.py | sort)
 
 newest: $(VENV)/.dev
 	$(BIN)/uv venv --quiet --clear --python $(NEWEST_PYTHON) $(NEWEST)
 	$(BIN)/uv pip install --quiet --python $(NEWEST)/bin/python --editable . --group dev
+	$(NEWEST)/bin/python tests/run_fast.py 1 $(ARGS)
 	$(NEWEST)/bin/python $(PYTEST) $(TLS_TESTS)
 
 # The files whose types can differ between systems.
@@ -249,7 +250,7 @@ lint: $(VENV)/.dev
 	$(BIN)/ruff format --check
 	$(BIN)/pyright
 	@echo pyright --pythonplatform Darwin
-	@$(BIN)/pyright --pythonplatform Darwin --pythonversion 3.11 $(SYSTEM_TYPED)
+	@$(BIN)/pyright --pythonplatform Darwin $(SYSTEM_TYPED)
 	@echo pyright --pythonplatform Windows
 	@$(BIN)/pyright --pythonplatform Windows $(WINDOWS_TYPED)
 

@@ -37,11 +37,10 @@ jobs:
           - conformance
           - windows
           - e2e
-          - python3.13
-          - python3.14
+          - python3.15
     steps:
       - &packages
-        run: apt-get update && apt-get install --yes bzip2 ca-certificates git make python3-venv
+        run: apt-get update && apt-get install --yes bzip2 ca-certificates git make
       - &checkout
         uses: actions/checkout@v4
         with:
@@ -49,6 +48,14 @@ jobs:
           persist-credentials: false
       - &trust
         run: git config --global --add safe.directory "$PWD"
+      - &python
+        uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - &node
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - &micromamba
         uses: mamba-org/setup-micromamba@v2
         with:
@@ -67,6 +74,8 @@ jobs:
       - *packages
       - *checkout
       - *trust
+      - *python
+      - *node
       - *micromamba
       - run: .ci/run release
       - uses: actions/upload-artifact@v4

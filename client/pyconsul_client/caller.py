@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import quote, unquote, urlencode
 
 import msgspec
@@ -18,13 +18,10 @@ from .errors import ArgumentError, ProtocolError
 from .http.responses import REQUEST_TIMEOUT, Response, error_of
 from .options import Options
 
-T = TypeVar("T")
-U = TypeVar("U")
-
 Params = Iterable[tuple[str, str]]
 
 
-class Found(msgspec.Struct, Generic[T], frozen=True):
+class Found[T](msgspec.Struct, frozen=True):
     """The result of a read: the decoded ``value`` and the response's ``index``.
 
     Pass ``index`` to ``Read`` to block until the next change. ``index`` is 0 if the
@@ -35,12 +32,12 @@ class Found(msgspec.Struct, Generic[T], frozen=True):
     index: int
     trust: Trust = Trust.COMPLETE
 
-    def with_value(self, value: U) -> Found[U]:
+    def with_value[U](self, value: U) -> Found[U]:
         """Return a result with the same index and trust, but another value."""
         return Found(value, self.index, self.trust)
 
 
-class Page(msgspec.Struct, Generic[T], frozen=True):
+class Page[T](msgspec.Struct, frozen=True):
     """One page of a listing. ``next`` is the next page's ``after``, or empty."""
 
     items: list[T]
@@ -116,7 +113,7 @@ class Caller:
         """The default datacenter for requests; empty means the agent's datacenter."""
         return self._options.datacenter
 
-    async def read(
+    async def read[T](
         self,
         path: str,
         decoder: msgspec.json.Decoder[T],
@@ -140,7 +137,7 @@ class Caller:
             return Found(missing, response.index, trust)
         return Found(decode(decoder, response), response.index, trust)
 
-    async def find(
+    async def find[T](
         self, path: str, decoder: msgspec.json.Decoder[T], how: Read
     ) -> Found[T | None]:
         """Read one object; the result's value is ``None`` after a 404."""
@@ -148,7 +145,7 @@ class Caller:
         value = None if response.status == 404 else decode(decoder, response)
         return Found(value, response.index)
 
-    async def page(
+    async def page[T](
         self,
         path: str,
         decoder: msgspec.json.Decoder[list[T]],
@@ -175,7 +172,7 @@ class Caller:
             within = IdleTimeout(total) if isinstance(within, IdleTimeout) else total
         return await self.send("GET", path, extra, within=within, dc=how.dc)
 
-    async def write(
+    async def write[T](
         self,
         method: str,
         path: str,
@@ -271,7 +268,7 @@ def merged(fields: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, A
     return {**{k: v for k, v in fields.items() if k.lower() not in changed}, **changes}
 
 
-def decode(
+def decode[T](
     decoder: msgspec.json.Decoder[T],
     response: Response,
     statuses: tuple[int, ...] = (200,),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
     from .queries import Queries
     from .records import KVPair
     from .registration import Registration
-
-T = TypeVar("T")
 
 
 class Client:
@@ -371,7 +369,7 @@ class Client:
             alarms=self._alarms,
         )
 
-    async def lead(
+    async def lead[T](
         self,
         key: str,
         work: Callable[[Lock], Awaitable[T]],

@@ -89,7 +89,7 @@ def suggest(
         words = (
             _fetch_names(offers, ctx, incomplete) if isinstance(offers, str) else offers
         )
-    except (ClientError, OSError, ValueError, TypeError, KeyError):
+    except ClientError, OSError, ValueError, TypeError, KeyError:
         return []
     matches = [word for word in words if word.startswith(incomplete)]
     return [CompletionItem(word) for word in matches[:SUGGESTIONS_MAX]]

@@ -51,7 +51,7 @@ class DelayedStop:
         try:
             restored = self._previous if current == self._handle else current
             signal.signal(signal.SIGTERM, restored)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             # Only a signal makes the main thread run a handler.
             if is_pending:
                 send_signal(self._pid, signal.SIGTERM, group=False)

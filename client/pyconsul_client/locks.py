@@ -21,7 +21,7 @@ from contextlib import (
     asynccontextmanager,
     suppress,
 )
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any
 
 import anyio
 import msgspec
@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     from .api.session import SessionApi
     from .lock_keys import Claim
 
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 
 CLEANUP_S = 10.0
 """Timeout in seconds for each attempt to release the lock or destroy its session."""
@@ -225,7 +223,9 @@ class Lock:
 
     # -- threads
 
-    async def run_sync(self, function: Callable[[*Args], T], *args: *Args) -> T:
+    async def run_sync[*Args, T](
+        self, function: Callable[[*Args], T], *args: *Args
+    ) -> T:
         """Run a synchronous function in a thread, and return its result.
 
         A thread cannot be cancelled. If the caller is cancelled, the lock is therefore
@@ -628,7 +628,7 @@ class Candidate:
         return True
 
 
-async def lead(
+async def lead[T](
     make_lock: Callable[[], Lock], work: Callable[[Lock], Awaitable[T]]
 ) -> T:
     """Run ``work`` while holding the lock, and return its result.

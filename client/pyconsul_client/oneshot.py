@@ -12,15 +12,13 @@ import os
 import socket
 import time
 from collections.abc import Coroutine, Iterator, Mapping
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from pyconsul_support.keepalive import enable_keepalive
 
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .http import not_found
 from .options import Options, resolve
-
-T = TypeVar("T")
 
 MAX_HEAD = 64 * 1024
 MAX_BODY = 256 * 1024 * 1024
@@ -36,7 +34,7 @@ _LIVE_STREAMS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
 _REDIRECTS = frozenset((301, 302, 307, 308))
 
 
-def without_loop(work: Coroutine[Any, Any, T]) -> T:
+def without_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that blocks instead of suspending itself."""
     try:
         work.send(None)
@@ -327,7 +325,7 @@ def _exchange(
             sock.sendall(head + start)
             if file:
                 sock.sendfile(file)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             # The agent can reject a large body early; its response gives the reason.
             pool = None
         status, response_headers, rest = _read_head(sock, label)

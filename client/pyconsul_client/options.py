@@ -179,7 +179,7 @@ class Options:
             if seen == self._token_seen or not S_ISREG(stat.st_mode):
                 return
             token = _read_token(self.token_file)
-        except (OSError, OptionsError):
+        except OSError, OptionsError:
             return
         self._token_seen = seen
         if token and token.isprintable():
@@ -238,7 +238,7 @@ class Options:
             for pem in self.added_cas:
                 try:
                     context.load_verify_locations(cadata=pem)
-                except (OSError, TypeError, ValueError):  # TypeError: it is not ASCII.
+                except OSError, TypeError, ValueError:  # TypeError: it is not ASCII.
                     continue
             self.load_client_certificate(context)
         except (OSError, ValueError) as error:
@@ -362,7 +362,7 @@ def read_nested_cas(folder: str) -> list[str]:
             try:
                 if found := _certificates_in(path):  # A context is slow to create.
                     tls_context("\n".join(found), host_cas=False)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue
             pems += found
     return pems

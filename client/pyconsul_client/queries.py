@@ -11,7 +11,7 @@ import enum
 import re
 from collections.abc import Iterable
 from functools import cache
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -30,16 +30,6 @@ from .records import (
     ServiceEntry,
     UserEvent,
 )
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    # With the default, a plain ``Query`` or ``View`` is a valid annotation.
-    Data = TypeVar("Data", default=Any)
-else:
-    from typing import TypeVar
-
-    Data = TypeVar("Data")
 
 
 class Kind(enum.Enum):
@@ -69,7 +59,7 @@ class Kind(enum.Enum):
     """The result is any JSON value, decoded to plain Python objects."""
 
 
-class Query(msgspec.Struct, Generic[Data], frozen=True, cache_hash=True):
+class Query[Data = Any](msgspec.Struct, frozen=True, cache_hash=True):
     """A read request whose result a live query (a ``View``) can keep up to date.
 
     ``path`` begins with ``/v1/`` and is not percent-encoded. ``params`` must not

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -17,15 +16,13 @@ from pyconsul_support.system.text_file import read_text
 
 from .errors import SettingsError
 
-T = TypeVar("T")
-
 _WHERE = re.compile(r" - at `\$?\.?(.*)`$")
 _BYTE = re.compile(r" \(byte (\d+)\)$")
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`")
 _MISSING = re.compile(r"Object missing required field `(.*)`")
 
 
-def load(path: str | Path, kind: type[T]) -> T:
+def load[T](path: str | Path, kind: type[T]) -> T:
     """Read a JSON file and decode it as the type ``kind``.
 
     Raises SettingsError if the file is unreadable, too large or not valid JSON (with
@@ -34,7 +31,7 @@ def load(path: str | Path, kind: type[T]) -> T:
     return parse(read_text(path).encode(), kind, str(path))
 
 
-def parse(data: bytes, kind: type[T], name: str) -> T:
+def parse[T](data: bytes, kind: type[T], name: str) -> T:
     """Decode JSON as the type ``kind``; ``name`` identifies the source in errors."""
     try:
         return msgspec.json.decode(data, type=kind)

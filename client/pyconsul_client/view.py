@@ -18,7 +18,7 @@ from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
 from .blocking.driver import OnChange, OnError, OnOmission, View
 from .errors import ClientError
 from .outage import Outage, allows_early_retries
-from .queries import Data, Query
+from .queries import Query
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -149,7 +149,7 @@ class Views:
         """Always 0. This property remains only for backward compatibility."""
         return 0
 
-    def get(self, query: Query[Data]) -> View[Data]:
+    def get[Data](self, query: Query[Data]) -> View[Data]:
         """Return the live query (``View``) for ``query``, and start it if it is new.
 
         This method never blocks.

@@ -1,8 +1,8 @@
 # docker build -f contrib/docker/Dockerfile -t pyconsul .
 # See docs/how-to/operate/docker.md.
-# The base image must have apt-get, and Python 3.11 or later with venv.
+# The base image must have apt-get, and Python 3.14 or later with venv.
 # Debian 13 (trixie) has OpenSSL 3.5. TLS handshakes are slow with Debian 12's 3.0.
-ARG BASE_IMAGE=python:3.13-slim-trixie
+ARG BASE_IMAGE=python:3.15-slim-trixie
 
 FROM $BASE_IMAGE AS build
 WORKDIR /src

@@ -85,10 +85,10 @@ def _calls(owner: object, path: str) -> Iterator[str]:
 def _function(node: Function, name: str) -> Iterator[str]:
     args = node.args
     defaults = [None] * (len(args.args) - len(args.defaults)) + args.defaults
-    words = [*map(_parameter, args.args, defaults)]
+    words = [*map(_parameter, args.args, defaults, strict=False)]
     if args.vararg or args.kwonlyargs:
         words.append("*" + (args.vararg.arg if args.vararg else ""))
-    words += map(_parameter, args.kwonlyargs, args.kw_defaults)
+    words += map(_parameter, args.kwonlyargs, args.kw_defaults, strict=False)
     if args.kwarg:
         words.append(f"**{ast.unparse(args.kwarg)}")
     words = [word for word in words if word != "self"]

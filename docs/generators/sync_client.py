@@ -32,7 +32,7 @@ from __future__ import annotations
 import builtins
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 {imports}
 from ..api.kv_history import Point
@@ -40,8 +40,6 @@ from ..caller import CLIENT_TIMEOUT, PLAIN
 from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
-
-T = TypeVar("T")
 '''
 WRITTEN_SEPARATELY = ("aclose", "lead")
 ASYNC_ONLY_ARGUMENTS = ("service", "transport")
@@ -93,7 +91,9 @@ def _add_classes(owner: object, classes: dict[type, str]) -> None:
             ]
             if len(library_classes(kind)) == 1:
                 bases.insert(0, "Group")
-            source = f"class Sync{node.name}({', '.join(bases)}):\n"
+            parameters = [one.name for one in node.type_params]
+            generic = f"[{', '.join(parameters)}]" if parameters else ""
+            source = f"class Sync{node.name}{generic}({', '.join(bases)}):\n"
             source += f'    """{ast.get_docstring(node, clean=False)}"""\n'
             if any(groups(group)):
                 source += "    def __init__(self, portal: Portal, path: str) -> None:\n"

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache, wraps
 from itertools import islice
 from sys import getsizeof
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from .limits import Limit
 
@@ -30,10 +30,6 @@ ENTRY_BYTES: Final = 100
 _SAMPLE: Final = 32
 _DECODED_FACTOR: Final = 3  # The memory of a decoded record per byte of its msgpack.
 _SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))
-
-K = TypeVar("K")
-V = TypeVar("V")
-P = ParamSpec("P")
 
 
 def estimate_bytes(value: object) -> int:
@@ -78,7 +74,7 @@ def _items_bytes(items: Collection[object]) -> int:
     return step * sum(map(estimate_bytes, sample))
 
 
-class BoundedDict(dict[K, V]):
+class BoundedDict[K, V](dict[K, V]):
     """A dict that empties itself before its entries would exceed ``max_bytes``.
 
     Write with ``put`` and read as from any dict. Evicting everything at once needs no
@@ -114,7 +110,7 @@ class BoundedDict(dict[K, V]):
         self.size_bytes = 0
 
 
-def memoize(
+def memoize[**P, V](
     max_bytes: Limit = MEMO_BYTES, *, expansion: int = 0
 ) -> Callable[[Callable[P, V]], Callable[P, V]]:
     """Return a decorator that caches a pure function's results within ``max_bytes``.

@@ -33,5 +33,5 @@ def enable_keepalive(sock: socket.socket | None, seconds: float | None = None) -
         for name, value in options:
             if hasattr(socket, name):
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # The socket does not use TCP, or is closed, which its next read reports.

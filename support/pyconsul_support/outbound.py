@@ -56,7 +56,7 @@ def tls_context(
     If no CA is given, the context trusts the host's CAs, which are slow to load, or
     without ``host_cas`` none.
     """
-    # From Python 3.13, ssl.create_default_context rejects CAs that Go and curl accept.
+    # ssl.create_default_context rejects CAs that Go and curl accept.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.check_hostname = verify and check_hostname
@@ -360,7 +360,7 @@ class _ProxyRouter:
         if url not in self._transports:
             try:
                 made = await anyio.to_thread.run_sync(self._through, url)
-            except (ValueError, ImportError, httpx.InvalidURL):
+            except ValueError, ImportError, httpx.InvalidURL:
                 return None  # The message can contain the proxy's password.
             self._transports.setdefault(url, made)
         return self._transports[url]

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, TypeVar
+    from typing import Any
 
-    C = TypeVar("C", bound=type)
 
 SecretStr = str
 """A token, password or key in a field of a class that has ``@hide_secrets``."""
 HIDDEN = "<hidden>"
 
 
-def hide_secrets(kind: C) -> C:
+def hide_secrets[C: type](kind: C) -> C:
     """Hide the ``SecretStr`` fields in the ``repr`` of a class and its subclasses.
 
     The class is a struct, a dataclass or a named tuple.

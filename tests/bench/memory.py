@@ -80,7 +80,7 @@ def main() -> int:
                 break
             time.sleep(0.1)
         samples = measure(server, client, options.cycles, options.rate)
-    results = list(map(passes, ("server", "client agent"), samples))
+    results = list(map(passes, ("server", "client agent"), samples, strict=False))
     return 0 if all(results) else 1
 
 

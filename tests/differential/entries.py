@@ -43,7 +43,7 @@ def is_valid(entry):
     """Return whether pyconsul accepts an entry, apart from its references."""
     try:
         normalise(decode_entry(json.dumps(entry).encode()))
-    except (ConsulError, DecodeError):
+    except ConsulError, DecodeError:
         return False
     return True
 

@@ -73,7 +73,7 @@ class Server:
             self._http.request(method, f"/v1/{path}", data, {"X-Consul-Token": ROOT})
             response = self._http.getresponse()
             return response.status, response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self._http.close()
             if self.process.poll() is not None:
                 tail = self.log.read_text()[-3000:]

@@ -39,7 +39,7 @@ def obstacle():
     try:
         if run_isolated(["sh", "-ec", _PROBE]):
             return "they need namespaces, overlayfs, veth and nftables"
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "they need a writable cgroup2 mount"
     return None
 

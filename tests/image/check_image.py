@@ -1,11 +1,11 @@
 """Build the container image and run agents from it. `make test-image` runs this file.
 
 No container engine or image registry is needed. debootstrap creates a Debian 13 base
-image, which is kept in build/image-base, and buildah builds and runs the image with
+image, which is kept in build/, and buildah builds and runs the image with
 chroot isolation. Each container has its own file system and network namespace, and
 takes its user, environment, entrypoint and health check from the built image.
 
-It needs root, buildah, debootstrap and iproute2.
+It needs root, buildah, debootstrap, iproute2 and micromamba.
 """
 
 import contextlib
@@ -24,7 +24,8 @@ import pytest
 from cluster import Namespaces
 
 ROOT = Path(__file__).parents[2]
-BASE = ROOT / "build" / "image-base"
+PYTHON = "python=3.15"
+BASE = ROOT / "build" / f"image-base-{PYTHON.replace('=', '')}"
 CA_BUNDLE = "/etc/ssl/host-ca-bundle.pem"
 ISOLATION = ["--isolation=chroot", "--network=host"]
 USER = 1000
@@ -42,10 +43,16 @@ def output(*command):
 def create_base():
     partial = BASE.with_suffix(".partial")
     partial.mkdir(parents=True, exist_ok=True)
-    packages = "--include=python3,python3-venv,ca-certificates"
+    packages = "--include=ca-certificates"
     output("debootstrap", "--variant=minbase", packages, "trixie", partial)
     for package in (partial / "var/cache/apt/archives").glob("*.deb"):
         package.unlink()
+    # Debian 13's own Python is too old.
+    output(
+        "micromamba", "create", "--yes", "--channel=conda-forge", "--always-copy",
+        f"--prefix={partial}/opt/python", "--relocate-prefix=/opt/python", PYTHON,
+    )  # fmt: skip
+    (partial / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
     partial.rename(BASE)
 
 
@@ -169,9 +176,10 @@ class Container:
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
-    missing = [one for one in ("buildah", "debootstrap", "ip") if not shutil.which(one)]
+    needed = "buildah", "debootstrap", "ip", "micromamba"
+    missing = [one for one in needed if not shutil.which(one)]
     if missing or os.geteuid():
-        pytest.fail("Run this as root, with buildah, debootstrap and iproute2.")
+        pytest.fail("It needs root, buildah, debootstrap, iproute2 and micromamba.")
     if not BASE.exists():
         create_base()
     storage = tmp_path_factory.mktemp("storage")

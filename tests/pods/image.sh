@@ -18,14 +18,18 @@ build_base() {
   local container root=$CACHE/base
   rm -rf --one-file-system "$root"
   DEBOOTSTRAP_DIR=$CACHE/deb/usr/share/debootstrap debootstrap --variant=minbase \
-    --include=python3,python3-venv,ca-certificates trixie "$root"
+    --include=ca-certificates trixie "$root"
+  # Debian 13's own Python is too old.
+  micromamba create --yes --channel=conda-forge --always-copy \
+    --prefix="$root/opt/python" --relocate-prefix=/opt/python python=3.15
+  ln -s /opt/python/bin/python3 "$root/usr/local/bin/python3"
   rm "$root"/var/cache/apt/archives/*.deb
   container=$(buildah from "$policy" scratch)
   buildah add "$container" "$root" /
   buildah add "$container" /etc/ssl/certs/ca-certificates.crt /etc/ssl/host-ca-bundle.pem
   buildah config --env=PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin \
     --env=PIP_CERT=/etc/ssl/host-ca-bundle.pem "$container"
-  buildah commit "$policy" --rm "$container" localhost/base
+  buildah commit "$policy" --rm "$container" localhost/base:3.15
   rm -rf --one-file-system "$root"
 }
 
@@ -39,9 +43,9 @@ mount -t tmpfs none /var/cache
 # buildah runs itself without LD_LIBRARY_PATH.
 libraries=/usr/lib/$(gcc -dumpmachine)
 mount -t overlay -o "lowerdir=$libraries:$CACHE/deb$libraries" none "$libraries"
-exists localhost/base || build_base
+exists localhost/base:3.15 || build_base
 exists "$built" || buildah build "$policy" --isolation=chroot --network=host --format=docker \
-  --pull-never --build-arg=BASE_IMAGE=localhost/base --tag="$built" --file=contrib/docker/Dockerfile .
+  --pull-never --build-arg=BASE_IMAGE=localhost/base:3.15 --tag="$built" --file=contrib/docker/Dockerfile .
 container=$(buildah from "$policy" --pull-never "$built")
 trap 'buildah rm "$container" >/dev/null' EXIT
 buildah run --isolation=chroot --network=host --user=0 --volume="$PWD:/src:ro" "$container" \

@@ -24,7 +24,7 @@ AGENT = "pyconsul agent -dev {} > agent.log &\npyconsul wait\n"
 @pytest.fixture(autouse=True)
 def _the_environment_is_reduced():
     assert not os.listdir("/proc")
-    assert not hasattr(os, "waitid")
+    assert not hasattr(os, "memfd_create")
     assert not can_bind("127.0.0.2")
     assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == 256
     assert len(tempfile.gettempdir()) > 103

@@ -3,7 +3,7 @@
 Run a command on Linux without the features that macOS lacks:
 
 - /proc is empty. psutil reads a copy, because on macOS it works without /proc.
-- Python lacks the names that typeshed omits for Darwin and Python 3.11.
+- Python lacks the names that typeshed omits for Darwin and Python 3.14.
 - 127.0.0.1 is the only address.
 - The soft limit is 256 descriptors.
 - The temporary directory's path is too long for a Unix socket.
@@ -35,7 +35,7 @@ exec "$@"
 
 def declared(statements, platform):
     """Yield the names that a stub declares for a platform."""
-    system = SimpleNamespace(platform=platform, version_info=(3, 11, 99))
+    system = SimpleNamespace(platform=platform, version_info=(3, 14, 99))
     for node in statements:
         match node:
             case ast.If():
@@ -50,7 +50,7 @@ def declared(statements, platform):
 
 
 def missing_names():
-    """Yield each name that only Linux has, such as ``os.waitid``."""
+    """Yield each name that only Linux has, such as ``os.memfd_create``."""
     stubs = Path(find_spec("pyright").origin).with_name("dist")
     stubs /= "dist/typeshed-fallback/stdlib"
     for module in MODULES:

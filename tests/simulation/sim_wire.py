@@ -243,7 +243,7 @@ class SimTransport:
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
                 await self.receiver.receive_snapshot(message, address, len(state), read)
-        except (ConsulError, OSError):
+        except ConsulError, OSError:
             self.waiting.pop(tag, None)
             self._answers.pop(tag, None)
             return None

@@ -243,7 +243,7 @@ class World:
             if server.core is not None and server.core.leadership is not None:
                 try:
                     act(server.core)
-                except (NotLeaderError, ConfigurationError):
+                except NotLeaderError, ConfigurationError:
                     pass
 
     def propose(self) -> None:

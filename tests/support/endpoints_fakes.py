@@ -6,7 +6,7 @@ import asyncio
 from asyncio import Future
 from collections.abc import Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from jumping_time import JumpingLoop as JumpingLoop
 from jumping_time import run as run
@@ -20,8 +20,6 @@ from pyconsul.state.store import StateStore
 from pyconsul.types.errors import CommandError, NoLeaderError
 from pyconsul.types.messages import KeyRequest, KVSRequest, RegisterRequest, Reply
 from pyconsul.types.records import DirEntry, HealthCheck
-
-T = TypeVar("T")
 
 
 class MemoryLog:

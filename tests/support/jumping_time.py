@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _JumpingSelector(selectors.DefaultSelector):
@@ -44,7 +42,7 @@ class JumpingLoop(asyncio.SelectorEventLoop):
         return future
 
 
-def run(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run[T](main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a test's coroutine in jumping time."""
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         return runner.run(main())

@@ -165,7 +165,7 @@ def _policy(text: str) -> Generator[object, None, object]:
     return (yield from Authorizer.build(parsed, default_allow=False))
 
 
-def _gossip_stream(data: bytes) -> Generator[object, None, None]:
+def _gossip_stream(data: bytes) -> Generator[object]:
     message = StreamReader(Keyring()).feed(data)
     if message is not None:
         message = yield from decompressed(message)

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import TypeVar
 
 import pytest
 
-T = TypeVar("T")
 _FULL = math.inf
 _factor = 1.0
 _is_thorough = False
@@ -36,7 +34,7 @@ def scaled(default: int, full: int, *, quick: int | None = None) -> int:
     return full if _factor == _FULL else math.ceil(default * _factor)
 
 
-def sampled(variants: Iterable[T], *positions: int) -> list[T]:
+def sampled[T](variants: Iterable[T], *positions: int) -> list[T]:
     """Return the variants at these positions, or all of them in a thorough run."""
     every = list(variants)
     return every if is_thorough() else [every[at] for at in positions]

@@ -17,7 +17,7 @@ def _needs(is_present, feature):
 
 
 def needs(name):
-    """Skip a test without a function or constant, such as ``os.waitid``."""
+    """Skip a test without a function or constant, such as ``os.memfd_create``."""
     module, _, attribute = name.rpartition(".")
     return _needs(hasattr(importlib.import_module(module), attribute), name)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.json import Decoder
@@ -16,8 +16,6 @@ from ..arguments import name_in
 from ..caller import PLAIN, Caller, Found, Read, encode, merged
 from ..errors import ApiError
 from ..records import Record
-
-T = TypeVar("T")
 
 
 class ACLLink(Record, frozen=True, kw_only=True):
@@ -100,7 +98,7 @@ _JSON = Decoder(dict[str, Any])
 _ANY = Decoder(object)
 
 
-class ACLObjectsApi(Generic[T]):
+class ACLObjectsApi[T]:
     """The ACL objects of one type. Definitions use the HTTP API's field names.
 
     ``id`` is a token's accessor ID, an auth method's name, or another object's ID.
@@ -154,7 +152,7 @@ class ACLObjectsApi(Generic[T]):
         return found.with_value(found.value or [])
 
 
-class ACLNamedObjectsApi(ACLObjectsApi[T]):
+class ACLNamedObjectsApi[T](ACLObjectsApi[T]):
     """Policies or roles. Definitions use the HTTP API's field names."""
 
     async def get_by_name(self, name: str, how: Read = PLAIN) -> Found[T | None]:

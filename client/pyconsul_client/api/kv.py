@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -13,8 +12,6 @@ from ..caller import PLAIN, Caller, Found, Page, Read, decode
 from ..errors import ProtocolError
 from ..records import KVPair
 from .kv_history import KVHistoryApi
-
-T = TypeVar("T")
 
 _PAIRS = msgspec.json.Decoder(list[KVPair])
 _KEYS = msgspec.json.Decoder(list[str])
@@ -91,7 +88,7 @@ class KVApi:
                 return
             how = msgspec.structs.replace(how, index=0)
 
-    async def _page(
+    async def _page[T](
         self,
         prefix: str,
         decoder: msgspec.json.Decoder[builtins.list[T]],
@@ -171,7 +168,9 @@ class KVApi:
         )
 
 
-def _cut(page: Page[T], key_of: Callable[[T], str], limit: int, after: str) -> Page[T]:
+def _cut[T](
+    page: Page[T], key_of: Callable[[T], str], limit: int, after: str
+) -> Page[T]:
     """Apply the limit and the cursor, which a Consul agent ignores."""
     items = [item for item in page.items if key_of(item) > after]
     cursor = key_of(items[limit - 1]) if len(items) > limit else page.next

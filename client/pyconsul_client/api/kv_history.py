@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from typing import TypeVar
 
 import msgspec
 
@@ -12,7 +11,6 @@ from ..arguments import switch, text
 from ..caller import PLAIN, Caller, Found, Read, decode
 from ..records import KVPair, Record
 
-T = TypeVar("T")
 Point = int | datetime | str
 """A Raft index, or a time as a ``datetime`` or in RFC 3339 format."""
 _ROLLBACK_TIMEOUT = 600.0
@@ -192,7 +190,7 @@ class KVHistoryApi:
             "Purged"
         ]
 
-    async def _iterate(
+    async def _iterate[T](
         self,
         path: str,
         decoder: msgspec.json.Decoder[list[T]],

@@ -10,7 +10,7 @@ import logging
 import math
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Any
 
 import anyio
 
@@ -33,7 +33,7 @@ from ..errors import (
     TransportError,
 )
 from ..outage import Outage, RetryTimer, is_outage
-from ..queries import Data, Query
+from ..queries import Query
 from ..transport import HttpTransport
 from .core import Ask, Trust, Verdict, ViewCore
 
@@ -56,7 +56,7 @@ def _add_address(error: ClientError, options: Options) -> None:
         error.args = (f"{text} ({address})",)
 
 
-class View(Generic[Data]):
+class View[Data = Any]:
     """The result of one query, kept up to date while the owning ``Views`` is open."""
 
     __slots__ = (

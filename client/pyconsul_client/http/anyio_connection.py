@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     import ssl
 
     from ..options import Options
-
-T = TypeVar("T")
 
 
 class _StreamExchange:
@@ -50,7 +48,7 @@ class _StreamExchange:
     async def _exchange(self, request: bytes, reader: ResponseParser) -> None:
         try:
             await self._stream.send(request)
-        except (anyio.BrokenResourceError, anyio.ClosedResourceError):
+        except anyio.BrokenResourceError, anyio.ClosedResourceError:
             # A server that rejects the connection can respond before it reads.
             pass
         while not reader.is_complete:
@@ -83,7 +81,7 @@ class Connection(KeepAliveConnection):
     async def _open(self) -> _StreamExchange:
         return _StreamExchange(await self._connect())
 
-    async def _within(self, seconds: float, step: Step[T]) -> T:
+    async def _within[T](self, seconds: float, step: Step[T]) -> T:
         def restart() -> None:
             timer.deadline = anyio.current_time() + seconds
 

@@ -13,7 +13,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import httptools
 
@@ -51,9 +51,7 @@ _MAX_NAMES = 64
 _names: dict[bytes, str] = {}
 """Cache of lowercased header names; an agent always sends the same few."""
 
-T = TypeVar("T")
-
-Step = Callable[[Callable[[], None]], Awaitable[T]]
+type Step[T] = Callable[[Callable[[], None]], Awaitable[T]]
 """An operation under a timeout. Its argument is a function that restarts the timer."""
 Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[object]]
 """A function that opens a connection, given an asyncio protocol factory."""
@@ -419,7 +417,7 @@ class KeepAliveConnection(ABC):
         """Open a new connection; raise OSError on failure."""
 
     @abstractmethod
-    async def _within(self, seconds: float, step: Step[T]) -> T:
+    async def _within[T](self, seconds: float, step: Step[T]) -> T:
         """Return the result of ``step``; raise TimeoutError after ``seconds``."""
 
     @property
@@ -553,7 +551,7 @@ class FastConnection(KeepAliveConnection):
         if isinstance(exchange, Exchange):
             exchange.close()
 
-    async def _within(self, seconds: float, step: Step[T]) -> T:
+    async def _within[T](self, seconds: float, step: Step[T]) -> T:
         def restart() -> None:
             if not timer.expired():
                 timer.reschedule(asyncio.get_running_loop().time() + seconds)

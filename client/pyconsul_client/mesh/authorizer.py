@@ -175,7 +175,7 @@ class IntentionAuthorizer:
                     # The agent's cache might still contain a deleted intention.
                     if not result.reason.startswith(_MATCHED):
                         break
-            except (ClientError, msgspec.MsgspecError):
+            except ClientError, msgspec.MsgspecError:
                 pass  # Keep the last known default.
             await asyncio.sleep(_RETRY_S)
         by_acls = result.reason == BY_ACLS

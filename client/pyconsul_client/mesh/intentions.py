@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from .names import ServiceName, SpiffeError, parse_spiffe_uri
 
@@ -56,9 +56,6 @@ class Rule(Protocol):
         ...
 
 
-R = TypeVar("R", bound=Rule)
-
-
 @dataclass(frozen=True, slots=True)
 class DefaultPolicy:
     """The decision for connections that match no intention."""
@@ -76,7 +73,7 @@ class DefaultPolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision(Generic[R]):
+class Decision[R: Rule]:
     """Whether a connection is allowed, with a human-readable reason."""
 
     allowed: bool
@@ -89,7 +86,7 @@ class NotAServiceError(ValueError):
     """A certificate does not identify a service; the message matches Consul's."""
 
 
-def decide(
+def decide[R: Rule](
     intentions: Iterable[R], source: str, default: DefaultPolicy, peer: str = ""
 ) -> Decision[R]:
     """Return whether the service ``source`` is allowed to connect, as a ``Decision``.

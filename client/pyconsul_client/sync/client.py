@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Self, TypeVar
+from typing import Self
 
 from ..errors import ApiError, LockLostError
 from ..locks import Candidate, LockRules
@@ -12,8 +12,6 @@ from ..queries import Query
 from ..view import Rules
 from .generated import GeneratedClient
 from .handles import HeldLock, SyncLock, SyncView
-
-T = TypeVar("T")
 
 
 class SyncClient(GeneratedClient):
@@ -37,7 +35,7 @@ class SyncClient(GeneratedClient):
         """
         self._portal.close()
 
-    def view(
+    def view[T](
         self,
         query: Query[T],
         on_change: Callable[[T], object] | None = None,
@@ -51,7 +49,7 @@ class SyncClient(GeneratedClient):
         """
         return SyncView(self._portal, query, on_change, rules)
 
-    def lead(
+    def lead[T](
         self,
         key: str,
         work: Callable[[HeldLock], T],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ..api.acl import (
     ACLAuthMethod,
@@ -46,10 +46,8 @@ from ..transport import REQUEST_TIMEOUT
 from .handles import SyncLock, SyncRegistration
 from .portal import Group, Portal
 
-T = TypeVar("T")
 
-
-class SyncACLObjectsApi(Group, Generic[T]):
+class SyncACLObjectsApi[T](Group):
     """The ACL objects of one type. Definitions use the HTTP API's field names.
 
     ``id`` is a token's accessor ID, an auth method's name, or another object's ID.
@@ -96,7 +94,7 @@ class SyncACLObjectsApi(Group, Generic[T]):
         return self._call("list", timeout, how)
 
 
-class SyncACLNamedObjectsApi(SyncACLObjectsApi[T]):
+class SyncACLNamedObjectsApi[T](SyncACLObjectsApi[T]):
     """Policies or roles. Definitions use the HTTP API's field names."""
 
     def get_by_name(

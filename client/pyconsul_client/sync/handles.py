@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Self, cast
 
 from ..errors import ClientError, LockLostError
 from ..locks import Lock
@@ -24,11 +24,10 @@ if TYPE_CHECKING:
     from ..registration import Registration
     from .loop_thread import Loop
 
-T = TypeVar("T")
 _log = logging.getLogger("pyconsul_client")
 
 
-class SyncView(Generic[T]):
+class SyncView[T]:
     """A query's result, kept up to date until ``close`` or the end of a ``with`` block.
 
     A forked child restarts the view on first use, or immediately if it has a callback,

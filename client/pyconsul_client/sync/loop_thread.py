@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import cached_property, partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_support.platform.forking import UnsharedLoop
 
@@ -21,8 +21,7 @@ from .patches import unpatched
 from .threads import Job, Wakeup, start_thread, thread_id
 from .uwsgi_forks import can_fork_unannounced
 
-T = TypeVar("T")
-Work = Callable[[Client], Awaitable[T]]
+type Work[T] = Callable[[Client], Awaitable[T]]
 
 PAUSE_S = 2.0
 """Seconds for which a fork waits for the event loop to pause."""
@@ -34,7 +33,7 @@ class Loop(UnsharedLoop):
     jobs = 0
     """The number of running calls of ``run_job``."""
 
-    async def run_job(
+    async def run_job[T](
         self, job: Callable[[], T], start: Callable[[Job], object] = start_thread
     ) -> T:
         """Return the result of a blocking function. A cancellation abandons it."""
@@ -50,7 +49,7 @@ class Loop(UnsharedLoop):
 
         try:
             start(run)
-        except RuntimeError:  # Python 3.12 starts no thread in an atexit function.
+        except RuntimeError:  # Python starts no thread during its shutdown.
             return job()
         self.jobs += 1
         try:
@@ -64,7 +63,7 @@ class Loop(UnsharedLoop):
         return await self.run_job(partial(resolve, host, port, **options))
 
 
-class Call(Generic[T]):
+class Call[T]:
     """Work that another thread has passed to the event loop."""
 
     __slots__ = ("finished", "task")
@@ -91,7 +90,7 @@ class LoopThread:
         try:
             start_thread(partial(self._run, started))
         except RuntimeError as error:
-            # Python 3.12 starts no thread in an atexit function.
+            # Python starts no thread during its shutdown.
             if "shutdown" not in str(error):
                 raise
             self.loop = Loop()
@@ -137,7 +136,7 @@ class LoopThread:
         await asyncio.gather(*others, return_exceptions=True)
         await self.loop.shutdown_asyncgens()
 
-    def spawn(self, work: Work[T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Work[T]) -> asyncio.Task[T]:
         """Start work that keeps the thread alive. Only the event loop can call this."""
 
         async def run() -> T:
@@ -148,7 +147,7 @@ class LoopThread:
         task.add_done_callback(self._calls.discard)
         return task
 
-    def submit(self, work: Work[T]) -> Call[T]:
+    def submit[T](self, work: Work[T]) -> Call[T]:
         """Start work from another thread, which must then call ``result``."""
         if thread_id() == self._id:
             raise RuntimeError("SyncClient cannot be called from its own thread")
@@ -158,11 +157,11 @@ class LoopThread:
         self.loop.call_soon_threadsafe(self._start, call, work, context=Context())
         return call
 
-    def _start(self, call: Call[T], work: Work[T]) -> None:
+    def _start[T](self, call: Call[T], work: Work[T]) -> None:
         call.task = self.spawn(work)
         call.task.add_done_callback(lambda _: call.finished.set())
 
-    def result(self, call: Call[T]) -> T:
+    def result[T](self, call: Call[T]) -> T:
         """Wait for a call's result; cancel the call if the caller is interrupted."""
         try:
             if self.has_thread:

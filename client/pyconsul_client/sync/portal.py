@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from operator import attrgetter
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_support.platform.forking import at_fork, never_finalize
 
@@ -27,8 +27,6 @@ from .loop_thread import Call, LoopThread, Work
 from .patches import unpatched
 from .threads import Job, thread_id
 from .uwsgi_forks import call_in_workers
-
-T = TypeVar("T")
 
 CLOSE_S = 5.0
 """Seconds for which ``close`` waits for the calls and locks of other threads."""
@@ -89,7 +87,7 @@ class Portal:
         self.views.add(view)
         call_in_workers(_in_child)
 
-    def submit(
+    def submit[T](
         self, create_work: Callable[[LoopThread], Work[T]]
     ) -> tuple[LoopThread, Call[T]]:
         """Start work, and return the thread that has its result."""
@@ -103,7 +101,7 @@ class Portal:
                 process.thread = thread
             return thread, thread.submit(create_work(thread))
 
-    def run(self, work: Work[T]) -> T:
+    def run[T](self, work: Work[T]) -> T:
         """Return the result of ``work``; cancel it if the caller is interrupted."""
         thread, call = self.submit(lambda _: work)
         return thread.result(call)
@@ -134,7 +132,7 @@ class Group:
         method = attrgetter(self._path + name)
         return self._run(lambda client: method(client)(*args, **named), timeout)
 
-    def _run(self, work: Work[T], timeout: float | None) -> T:
+    def _run[T](self, work: Work[T], timeout: float | None) -> T:
         if timeout is None:
             return self._portal.run(work)
 
@@ -168,7 +166,7 @@ class Group:
             yield from items
 
 
-class Entered(Generic[T]):
+class Entered[T]:
     """An asynchronous context manager that stays entered until ``leave`` is called."""
 
     def __init__(

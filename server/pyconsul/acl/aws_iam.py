@@ -234,7 +234,7 @@ def _result(body: bytes, action: str) -> Element:
         result = root.find(f"{{*}}{action}Result")
         if result is not None and root.tag.rpartition("}")[2] == f"{action}Response":
             return result
-    except (ElementTree.ParseError, ValueError):
+    except ElementTree.ParseError, ValueError:
         pass
     raise ConsulError(f"the response to {action} is invalid")
 

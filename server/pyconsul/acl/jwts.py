@@ -213,7 +213,7 @@ def _verify_signature(
         for key in keys:
             try:
                 payload = signatures.decode(token, key, algorithms=algorithms)
-            except (jwt.InvalidKeyError, jwt.InvalidSignatureError, TypeError):
+            except jwt.InvalidKeyError, jwt.InvalidSignatureError, TypeError:
                 continue  # The key does not match or has another type.
             claims = msgspec.json.decode(payload, type=dict[str, Any])
             return claims

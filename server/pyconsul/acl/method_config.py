@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from pyconsul.types.errors import ConsulError
 
-T = TypeVar("T", bound=msgspec.Struct)
 
-
-def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
+def read[T: msgspec.Struct](given: Mapping[str, Any] | None, kind: type[T]) -> T:
     """Decode an auth method's ``Config`` map into the struct type ``kind``.
 
     As in Consul, field names are case-insensitive, and a string is accepted in place of

@@ -144,7 +144,7 @@ class LoginSecrets:
             cipher = AESGCM(secrets._derive(b"state"))
             bound_to = _binding(method, client_nonce)
             data = cipher.decrypt(_IV, sealed[SEED_BYTES:], bound_to)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise BadRequestError(
                 "Invalid OIDC state: it does not belong to this ClientNonce and this "
                 "version of the auth method; start the login again"

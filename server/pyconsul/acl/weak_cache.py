@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from pyconsul_support.limits import Limit
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 RECENT_MAX = 64
 
 
-class WeakCache(Generic[K, V]):
+class WeakCache[K, V]:
     """Finds the values that are still referenced elsewhere, and the newest others.
 
     The cache itself keeps at most ``RECENT_MAX`` values within ``max_bytes``, and

@@ -355,7 +355,7 @@ def _sign(args: Any, state: State) -> Sequence[Need]:
     # The handler checks the token after an await, where it cannot be traced.
     try:
         name = parse_spiffe_uri(read_request(args.csr[:_CSR_BYTES_MAX]).uris[0])
-    except (ValueError, IndexError, ConsulError):
+    except ValueError, IndexError, ConsulError:
         return ()
     if isinstance(name, ServiceName):
         return (("service:write", name.service),)

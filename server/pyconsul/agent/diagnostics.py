@@ -135,7 +135,9 @@ class Diagnostics:
                 self._self_test.refresh(),
             )
             ended = self._system_time()
-            for found in await asyncio.gather(*map(ping_clients, pools, results)):
+            for found in await asyncio.gather(
+                *map(ping_clients, pools, results, strict=False)
+            ):
                 paths = [*paths, *found]
         finally:
             self._running -= 1

@@ -121,7 +121,7 @@ def _validate_wan_gateways(config: AgentConfig, warnings: list[str]) -> None:
         names = [name.lower() for name in listed.get_values_for_type(x509.DNSName)]
     except x509.ExtensionNotFound:
         names = []
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # Loading the TLS files reports this.
     for node in ("", config.node_name):
         if not covers(

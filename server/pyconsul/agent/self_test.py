@@ -195,7 +195,7 @@ class SelfTest:
                 self._own_dns_queries += 1
                 port = self._config.ports.dns
                 response = await exchange(_question(name), host, port, tcp=False)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return Failure(
                 "dns", "no-response", f"{host} port {self._config.ports.dns}"
             )
@@ -218,7 +218,7 @@ class SelfTest:
                 reply = await await_call(
                     self._agent.caller, "Health.ServiceNodes", args
                 )
-        except (ConsulError, TimeoutError):
+        except ConsulError, TimeoutError:
             return False
         return bool(reply.value) and all(
             any(is_maintenance(check.check_id) for check in row.record.checks)
@@ -233,7 +233,7 @@ class SelfTest:
                 return authz
             async with asyncio.timeout(TIMEOUT_S / 2):
                 return await authz
-        except (ConsulError, TimeoutError):
+        except ConsulError, TimeoutError:
             return None
 
     def _dns_denied(self, resource: str) -> Failure | None:

@@ -356,7 +356,7 @@ def _google_token(settings: GoogleSettings) -> str:
         claims |= {"scope": _GOOGLE_SCOPE, "iat": now, "exp": now + 3600}
         headers = {"kid": account["private_key_id"]}
         return jwt.encode(claims, account["private_key"], "RS256", headers)
-    except (SettingsError, ValueError, KeyError, TypeError, jwt.PyJWTError):
+    except SettingsError, ValueError, KeyError, TypeError, jwt.PyJWTError:
         return ""
 
 

@@ -110,7 +110,7 @@ def _inspect(storage: Storage, key: bytes | None, name: str) -> StoredArchive:
     try:
         member = zlib.decompressobj(wbits=31).decompress(head, HEAD_BYTES)[_TAR_BLOCK:]
         meta = msgspec.json.decode(member.partition(b"\n")[0], type=_Meta)
-    except (zlib.error, msgspec.DecodeError, RecursionError):
+    except zlib.error, msgspec.DecodeError, RecursionError:
         return StoredArchive(name, origin)
     servers = frozenset(server.id for server in meta.configuration.servers or ())
     return StoredArchive(name, origin, meta.index, servers)

@@ -91,7 +91,7 @@ async def _fetch(
                     body += chunk
                     if PAGE_BYTES_MAX.is_below(len(body)):
                         raise ValueError(f"a page has over {PAGE_BYTES_MAX} bytes")
-        except (httpx.ConnectError, httpx.TimeoutException, httpx.InvalidURL):
+        except httpx.ConnectError, httpx.TimeoutException, httpx.InvalidURL:
             return None
         except httpx.HTTPError:
             continue

@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from pyconsul.backup.archive import Archive, create_archive, overwrite, store
 from pyconsul.backup.backends import connect, require_extra
@@ -30,8 +30,6 @@ from pyconsul_client.locks import now
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_support.system.encrypted_files import exposure_warning
-
-T = TypeVar("T")
 
 STORE_TIMEOUT_MIN_S = 60.0
 """The minimum upload timeout in seconds; otherwise the backup interval is the
@@ -238,7 +236,7 @@ def _store_static(storage: Storage, archive: Archive, file: BinaryIO, name: str)
     return ""
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def _in_thread[T](work: Callable[[], T]) -> T:
     """Run ``work`` in a daemon thread, so that a hung disk cannot prevent an exit."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()

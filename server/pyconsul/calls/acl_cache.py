@@ -18,7 +18,7 @@ import time
 from asyncio import Future, Task
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -89,9 +89,6 @@ This invalidates the cached responses that depend on the token. They have no idl
 timeout on a server, so they would otherwise cause background lookups of the token
 forever.
 """
-
-
-P = TypeVar("P", ACLPolicy, ACLRole)
 
 
 class UnresolvedAuthorizer(Authorizer):
@@ -493,7 +490,7 @@ class CachingAclResolver:
             token,
         )
 
-    async def _fetch_linked(
+    async def _fetch_linked[P: (ACLPolicy, ACLRole)](
         self,
         known: BoundedDict[str, tuple[float, P | None]],
         wanted: list[str],

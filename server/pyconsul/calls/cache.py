@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -214,10 +214,7 @@ class CacheEntry:
             self.counter.add_many(count, self.seconds * 1000)
 
 
-E = TypeVar("E", bound=CacheEntry)
-
-
-class Cache(Generic[E]):
+class Cache[E: CacheEntry]:
     """A cache that evicts its oldest entries to limit their number and total size."""
 
     def __init__(self, *, max_bytes: int, max_entries: float = math.inf) -> None:

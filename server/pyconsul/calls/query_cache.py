@@ -26,7 +26,7 @@ from asyncio import Future, Task
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -108,7 +108,7 @@ class CacheResult(NamedTuple):
         return bool(cells) and isinstance(cells[0], Version) and not cells[0].fired
 
 
-Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
+type Lookup = CacheResult | Future[CacheResult]
 
 
 class CachedQuery(CacheEntry):

@@ -185,7 +185,7 @@ class AgentClient:
                 timeout=_OPTIONAL_S,
                 pool=self._pool,
             )
-        except (TransportError, OptionsError):
+        except TransportError, OptionsError:
             status, body = 0, b""
         return AgentResponse(status, body, "")
 

@@ -80,7 +80,7 @@ class Command(commandline.Command):
         except CommandError as error:
             error.advice = error.advice or self._misplaced_flag_hint(ctx)
             raise
-        except (BrokenPipeError, click.ClickException):
+        except BrokenPipeError, click.ClickException:
             raise  # click handles these exceptions.
         except ClientError as error:
             raise CommandError(str(error)) from error

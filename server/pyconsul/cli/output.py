@@ -113,7 +113,9 @@ def table(
     if sys.stdout.isatty():
         cells = [[printable(cell) for cell in row] for row in cells]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    lines = [
+        "  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in cells
+    ]
     if use_colour():
         lines[0] = colourize(lines[0], _BOLD)
         for at, row in enumerate(cells[1:], 1):

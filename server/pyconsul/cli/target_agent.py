@@ -188,7 +188,7 @@ def _is_this_host(host: str) -> bool:
 
     try:
         found = {str(row[4][0]) for row in socket.getaddrinfo(host, None)}
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     others = found - {*_LOOPBACK, *(each.address for each in interfaces())}
     return all(ipaddress.ip_address(ip).is_loopback for ip in others)

@@ -414,7 +414,7 @@ def _encode(
                 out += _RR_TAIL.pack(record.type, 1, min(record.ttl, DNS_TTL_S_MAX), 0)
                 _put_data(out, record.data, offsets, compress)
                 struct.pack_into("!H", out, start + 8, len(out) - start - 10)
-            except (struct.error, ValueError):
+            except struct.error, ValueError:
                 del out[begin:]
                 offsets = {name: at for name, at in offsets.items() if at < begin}
                 counts[-1] -= 1

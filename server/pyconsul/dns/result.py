@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Awaitable
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
 from pyconsul.dns.codec import Answer
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul.types.messages import Cell
-
-T = TypeVar("T")
 
 CHAIN_RECORDS_MAX = 5
 """The maximum number of records from a CNAME chain in a response without EDNS."""
@@ -35,7 +33,7 @@ class Resolved(msgspec.Struct, eq=False):
     has_soa: bool = False
     """Whether the response contains an SOA record, whose serial is the current time."""
 
-    async def await_sliced(self, work: SlicedWork[T]) -> T:
+    async def await_sliced[T](self, work: SlicedWork[T]) -> T:
         """Run the long computation ``work`` and return its result.
 
         The computation pauses regularly to let the event loop run. If the catalog data
@@ -47,7 +45,7 @@ class Resolved(msgspec.Struct, eq=False):
             return await self.await_watching(cast("Future[T]", result))
         return result
 
-    async def await_watching(self, wait: Awaitable[T]) -> T:
+    async def await_watching[T](self, wait: Awaitable[T]) -> T:
         """Await ``wait`` and return its result.
 
         If the catalog data behind this DNS response changes in the meantime, the

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -50,7 +50,6 @@ from pyconsul_support.system.listen import (
 )
 
 log = logging.getLogger("pyconsul.dns")
-T = TypeVar("T")
 
 UDP_BUFFER_BYTES = 65535
 BURST_MAX = 64
@@ -361,7 +360,7 @@ class DnsServer:
         for _ in range(BURST_MAX):
             try:
                 data, where = receive(UDP_BUFFER_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 break
             except OSError:
                 continue  # an ICMP error of an earlier reply
@@ -396,7 +395,7 @@ class DnsServer:
         task = self._spawn(self._resolve_udp(data, query, where))
         self._unanswered[task] = data, where
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
@@ -469,7 +468,7 @@ class DnsServer:
         self._sessions[writer] = reader
         try:
             await self._tcp_session(reader, writer)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             return
         finally:
             self.tcp_connections -= 1

@@ -304,7 +304,7 @@ def _backup(cluster: Cluster, limits: Thresholds) -> Iterator[Finding]:
                     times.append(
                         datetime.fromisoformat(meta["last_backup"]).timestamp()
                     )
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 text = (
                     f"service {service.id} on {node.node} has invalid backup metadata"
                 )

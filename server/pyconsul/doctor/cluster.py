@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -18,7 +18,6 @@ from pyconsul.types.operator import ServerIdentity
 from pyconsul_client.override_names import draining_rules
 from pyconsul_client.records import KVPair, Override
 
-T = TypeVar("T")
 TIMEOUT_S = 40.0
 """The request timeout, which allows for two Serf queries in a pool of 10,000
 members.
@@ -208,7 +207,9 @@ class Cluster:
             self._responses[path] = self._request(f"/v1/{path}")
         return self._responses[path]
 
-    def _read(self, path: str, form: type[T] | Any, needs: str, also: int = 200) -> T:
+    def _read[T](
+        self, path: str, form: type[T] | Any, needs: str, also: int = 200
+    ) -> T:
         status, _, body = self._get(path)
         label = f"GET /v1/{path.partition('?')[0]}"
         if status in (200, also):

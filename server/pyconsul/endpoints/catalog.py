@@ -7,7 +7,7 @@ from asyncio import Future
 from collections.abc import Callable, Iterable
 from functools import wraps
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -72,8 +72,7 @@ ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
 """Wildcard addresses, which are invalid as a service address."""
 RECORD_OF_ROW = attrgetter("record")
 
-Q = TypeVar("Q", bound=CatalogQuery)
-_Handler = Callable[[Context, Q, Authorizer], Read]
+type _Handler[Q: CatalogQuery] = Callable[[Context, Q, Authorizer], Read]
 
 
 def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
@@ -88,7 +87,7 @@ def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
     return read
 
 
-def scoped(handler: _Handler[Q]) -> _Handler[Q]:
+def scoped[Q: CatalogQuery](handler: _Handler[Q]) -> _Handler[Q]:
     """Give a read handler the token's permissions in the scope that is requested."""
 
     @wraps(handler)

@@ -65,7 +65,9 @@ def merge_instances(server: Context, read: Read) -> Iterator[Row]:
     """
     rows: list[Row] = read.value
     settings = CentralConfig(server, read).settings
-    return map(_merged_row, rows, [settings(row.record.service) for row in rows])
+    return map(
+        _merged_row, rows, [settings(row.record.service) for row in rows], strict=False
+    )
 
 
 def _merged_row(row: Row, config: ServiceConfig | None) -> Row:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from asyncio import Future
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -54,7 +54,6 @@ from pyconsul.types.operator import (
     EventFireRequest,
 )
 
-T = TypeVar("T")
 _KIND = "Service.Kind"
 
 
@@ -93,7 +92,7 @@ def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
     return _with_value(read, work(read.value), authz)
 
 
-def _readable(
+def _readable[T](
     dump: list[T] | LazyValue[list[T]],
     readable: Callable[[T], T | None],
     authz: Authorizer,

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -37,8 +37,6 @@ from pyconsul.types.messages import CatalogQuery, RegisterRequest, TxnRequest
 from pyconsul.types.prepared_queries import PreparedQueryRequest
 from pyconsul.types.proxy_config import ProxyConfig
 from pyconsul.types.records import HealthCheck, NodeService
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 LOCAL_WRITES = frozenset(("KVS.Apply", "Txn.Apply", "Catalog.Register"))
 """Frequent writes that no other datacenter replicates, so only local servers matter."""
@@ -100,7 +98,7 @@ def _unstorable(older: OlderServers, record: msgspec.Struct) -> list[str]:
     return [name for name in newer_names(record) if older.find(field_since(name))]
 
 
-def storable(older: OlderServers, record: S) -> S:
+def storable[S: msgspec.Struct](older: OlderServers, record: S) -> S:
     """Return ``record`` without the fields that a local server would drop."""
     if not older.local or not (names := _unstorable(older, record)):
         return record

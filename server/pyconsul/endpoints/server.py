@@ -28,7 +28,7 @@ from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from random import Random
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -183,8 +183,7 @@ class LeaderRoutine(Protocol):
         ...
 
 
-T = TypeVar("T")
-Handler = Callable[["Server", Any, Authorizer], T]
+type Handler[T] = Callable[[Server, Any, Authorizer], T]
 ReadHandler = Callable[["Server", Any, Authorizer], Read]
 QueryHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
 WriteHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
@@ -506,7 +505,7 @@ class Server:
             raise ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}")
         return self._call_authorized(method, local, args, args.token)
 
-    def _call_authorized(
+    def _call_authorized[T](
         self, method: str, handler: Handler[T], args: Any, token: str
     ) -> T:
         """Call a handler with the token's authorizer, and log any permission denial."""

@@ -23,7 +23,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -55,8 +54,6 @@ from pyconsul.types.tagged_addresses import (
     receives_mesh_traffic,
 )
 from pyconsul_support.limits import Limit
-
-T = TypeVar("T")
 
 ADDRESSES_MAX = Limit(100_000, "virtual_ips")
 """Services that have a virtual IP; additional services get none."""
@@ -405,6 +402,6 @@ def _tagged(service: NodeService, address: str) -> NodeService:
     return replace(service, tagged_addresses=tags or None)
 
 
-def _batches(items: list[T]) -> Iterable[list[T]]:
+def _batches[T](items: list[T]) -> Iterable[list[T]]:
     rest = iter(items)
     return iter(lambda: [*islice(rest, _BATCH)], [])

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from enum import Flag, auto
 from functools import cache
-from typing import Annotated, Any, ClassVar, Literal, Protocol, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Protocol, Self
 
 import msgspec
 
@@ -21,8 +21,6 @@ from pyconsul.types.errors import ConsulError, multi_error
 from pyconsul.types.field_table import Trait
 from pyconsul.types.records import Record
 from pyconsul.types.wire_fields import Field, Plain, Shown, decode_block, wire_fields
-
-E = TypeVar("E", bound="Entry")
 
 _META_PAIRS = 64
 _META_KEY_LENGTH = 128
@@ -55,7 +53,7 @@ ROUTING_ROLES = Role.CHAIN_INPUT | Role.ROUTING | Role.VIRTUAL_IP | Role.REACHAB
 class Find(Protocol):
     """A function that looks up config entries."""
 
-    def __call__(self, kind: type[E], name: str, /) -> E | None:
+    def __call__[E: Entry](self, kind: type[E], name: str, /) -> E | None:
         """Return the entry with this kind and name, or ``None``."""
         ...
 

@@ -50,12 +50,12 @@ class InlineCertificate(Entry, frozen=True, kw_only=True):
             key = load_pem_private_key(
                 self.private_key.encode(), None, unsafe_skip_rsa_key_validation=True
             )
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             raise ConsulError("failed to parse private key PEM") from None
         try:
             chain = x509.load_pem_x509_certificates(self.certificate.encode())
             public_key = chain[0].public_key()
-        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
             raise ConsulError("failed to parse certificate PEM") from None
         if public_key != key.public_key():
             raise ConsulError("private key does not match the certificate's public key")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterator, Sequence
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 import msgpack as _untyped  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
@@ -34,7 +34,6 @@ from pyconsul_support.bounded import memoize
 
 msgpack: Any = _untyped  # it has no type stubs
 
-T = TypeVar("T")
 _Buffer = bytes | memoryview
 
 UInt16 = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
@@ -106,7 +105,7 @@ def _open_raw(data: bytes) -> bytes:
 _HEADERS = {0xD9: 2, 0xC4: 2, 0xDA: 3, 0xC5: 3, 0xDB: 5, 0xC6: 5}
 
 
-def _decoded(decode: Callable[[_Buffer], T], body: _Buffer) -> T:
+def _decoded[T](decode: Callable[[_Buffer], T], body: _Buffer) -> T:
     try:
         return decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

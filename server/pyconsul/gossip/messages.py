@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import msgspec
 
@@ -15,7 +15,7 @@ from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.limits import Limit
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 
 VERSIONS_DEFAULT = b"\x01\x05\x02\x02\x05\x04"
 """The protocol versions that a Consul agent advertises, as six bytes.
@@ -332,7 +332,7 @@ class LeaveSent(msgspec.Struct, frozen=True, gc=False):
     """Reports that the leave message was broadcast, so the node can shut down."""
 
 
-Output: TypeAlias = SendPacket | OpenStream | Joined | MergeRefused | LeaveSent
+type Output = SendPacket | OpenStream | Joined | MergeRefused | LeaveSent
 
 
 # Messages on the wire.

@@ -21,7 +21,7 @@ import asyncio
 import html
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, BinaryIO, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Protocol
 from urllib.parse import quote, quote_plus
 
 import msgspec
@@ -57,8 +57,6 @@ clean form; a longer path gets status 414.
 
 The clean form is built in one step.
 """
-
-T = TypeVar("T")
 
 
 class StreamSink(Protocol):
@@ -114,8 +112,8 @@ class Response(msgspec.Struct, eq=False):
         return f"<Response {self.status}>"  # The body can contain secrets.
 
 
-HandlerResult: TypeAlias = "Response | asyncio.Future[Response]"
-Handler: TypeAlias = "Callable[[Request], HandlerResult]"
+type HandlerResult = Response | asyncio.Future[Response]
+type Handler = Callable[[Request], HandlerResult]
 
 
 def text_response(status: int, text: str) -> Response:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from operator import attrgetter, itemgetter
 from time import thread_time
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul.lib.regex_check import PatternBudget
 from pyconsul.lib.timeslice import SlicedWork
@@ -31,8 +31,6 @@ from pyconsul_support.filter.parser import (
 )
 from pyconsul_support.formats.goregex import Regex
 from pyconsul_support.limits import Limit
-
-T = TypeVar("T")
 
 TERMS_MAX = Limit(5_120, "filter_terms")
 """Terms in a filter, a new subset or a new binding rule selector, where a comparison
@@ -212,7 +210,7 @@ class Filter:
         """
         return _outcome(self._tree, field, value) is False
 
-    def select(
+    def select[T](
         self, items: Sequence[T], record_of: Callable[[T], Any] | None = None
     ) -> SlicedWork[list[T]]:
         """Return the matching items; ``record_of`` gives the record of an item."""
@@ -233,7 +231,7 @@ class Filter:
                 )
             yield
 
-    def _select_some(
+    def _select_some[T](
         self,
         items: Sequence[T],
         at: int,

@@ -13,7 +13,7 @@ from asyncio import (
 )
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
-from typing import Any, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 from pyconsul.types.errors import CommandError
 from pyconsul_support.bounded import memoize
@@ -25,11 +25,8 @@ _set_result = _future.set_result
 
 _NOT_VALUES = (Future, BaseException)
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-def succeed(future: Future[T], value: T) -> None:
+def succeed[T](future: Future[T], value: T) -> None:
     """Set a future's result, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(value)
@@ -98,7 +95,7 @@ class EagerFuture(Future[Any]):
         )
 
 
-def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> None:
+def when_done[T](future: Future[T], callback: Callable[[Future[T]], object]) -> None:
     """Call ``callback`` with the future when the future is done.
 
     For an ``EagerFuture``, the callback runs as soon as the result is set, without
@@ -110,7 +107,7 @@ def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> Non
         future.add_done_callback(callback)
 
 
-def copy_outcome(targets: Iterable[Future[T]], done: Future[T]) -> None:
+def copy_outcome[T](targets: Iterable[Future[T]], done: Future[T]) -> None:
     """Copy the result, exception or cancellation of ``done`` to all ``targets``."""
     error = None if done.cancelled() else done.exception()
     for target in targets:
@@ -122,7 +119,7 @@ def copy_outcome(targets: Iterable[Future[T]], done: Future[T]) -> None:
             succeed(target, done.result())
 
 
-def link_futures(source: Future[T], target: Future[T]) -> None:
+def link_futures[T](source: Future[T], target: Future[T]) -> None:
     """Complete the future ``target`` with the outcome of the future ``source``.
 
     Cancelling ``target`` also cancels ``source``.
@@ -137,7 +134,7 @@ def link_futures(source: Future[T], target: Future[T]) -> None:
 
 
 @overload
-def then(
+def then[T, R](
     value: Future[T],
     function: Callable[[T], R | Future[R]],
     failed: Callable[[BaseException], R | Future[R] | BaseException] | None = None,
@@ -145,7 +142,7 @@ def then(
 
 
 @overload
-def then(
+def then[T, R](
     value: T | Future[T],
     function: Callable[[T], R | Future[R]],
     failed: Callable[[BaseException], R | Future[R] | BaseException] | None = None,
@@ -169,7 +166,7 @@ def then(
     return _Chain(source, function, failed, source)
 
 
-def then_shielded(
+def then_shielded[R](
     proposed: Future[Any],
     function: Callable[[Any], R | Future[R]],
     refusal: str = "",
@@ -279,7 +276,7 @@ def log_failure(future: Future[Any], log: Callable[..., object], message: str) -
     future.add_done_callback(report)
 
 
-async def open_in_thread(open_: Callable[[], T], close: Callable[[T], object]) -> T:
+async def open_in_thread[T](open_: Callable[[], T], close: Callable[[T], object]) -> T:
     """Open a resource in a thread. A cancellation waits for it, and closes it."""
     opening = get_running_loop().run_in_executor(None, copy_context().run, open_)
     try:

@@ -53,8 +53,8 @@ class CollectionPacer:
     collection takes time in proportion to the heap, so the pacer runs one only if the
     heap has really grown. It uses the interpreter's thresholds for both decisions.
 
-    The incremental collector of Python 3.14.0 has no third threshold and limits its own
-    pauses, so the pacer leaves it alone.
+    The incremental collector of Python 3.14.0 to 3.14.4 has no third threshold and
+    limits its own pauses, so the pacer leaves it alone.
     """
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ import types
 from collections.abc import Iterator
 from functools import cache
 from itertools import islice
-from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 
@@ -21,8 +21,6 @@ from pyconsul.lib import protobuf
 from pyconsul.lib.protobuf import DecodeError
 from pyconsul.types.gotime import Time
 
-S = TypeVar("S", bound=msgspec.Struct)
-T = TypeVar("T", bytes, int)
 _SECOND = 1_000_000_000
 
 
@@ -80,12 +78,14 @@ def _body(value: str | bytes | Time | msgspec.Struct) -> bytes:
     return encode_struct(value) if isinstance(value, msgspec.Struct) else value
 
 
-def decode_struct(data: bytes, struct: type[S]) -> S:
+def decode_struct[S: msgspec.Struct](data: bytes, struct: type[S]) -> S:
     """Decode a protobuf message; raises ``DecodeError`` if it is malformed."""
     return _Decoder(sys.maxsize, "surrogateescape").struct(data, struct)
 
 
-def decode_untrusted(data: bytes, struct: type[S], max_fields: int) -> S:
+def decode_untrusted[S: msgspec.Struct](
+    data: bytes, struct: type[S], max_fields: int
+) -> S:
     """Decode like ``decode_struct``, but in bounded time and only valid UTF-8.
 
     ``max_fields`` includes the fields of nested messages.
@@ -122,7 +122,7 @@ class _Decoder:
             raise DecodeError("the message has too many fields")
         return fields
 
-    def struct(self, data: bytes, struct: type[S]) -> S:
+    def struct[S: msgspec.Struct](self, data: bytes, struct: type[S]) -> S:
         known, errors = _fields(struct), self._errors
         values: dict[str, Any] = {}
         for number, value in self._split(data):
@@ -157,7 +157,7 @@ class _Decoder:
                 values[attribute] = [value]
         return struct(**values)
 
-    def _pair(self, data: bytes, default: T) -> tuple[T, T]:
+    def _pair[T: (bytes, int)](self, data: bytes, default: T) -> tuple[T, T]:
         """Return the fields 1 and 2 of a map entry or a timestamp."""
         parts = dict(self._split(data))
         first, second = parts.get(1, default), parts.get(2, default)

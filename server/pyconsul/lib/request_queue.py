@@ -13,13 +13,10 @@ from asyncio import AbstractEventLoop, Future, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from time import perf_counter
-from typing import TypeVar
 from weakref import WeakKeyDictionary, proxy
 
 from pyconsul.lib.futures import EagerFuture, succeed, then
 from pyconsul_support.limits import Limit
-
-T = TypeVar("T")
 
 SLICE_S = 0.005
 """Seconds for requests in each event loop iteration of an agent."""
@@ -95,7 +92,7 @@ class RequestQueue:
         else:
             self.delay(callback, *args)
 
-    def call(self, function: Callable[[], T | Future[T]]) -> T | Future[T]:
+    def call[T](self, function: Callable[[], T | Future[T]]) -> T | Future[T]:
         """Call ``function`` and return its result, unless the event loop is overloaded.
 
         If the current iteration has used its time budget for requests, queue the call

@@ -7,8 +7,5 @@ from pyconsul_support.bounded import memoize
 
 @memoize()
 def shared(text: str) -> str:
-    """Return a cached string that equals ``text``.
-
-    ``sys.intern`` is not used, because Python 3.12 never frees interned strings.
-    """
+    """Return a cached string that equals ``text``."""
     return text

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Tasks:
@@ -23,7 +21,7 @@ class Tasks:
         """Whether any task has not ended yet."""
         return not all(task.done() for task in self._tasks)
 
-    def start(
+    def start[T](
         self, work: Coroutine[Any, Any, T], name: str | None = None
     ) -> asyncio.Task[T]:
         """Run a coroutine in a new task."""

@@ -26,7 +26,7 @@ def dispose(file: BinaryIO) -> None:
 
 
 @contextmanager
-def scratch(folder: Path | None = None) -> Generator[BinaryIO, None, None]:
+def scratch(folder: Path | None = None) -> Generator[BinaryIO]:
     """Context manager that provides an anonymous temporary file and then closes it."""
     file = temporary(folder)
     try:

@@ -12,7 +12,7 @@ import time
 from asyncio import AbstractEventLoop, Future
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from pyconsul.lib.futures import fail, succeed
@@ -20,12 +20,10 @@ from pyconsul.lib.futures import fail, succeed
 SLICE_S = 0.003
 _ITEMS_PER_STEP = 256
 
-T = TypeVar("T")
-R = TypeVar("R")
-SlicedWork = Generator[object, None, T]
+type SlicedWork[T] = Generator[object, None, T]
 
 
-def run_sliced(work: SlicedWork[T]) -> T | Future[T]:
+def run_sliced[T](work: SlicedWork[T]) -> T | Future[T]:
     """Run the generator ``work`` in time slices on the event loop.
 
     Returns the result directly if the work finishes within the current time slice, and
@@ -42,7 +40,7 @@ def run_sliced(work: SlicedWork[T]) -> T | Future[T]:
     return scheduler.begin(loop, work)
 
 
-def run_eagerly(work: SlicedWork[T]) -> T | Future[T]:
+def run_eagerly[T](work: SlicedWork[T]) -> T | Future[T]:
     """Run ``work`` like ``run_sliced``, but always take its first step immediately.
 
     Work of one step therefore never waits behind long computations.
@@ -54,7 +52,7 @@ def run_eagerly(work: SlicedWork[T]) -> T | Future[T]:
     return run_sliced(work)
 
 
-def value_or_lazy(work: SlicedWork[T]) -> T | LazyValue[T]:
+def value_or_lazy[T](work: SlicedWork[T]) -> T | LazyValue[T]:
     """Return the result if ``work`` ends in its first step, or else defer the rest."""
     try:
         next(work)
@@ -63,7 +61,7 @@ def value_or_lazy(work: SlicedWork[T]) -> T | LazyValue[T]:
     return LazyValue(work)
 
 
-async def await_sliced(work: SlicedWork[T]) -> T:
+async def await_sliced[T](work: SlicedWork[T]) -> T:
     """Run ``work`` in time slices and return its result."""
     result = run_sliced(work)
     if isinstance(result, Future):
@@ -71,7 +69,7 @@ async def await_sliced(work: SlicedWork[T]) -> T:
     return result
 
 
-class LazyValue(Generic[T]):
+class LazyValue[T]:
     """A value that is expensive to compute and is computed only on first use.
 
     The computation runs once, in time slices, and all callers share the result.
@@ -95,7 +93,7 @@ class LazyValue(Generic[T]):
         return self._result
 
 
-def resolved(value: T | LazyValue[T]) -> SlicedWork[T]:
+def resolved[T](value: T | LazyValue[T]) -> SlicedWork[T]:
     """Return work that gives ``value``, and takes over the work of a lazy one."""
     if isinstance(value, LazyValue):
         return (yield from cast("LazyValue[T]", value).work)
@@ -107,7 +105,7 @@ def _raise(error: Exception) -> SlicedWork[Any]:
     raise error
 
 
-class LazyFilter(LazyValue[list[T]]):
+class LazyFilter[T](LazyValue[list[T]]):
     """A list that is filtered on first use, in small steps that do not block the event
     loop.
 
@@ -142,7 +140,7 @@ class LazyFilter(LazyValue[list[T]]):
         return kept
 
 
-def for_each(items: Iterable[T], action: Callable[[T], object]) -> SlicedWork[None]:
+def for_each[T](items: Iterable[T], action: Callable[[T], object]) -> SlicedWork[None]:
     """Call a cheap ``action`` for each item; a few hundred items take only one step."""
     for count, item in enumerate(items, 1):
         action(item)
@@ -150,12 +148,14 @@ def for_each(items: Iterable[T], action: Callable[[T], object]) -> SlicedWork[No
             yield
 
 
-def mapped(work: SlicedWork[T], function: Callable[[T], R]) -> SlicedWork[R]:
+def mapped[T, R](work: SlicedWork[T], function: Callable[[T], R]) -> SlicedWork[R]:
     """Return work that applies ``function`` to the result of ``work``."""
     return function((yield from work))
 
 
-def after_each_step(work: SlicedWork[T], callback: Callable[[], None]) -> SlicedWork[T]:
+def after_each_step[T](
+    work: SlicedWork[T], callback: Callable[[], None]
+) -> SlicedWork[T]:
     """Wrap the generator ``work`` so that ``callback`` runs each time it yields.
 
     The callback also runs when ``work`` returns or raises an exception.
@@ -170,7 +170,7 @@ def after_each_step(work: SlicedWork[T], callback: Callable[[], None]) -> Sliced
         yield
 
 
-def run_to_end(work: SlicedWork[T]) -> T:
+def run_to_end[T](work: SlicedWork[T]) -> T:
     """Run ``work`` to completion without time slicing and return its result."""
     while True:
         try:
@@ -193,7 +193,7 @@ class _Scheduler:
         self._budget_s = SLICE_S
         self._armed = False
 
-    def begin(self, loop: AbstractEventLoop, work: SlicedWork[T]) -> T | Future[T]:
+    def begin[T](self, loop: AbstractEventLoop, work: SlicedWork[T]) -> T | Future[T]:
         self._arm(loop)
         if self._budget_s > 0 and not self._waiting:
             try:

@@ -120,7 +120,7 @@ def read_any_key(pem: str) -> types.PrivateKeyTypes:
         return serialization.load_pem_private_key(pem.encode(), password=None)
     except TypeError:
         raise CertificateError("the private key is encrypted") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         # The original error could quote the secret key.
         raise CertificateError("the private key cannot be read") from None
 

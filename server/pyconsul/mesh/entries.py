@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from pyconsul.entry_kinds.base import E, Entry, Find
+from pyconsul.entry_kinds.base import Entry, Find
 from pyconsul.entry_kinds.proxies import EnvoyExtension, Prioritization
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.service_defaults import ServiceDefaults
@@ -28,7 +28,7 @@ class Entries:
         self._find = find
         self.seen: Seen = {}
 
-    def find(self, kind: type[E], name: str) -> E | None:
+    def find[E: Entry](self, kind: type[E], name: str) -> E | None:
         """Return a config entry, or ``None``, and record the lookup."""
         key = (kind, name)
         if key in self.seen:
@@ -36,7 +36,7 @@ class Entries:
         entry = self.seen[key] = self._find(kind, name)
         return entry
 
-    def of(self, kind: type[E], service: ScopedName) -> E | None:
+    def of[E: Entry](self, kind: type[E], service: ScopedName) -> E | None:
         """Return a service's config entry. Entries configure only local services."""
         return None if service.scope.peer else self.find(kind, service.name)
 

@@ -130,7 +130,7 @@ def _one_of(*choices: str) -> Check:
 def _is_json_object(value: Any) -> bool:
     try:
         return isinstance(value, str) and isinstance(json.loads(value), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

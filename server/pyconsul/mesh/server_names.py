@@ -59,7 +59,7 @@ def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool
         if any(_matches(datacenter, dc) for dc in datacenters):
             return True
         if datacenter not in _LOOKUP_LABELS and any(
-            len(rest) == len(suffix) and all(map(_matches, rest, suffix))
+            len(rest) == len(suffix) and all(map(_matches, rest, suffix, strict=False))
             for suffix in (domain.lower().strip(".").split("."), ["consul"])
         ):
             return True

@@ -54,7 +54,7 @@ def decode_token(text: str) -> Token:
         raise _undecodable("it is incomplete or is not base64") from None
     try:
         token = msgspec.json.decode(data, type=Token)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise _undecodable("it is incomplete or has other content") from None
     if not (token.server_addresses or token.manual_server_addresses):
         raise ConsulError("peering token server addresses value is empty")

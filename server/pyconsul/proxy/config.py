@@ -127,7 +127,7 @@ def _seconds(config: Mapping[str, Any], name: str, default: float) -> float:
         return default
     try:
         number = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = -1.0
     if not 0 < number < float("inf"):
         raise PlanError(f"{name} must be a number of milliseconds, not {value!r}")

@@ -93,7 +93,7 @@ class Port:
         for _ in range(_ACCEPT_BATCH):
             try:
                 sock, _ = self._sock.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno in _NO_FILES:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul.lib.operations.tools import ToolOperations
 from pyconsul.proxy.config import (
@@ -34,7 +34,6 @@ from pyconsul_support.runtime.prometheus import Metric
 
 _log = logging.getLogger("proxy")
 _RETRY_S = 5.0
-P = TypeVar("P", bound=Port)
 
 
 class Proxy:
@@ -198,7 +197,9 @@ class Proxy:
         await upstream.start()
         return True
 
-    def _try_open(self, name: str, place: str, open_it: Callable[[], P]) -> P | None:
+    def _try_open[P: Port](
+        self, name: str, place: str, open_it: Callable[[], P]
+    ) -> P | None:
         _log.info('Starting listener: listener="%s" bind_addr=%s', name, place)
         try:
             port = open_it()

@@ -129,7 +129,7 @@ class Tunnel:
     def _from_secured(self) -> None:
         try:
             size = self._secured.sock.recv_into(_received)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             self.abort()
@@ -174,7 +174,7 @@ class Tunnel:
             return
         try:
             sent = self._plain.send(data)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             sent = 0
         except OSError:
             self.abort()
@@ -213,7 +213,7 @@ class Tunnel:
     def _from_plain(self) -> None:
         try:
             size = self._plain.recv_into(_received)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             self.abort()
@@ -237,7 +237,7 @@ class Tunnel:
             return
         try:
             sent = self._secured.sock.send(data)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             sent = 0
         except OSError:
             self.abort()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgpack as _untyped  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
@@ -34,7 +34,6 @@ from pyconsul_support.limits import Limit
 
 msgpack: Any = _untyped  # it has no type stubs
 
-T = TypeVar("T", bound=msgspec.Struct)
 Message = LeaveIntent | JoinIntent | EventMessage | Query | QueryResponse
 
 VALUES_MAX = Limit(50_000, "serf_message_values")
@@ -106,7 +105,7 @@ def encode_typed(kind: Kind, body: msgspec.Struct | None) -> bytes:
     return bytes((kind,)) + encoded
 
 
-def decode_typed(payload: bytes, kind: Kind, body: type[T]) -> T:
+def decode_typed[T: msgspec.Struct](payload: bytes, kind: Kind, body: type[T]) -> T:
     """Decode a Serf message that must start with the type byte ``kind``.
 
     ``body`` is the struct type to decode the rest of ``payload`` into. Raises
@@ -294,7 +293,7 @@ def _count_values(payload: bytes, limit: int) -> SlicedWork[int]:
     return (yield from count_in_steps(memoryview(payload)[1:], limit, _MAP_VALUES - 1))
 
 
-def _decode_body(payload: bytes, body: type[T]) -> T:
+def _decode_body[T: msgspec.Struct](payload: bytes, body: type[T]) -> T:
     check_size(payload)
     return gomsgpack.decode(memoryview(payload)[1:], body)
 

@@ -414,7 +414,7 @@ def decode_user_event(event: SerfEvent) -> UserEvent | None:
     try:
         # This decoder accepts both msgpack formats.
         plain = gomsgpack.decode(event.payload, _EventPayload)
-    except (gomsgpack.MsgpackError, RecursionError):
+    except gomsgpack.MsgpackError, RecursionError:
         return None
     return UserEvent(
         id=plain.id,

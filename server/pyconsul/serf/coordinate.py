@@ -45,7 +45,7 @@ def decode_ack(payload: bytes) -> Coord | None:
         return None
     try:
         coordinate = gomsgpack.decode(payload[1:], Coord)
-    except (gomsgpack.MsgpackError, RecursionError, OverflowError):
+    except gomsgpack.MsgpackError, RecursionError, OverflowError:
         return None
     return coordinate if is_valid(coordinate) else None
 

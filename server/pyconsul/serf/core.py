@@ -12,7 +12,6 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from heapq import heappop, heappush
-from typing import TypeVar
 
 from pyconsul.gossip import messages as gossip
 from pyconsul.gossip.core import Memberlist
@@ -40,7 +39,6 @@ from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConfigError, TooLargeError
 from pyconsul_support.meters import NO_METERS, Meters
 
-T = TypeVar("T")
 Output = gossip.Output | MemberEvent | UserEvent | SerfOutput
 _REAP_PAUSE_S = 0.01
 
@@ -415,7 +413,7 @@ class Serf:
 
     # Internals.
 
-    def _collecting(self, work: SlicedWork[T], now: float) -> SlicedWork[T]:
+    def _collecting[T](self, work: SlicedWork[T], now: float) -> SlicedWork[T]:
         self.now = max(self.now, now)
         return after_each_step(work, self._collect_outputs)
 

@@ -217,5 +217,5 @@ def decode_report(data: bytes) -> AgentReport | None:
     """Decode a report; return ``None`` if it is empty or invalid."""
     try:
         return msgspec.msgpack.decode(data, type=AgentReport)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from pyconsul.serf.messages import EventBody, EventMessage, EventsAt
 
-K = TypeVar("K", bound=Hashable)
 
-
-class RecentMessages(Generic[K]):
+class RecentMessages[K: Hashable]:
     """Remembers the keys of the last ``slots`` Lamport ticks, to detect duplicates.
 
     Ticks without messages take no space, so an idle pool stores nothing.

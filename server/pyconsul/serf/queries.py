@@ -70,7 +70,7 @@ def matches_filters(query: Query, local: Member) -> bool:
                     return False
             elif not budget.compile(wanted.expr).search(local.tags.get(wanted.tag, "")):
                 return False
-    except (MsgpackError, ValueError, BadRequestError):
+    except MsgpackError, ValueError, BadRequestError:
         return False
     return True
 

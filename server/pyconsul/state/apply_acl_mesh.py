@@ -8,7 +8,7 @@ Consul's format, so either program can restore the other's snapshots.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -62,11 +62,6 @@ class _Indexed(Protocol):
     def modify_index(self) -> int: ...
 
 
-R = TypeVar("R", bound=_Indexed)
-S = TypeVar("S", bound=Struct)
-T = TypeVar("T")
-
-
 class _BatchFields(NamedTuple):
     """The field names in the Raft commands that write or delete one type of ACL record.
 
@@ -88,28 +83,32 @@ _BATCHES = {
 }
 
 
-def acl_write_command(kind: Schema[S], records: Iterable[S], **flags: bool) -> bytes:
+def acl_write_command[S: Struct](
+    kind: Schema[S], records: Iterable[S], **flags: bool
+) -> bytes:
     """Encode the Raft command that stores ACL records; ``flags`` are extra fields."""
     plain = [to_plain(record) for record in records]
     return encode_plain(kind.number, {_BATCHES[kind.number].records: plain, **flags})
 
 
-def acl_delete_command(kind: Schema[S], keys: Iterable[str], **flags: bool) -> bytes:
+def acl_delete_command[S: Struct](
+    kind: Schema[S], keys: Iterable[str], **flags: bool
+) -> bytes:
     """Encode the Raft command that deletes the ACL records with these keys."""
     body = {_BATCHES[kind.number].keys: list(keys), **flags}
     return encode_plain(kind.number + 1, body)
 
 
-def _table(tables: Tables, kind: Schema[T]) -> Table[T]:
+def _table[T](tables: Tables, kind: Schema[T]) -> Table[T]:
     return tables.declared[kind.number]
 
 
-def _stored(tables: Tables, kind: Schema[T], body: Plain) -> T | None:
+def _stored[T](tables: Tables, kind: Schema[T], body: Plain) -> T | None:
     """Return the stored record with the same key as the msgpack map ``body``."""
     return _table(tables, kind).find(kind.key(kind.read(body)))
 
 
-def _write(
+def _write[R: _Indexed](
     tables: Tables,
     index: int,
     kind: Schema[R],

@@ -58,7 +58,7 @@ def unpack_for_display(packed: bytes) -> Any:
                 strict_map_key=False,
                 object_pairs_hook=_with_hashable_keys,
             )
-        except (ValueError, TypeError, msgpack.exceptions.UnpackException):
+        except ValueError, TypeError, msgpack.exceptions.UnpackException:
             raise error from None
 
 

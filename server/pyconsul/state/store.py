@@ -16,7 +16,7 @@ from collections.abc import (
     Sequence,
 )
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -80,9 +80,8 @@ from pyconsul.types.overrides.records import OverrideCommand
 from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
 
-DeferredWork = Generator[None, None, None]
+DeferredWork = Generator[None]
 Handler = Callable[[int, memoryview], object]
-R = TypeVar("R")
 _FREE_BATCH = 200  # dict entries freed per slice of deferred work
 
 
@@ -474,7 +473,7 @@ class StateStore:
         """
         self._config.insert(entry, 1)
 
-    def table(self, kind: Schema[R]) -> Table[R]:
+    def table[R](self, kind: Schema[R]) -> Table[R]:
         """Return the table that stores the records of the schema ``kind``.
 
         The caller must not modify the table.

@@ -56,7 +56,7 @@ class ChildHost:
             try:
                 self._child.orders.sendall(msgspec.json.encode(order) + b"\n")
                 line = self._outcomes.readline()
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 line = b""
         if not line and order.action == "exec":
             return ""  # A successful exec closes the socket.

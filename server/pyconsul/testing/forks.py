@@ -122,7 +122,7 @@ class Forks:
         with self._lock:
             try:
                 return self._request_child(self._ensure_server())
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 # The fork server has exited, so start a new one.
                 self._close()
                 return self._request_child(self._ensure_server())

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Coroutine
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
-from typing import IO, Any, Protocol, TypeVar
+from typing import IO, Any, Protocol
 
 from pyconsul.agent.lifecycle import Lifecycle
 from pyconsul.agent.logs.output import LogOutput, open_logs
@@ -24,7 +24,6 @@ from pyconsul.lib.system_clock import SystemClock
 from pyconsul.testing.settings import Spec, configuration
 from pyconsul.types.errors import ConfigError
 
-T = TypeVar("T")
 _agent: ContextVar[str] = ContextVar("pyconsul.testing.agent", default="")
 _FINISH_ITERATIONS = 10
 _FINISH_S = 5.0
@@ -144,7 +143,7 @@ class ThreadHost:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()
 
-    def _call(self, work: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def start(self, spec: Spec) -> None:

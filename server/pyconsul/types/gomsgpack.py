@@ -18,7 +18,7 @@ import types
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Union, cast, get_args, get_origin, get_type_hints
 
 import msgpack as _untyped  # pyright: ignore[reportMissingTypeStubs]
 import msgspec
@@ -41,7 +41,6 @@ from pyconsul.types.wire_fields import Field, fill_zero_values
 
 msgpack: Any = _untyped  # it has no type stubs
 
-T = TypeVar("T", bound=msgspec.Struct)
 Plain = dict[str, Any]
 _Convert = Callable[[Any], Any]
 
@@ -231,7 +230,7 @@ def encode(value: msgspec.Struct) -> bytes:
     return pack(to_plain(value))
 
 
-def decode(data: bytes | memoryview, kind: type[T]) -> T:
+def decode[T: msgspec.Struct](data: bytes | memoryview, kind: type[T]) -> T:
     """Decode the msgpack ``data`` into an instance of the struct type ``kind``.
 
     Unknown keys are ignored, and missing fields get their default values.
@@ -240,7 +239,7 @@ def decode(data: bytes | memoryview, kind: type[T]) -> T:
     return from_plain(unpack(data), kind) if decoded is None else decoded
 
 
-def try_decode(data: bytes | memoryview, kind: type[T]) -> T | None:
+def try_decode[T: msgspec.Struct](data: bytes | memoryview, kind: type[T]) -> T | None:
     """Decode msgpack into the struct type ``kind``, using only the fast msgspec
     decoder.
 
@@ -255,7 +254,7 @@ def to_plain(value: msgspec.Struct) -> Plain:
     return _writers[value.__class__](value)
 
 
-def from_plain(plain: Any, kind: type[T]) -> T:
+def from_plain[T: msgspec.Struct](plain: Any, kind: type[T]) -> T:
     """Convert a decoded msgpack map to the struct type ``kind``.
 
     Raises ``MsgpackError`` if the map does not match the type.

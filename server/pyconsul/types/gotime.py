@@ -52,6 +52,6 @@ def stored_time(value: object) -> Time:
     try:
         time = read_time(raw if isinstance(raw, bytes) else b"")
         time_text(time)  # The year must be below 10,000.
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return Time(0)
     return time

@@ -156,7 +156,7 @@ class AccessLogsConfig(_Block, frozen=True, kw_only=True):
             return "only one of JSONFormat and TextFormat can be set"
         try:
             is_object = isinstance(json.loads(self.json_format or "{}"), dict)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             is_object = False
         return "" if is_object else "JSONFormat must be a JSON object"
 

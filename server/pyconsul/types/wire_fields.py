@@ -15,8 +15,8 @@ import msgspec
 
 from pyconsul.types.field_table import FieldFeature, FieldSpec, Trait, fields_of
 
+# The aliases below are read at run time, so they cannot be "type" statements.
 T = TypeVar("T")
-S = TypeVar("S", bound=msgspec.Struct)
 Plain = dict[str, Any]
 Numbers = Literal["int", "uint32", "uint64", "float", "duration", "nanoseconds"]
 Basic = Literal["str", "bool", "time", "bytes", "any"] | Numbers
@@ -94,7 +94,7 @@ _BASIC_BY_TRAIT: dict[Trait, Basic] = {
 }
 
 
-def wire_name(name: str, default: T) -> T:
+def wire_name[T](name: str, default: T) -> T:
     """Declare a field whose wire name is not its attribute name in PascalCase."""
     return msgspec.field(name=name, default=default)
 
@@ -139,16 +139,16 @@ def _wire_field(spec: FieldSpec, in_newer: bool, parent: FieldFeature | None) ->
     )
 
 
-def decode_block(stored: Plain, struct: type[S]) -> S:
+def decode_block[S: msgspec.Struct](stored: Plain, struct: type[S]) -> S:
     """Decode a stored dict; unknown fields and values of the wrong type are ignored."""
     try:
         return msgspec.convert(stored, struct)
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         repaired = fill_zero_values(wire_fields(struct), _with_valid_keys(stored))
         return msgspec.convert(repaired, struct)
 
 
-def overlaid(base: S, overrides: S) -> S:
+def overlaid[S: msgspec.Struct](base: S, overrides: S) -> S:
     """Return ``base`` with each field that is not zero in ``overrides`` replaced."""
     fields = msgspec.structs.asdict(overrides).items()
     return msgspec.structs.replace(

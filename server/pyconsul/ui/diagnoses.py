@@ -202,7 +202,7 @@ def _get(loop: AbstractEventLoop, app: HttpApp, token: str, path: str) -> Respon
     try:
         loop.call_soon_threadsafe(send)
         response = done.result(TIMEOUT_S)
-    except (RuntimeError, TimeoutError, concurrent.futures.CancelledError):
+    except RuntimeError, TimeoutError, concurrent.futures.CancelledError:
         return 0, {}, b"the agent did not respond"
     if response.stream is not None:
         return 0, {}, b"the list is too large for this page" + _USE_COMMAND

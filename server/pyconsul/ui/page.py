@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul.acl.permissions import Permission
 from pyconsul.calls.cache import Version
@@ -32,7 +32,6 @@ from pyconsul.ui.urls import escape_path, relative_root, segment
 from pyconsul.ui.urls import query as query_text
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-T = TypeVar("T")
 OPTIONAL_READ_TIMEOUT_S = 1.0
 REMOTE_READ_TIMEOUT_S = 3.0
 """The same for another datacenter, which can be several slow round trips away."""
@@ -221,7 +220,7 @@ class PageRequest:
         is_local = datacenter in ("", self.options.datacenter)
         return OPTIONAL_READ_TIMEOUT_S if is_local else REMOTE_READ_TIMEOUT_S
 
-    async def read_or(self, default: T, method: str, /, **fields: Any) -> T:
+    async def read_or[T](self, default: T, method: str, /, **fields: Any) -> T:
         """Call a read RPC for optional data on a UI page, and return its result.
 
         If the RPC fails or times out, return the fallback value that the caller passed

@@ -15,7 +15,7 @@ from importlib.resources import files
 from pkgutil import iter_modules
 from secrets import token_hex
 from time import thread_time, time
-from typing import Any, TypeVar
+from typing import Any
 
 from jinja2 import Environment, FunctionLoader, StrictUndefined, Template
 
@@ -26,7 +26,6 @@ from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.switcher import switch_url
 from pyconsul.ui.urls import segment, unescape_segment
 
-T = TypeVar("T")
 THREAD = ThreadPoolExecutor(1, "ui")
 """The UI's worker thread, which renders pages. More threads would only compete with the
 event loop for the GIL.
@@ -44,7 +43,7 @@ _CONTENT_TYPES = {
 }
 
 
-async def in_thread(job: Callable[[], T]) -> T:
+async def in_thread[T](job: Callable[[], T]) -> T:
     """Run a slow function in the UI's worker thread and return its result."""
     return await asyncio.get_running_loop().run_in_executor(THREAD, job)
 

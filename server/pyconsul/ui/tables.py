@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul.http.routing import Query
 from pyconsul.ui.filters import STATES
@@ -13,11 +13,9 @@ from pyconsul.ui.filters import STATES
 ROWS = 200
 """Rows per page. Browsers take seconds to lay out thousands of rows."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Table(Generic[T]):
+class Table[T]:
     """One page of a filtered and sorted table, rendered by ``tables.html``."""
 
     rows: Sequence[T]
@@ -37,7 +35,7 @@ class Table(Generic[T]):
     """The number of matching rows with each priority, on all pages."""
 
 
-def table(
+def table[T](
     rows: Iterable[T],
     query: Query,
     *,
@@ -101,7 +99,7 @@ def page_of(query: Query, row_count: int) -> tuple[int, int]:
     return min(max(page, 1), pages), pages
 
 
-def _word_filter(
+def _word_filter[T](
     word: str,
     names: Callable[[T], Iterable[str]],
     facts: Mapping[str, Callable[[T], Iterable[str]]],

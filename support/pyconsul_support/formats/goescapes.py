@@ -30,5 +30,5 @@ def unescaped(body: str, quote: str = '"') -> str | None:
     raw = body.encode("utf-8", "surrogateescape")
     try:
         return _ESCAPE.sub(decode, raw).decode("utf-8", "surrogateescape")
-    except (KeyError, ValueError, OverflowError):  # It is not a byte or a code point.
+    except KeyError, ValueError, OverflowError:  # It is not a byte or a code point.
         return None

@@ -14,14 +14,13 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Collection, Generator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..errors import SettingsError
 from ..redaction import HIDDEN
 from ..secret_values import is_secret_setting, quotable
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 MAX_DEPTH = 100
 _CHARS_PER_ELEMENT = 16

@@ -71,7 +71,7 @@ class PythonRegex:
     def _slow(self) -> re.Pattern[str]:
         try:
             return re.compile(*self._source)
-        except (OverflowError, RecursionError):
+        except OverflowError, RecursionError:
             raise re.error("the pattern is too large or nested too deeply") from None
 
     @property

@@ -73,7 +73,7 @@ def open_for_writing(paths: Collection[str]) -> set[str]:
 
         try:
             processes = list(psutil.process_iter())
-        except (OSError, IndexError):  # /proc is unreadable or empty.
+        except OSError, IndexError:  # /proc is unreadable or empty.
             return found
         for process in processes:
             with suppress(psutil.Error, OSError):

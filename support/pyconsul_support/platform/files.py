@@ -171,17 +171,14 @@ def lock_for_process(
             fcntl.lockf(
                 descriptor, fcntl.LOCK_UN if kind == "none" else mode | fcntl.LOCK_NB
             )
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
     return True
 
 
 if sys.platform == "win32":
-    from typing import TypeVar
 
-    _T = TypeVar("_T")
-
-    def _at_offset(descriptor: int, offset: int, operation: Callable[[], _T]) -> _T:
+    def _at_offset[T](descriptor: int, offset: int, operation: Callable[[], T]) -> T:
         with _position_lock:
             position = os.lseek(descriptor, 0, os.SEEK_CUR)
             os.lseek(descriptor, offset, os.SEEK_SET)

@@ -83,7 +83,7 @@ def is_world_readable(file: int | str) -> bool:
             return security.is_readable_by_all(security.path_of(file))
         else:
             return bool(mode & stat.S_IROTH)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # The code that reads the file reports the error.
 
 

@@ -23,10 +23,6 @@ CAN_EXEC = sys.platform != "win32"
 """Whether another program can replace this process."""
 LEAVES_ORPHANS = sys.platform != "win32"
 """Whether children keep running when this process is killed."""
-_waitid: Callable[[int, int, int], Any] | None = getattr(os, "waitid", None)
-"""Python for macOS has this function only since 3.13."""
-_reaped: dict[int, int] = {}
-"""The statuses of the children that were reaped before ``release``, without waitid."""
 
 
 def environment_bytes() -> dict[bytes, bytes]:
@@ -71,7 +67,6 @@ def popen(
         if group and keeps_terminal:
             group, options["process_group"] = False, 0
         child: Popen[Any] = Popen(list(argv), start_new_session=group, **options)
-        _reaped.pop(child.pid, None)
         return child
 
 
@@ -159,11 +154,7 @@ def peek_status(child: Popen[bytes]) -> int | None:
         if child.returncode is not None:
             return child.returncode
         try:
-            if _waitid is None:
-                _wait_and_record(child.pid, os.WNOHANG)
-                child.returncode = _reaped.get(child.pid)
-                return child.returncode
-            info = _waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+            info = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         except ChildProcessError:
             return child.poll()  # Another waiter has reaped it.
         if info is None or info.si_code == os.CLD_STOPPED:
@@ -178,22 +169,9 @@ def take_stop_signal(pid: int) -> int:
     """
     if sys.platform == "win32":
         return 0
-    elif _waitid is None:
-        return _wait_and_record(pid, os.WNOHANG | os.WUNTRACED)
     else:
-        info = _waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)
+        info = os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)
         return info.si_status if info else 0
-
-
-if sys.platform != "win32":
-
-    def _wait_and_record(pid: int, flags: int) -> int:
-        """Record a child's exit status, or return the signal that has stopped it."""
-        if pid not in _reaped and (found := os.waitpid(pid, flags))[0]:
-            if os.WIFSTOPPED(found[1]):
-                return os.WSTOPSIG(found[1])
-            _reaped[pid] = os.waitstatus_to_exitcode(found[1])
-        return 0
 
 
 def has_exited(pid: int) -> bool:
@@ -224,9 +202,6 @@ def signal_child(child: Popen[bytes], number: int, *, group: bool) -> None:
             job.send(number)
     elif child.returncode is None:
         send_signal(child.pid, number, group=group)
-    elif group and child.pid in _reaped and has_exited(child.pid):
-        # POSIX reuses no PID while a process group with that ID has members.
-        send_signal(child.pid, number, group=True)
 
 
 def send_signal(pid: int, number: int, *, group: bool) -> None:
@@ -239,7 +214,7 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
     else:
         try:
             (os.killpg if group else os.kill)(pid, number)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             pass  # The process has exited, or (on macOS) is a zombie.
 
 
@@ -259,7 +234,7 @@ def has_group_members(pid: int) -> bool:
     else:
         try:
             os.killpg(pid, 0)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             return False
         return True
 
@@ -271,8 +246,6 @@ def release(pid: int) -> None:
 
         if (job := job_of(pid)) is not None:
             job.release()
-    else:
-        _reaped.pop(pid, None)
 
 
 def spawn(

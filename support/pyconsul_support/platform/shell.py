@@ -112,7 +112,7 @@ def _output(command: str, env: Mapping[bytes, bytes], *arguments: str) -> bytes:
         argv = [*system_argv(command), *arguments]
         try:
             done = run(argv, env=env, stdin=DEVNULL, capture_output=True, check=False)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return b""
         return done.stdout
 

@@ -35,7 +35,6 @@ Receive = Callable[[int], tuple[bytes, ReplyAddress]]
 Send = Callable[[bytes, ReplyAddress], object]
 
 _SIO_UDP_CONNRESET = 0x9800000C
-_IP_PKTINFO = 8  # <bits/in.h>; Python 3.11 has no name for it
 _V4 = struct.Struct("=i4s4s")
 _V6 = struct.Struct("=16sI")
 _CONTROL_BYTES = 128
@@ -202,7 +201,7 @@ def udp_exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
         if host == "::":
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         else:
-            udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
 
         def receive(size: int) -> tuple[bytes, ReplyAddress]:
             data, control, _, address = udp.recvmsg(size, _CONTROL_BYTES)

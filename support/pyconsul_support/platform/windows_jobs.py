@@ -170,7 +170,7 @@ def _program_name(pid: int) -> str:
     """Return the lower-case file name of a process's program, or "" if unknown."""
     try:
         return psutil.Process(pid).name().lower()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return ""
 
 

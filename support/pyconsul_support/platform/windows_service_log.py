@@ -68,7 +68,7 @@ def open_log(service: str) -> RotatedLog:
     """Open a service's log file; raises ``OSError``."""
     try:
         return RotatedLog(log_path(service))
-    except (PermissionError, FileExistsError):
+    except PermissionError, FileExistsError:
         # The directory can belong to the account that ran the service before.
         return RotatedLog(log_path(f"{service}-{account_sid()}"))
 

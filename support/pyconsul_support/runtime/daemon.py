@@ -15,7 +15,7 @@ from collections.abc import (
     Generator,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_support.errors import ClientError
 from pyconsul_support.platform import signals
@@ -26,7 +26,6 @@ from .notify import Notifier
 if TYPE_CHECKING:
     from .status import StatusPage
 
-T = TypeVar("T")
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 RELOAD_DATA_S = 10.0
@@ -37,7 +36,7 @@ RELOAD_POLL_S = 0.1
 
 
 @contextlib.asynccontextmanager
-async def background(
+async def background[T](
     *work: Coroutine[Any, Any, T],
 ) -> AsyncGenerator[list[asyncio.Task[T]]]:
     """Run tasks during the ``async with`` block; then cancel them and wait for them.
@@ -152,7 +151,7 @@ class Daemon(Lifecycle):
         if self.has_reloaded and self.systemd.active:
             self._readiness = self._loop.create_task(limit_wait())
 
-    async def run(
+    async def run[T](
         self, work: Coroutine[Any, Any, T], *, interruptible: bool = False
     ) -> T | None:
         """Return the result of ``work``, or ``None`` if a signal cancels it first.

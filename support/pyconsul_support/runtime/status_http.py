@@ -81,7 +81,7 @@ async def serving(
                     head = await reader.readuntil(b"\r\n\r\n")
                     writer.write(respond(head, page))
                     await writer.drain()
-        except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError):
+        except OSError, TimeoutError, EOFError, asyncio.LimitOverrunError:
             pass  # The client disconnected, timed out or did not send HTTP.
         finally:
             open_connections -= 1

@@ -24,7 +24,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from pyconsul_support.errors import SettingsError
 from pyconsul_support.formats.govalues import parse_bool
@@ -50,8 +50,6 @@ from .values import words as words
 if TYPE_CHECKING:
     from .meanings import Merge
 
-    T = TypeVar("T")
-    B = TypeVar("B", bound="Block")
     Values = dict[str, Any]
     """The configuration values that were explicitly set, as a dict by key name.
 
@@ -217,7 +215,7 @@ class Block:
         return self.with_changes(**unset)
 
 
-def field(
+def field[T](
     read: Callable[[object], T],
     default: object,
     text: str = "",
@@ -242,7 +240,7 @@ def field(
     return _marked(Key(read, default, text, offers, secrecy, zero, merge), flag, group)
 
 
-def maybe(
+def maybe[T](
     read: Callable[[object], T],
     text: str = "",
     *,
@@ -259,7 +257,7 @@ def maybe(
     return _marked(Key(read, None, text, offers, secrecy, zero), flag, group)
 
 
-def nested(kind: type[B], *, flag: str | None = None, group: str = "") -> B:
+def nested[B: "Block"](kind: type[B], *, flag: str | None = None, group: str = "") -> B:
     """Declare a single nested configuration block of the ``Block`` class ``kind``.
 
     If the configuration omits the block, all of its keys have their defaults.
@@ -267,7 +265,7 @@ def nested(kind: type[B], *, flag: str | None = None, group: str = "") -> B:
     return _marked(One(kind, kind()), flag, group)
 
 
-def maybe_nested(
+def maybe_nested[B: "Block"](
     kind: type[B], *, flag: str | None = None, group: str = ""
 ) -> B | None:
     """Declare an optional nested block, whose value is ``None`` if it is not set."""
@@ -279,13 +277,13 @@ def _marked(entry: Entry, flag: str | None, group: str) -> Any:
     return entry
 
 
-def many(kind: type[B]) -> list[B]:
+def many[B: "Block"](kind: type[B]) -> list[B]:
     """Declare a nested block that can be repeated."""
     entry: Any = Many(kind, [])
     return entry
 
 
-def named(kind: type[B]) -> dict[str, B]:
+def named[B: "Block"](kind: type[B]) -> dict[str, B]:
     """Declare a nested configuration block with a label, such as ``notify "name" {}``.
 
     The attribute's value is a dict that maps each label to an instance of ``kind``.

@@ -6,7 +6,7 @@ Each parser returns the value, or raises ValueError that states what was expecte
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from pyconsul_support.formats.durations import parse_flag_seconds
 from pyconsul_support.platform.signals import (
@@ -14,9 +14,6 @@ from pyconsul_support.platform.signals import (
     UNCATCHABLE,
     parse_signal,
 )
-
-if TYPE_CHECKING:
-    S = TypeVar("S", bound=str)
 
 
 class BareSeconds(float):
@@ -91,7 +88,7 @@ class Choice:
         raise ValueError(f"must be one of {', '.join(self.known)}")
 
 
-def one_of(*known: S) -> Callable[[object], S]:
+def one_of[S: str](*known: S) -> Callable[[object], S]:
     """Return a parser that accepts only the given words."""
     parser: Any = Choice(known)
     return parser

@@ -47,7 +47,7 @@ class Writer(threading.Thread):
                 reply = connection.getresponse()
                 if reply.read().strip() == b"true" and reply.status == 200:
                     self.acknowledged[key] = value
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return
         finally:
             connection.close()

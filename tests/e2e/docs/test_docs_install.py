@@ -97,12 +97,8 @@ def test_a_git_url_runs_the_main_job(tmp_path):
     run_the_main_job(tmp_path / "bin", tmp_path)
 
 
-def install_with_the_pip_of_debian_12(argument, work):
-    # Debian patches pip, so its own copy is used if this host has it.
-    patched = Path("/usr/share/python-wheels/pip-23.0.1-py3-none-any.whl")
-    pip = patched if patched.exists() else "pip==23.0.1"
-    shell("uv venv -q --no-python-downloads -p 3.11 v", work)  # That pip needs 3.11.
-    shell(f"uv pip install -q -p v {pip}", work)
+def install_with_pip(argument, work):
+    shell(f"{sys.executable} -m venv v", work)
     install = f"v/bin/pip install --no-compile {argument}; v/bin/pip check"
     shell(install, work, REPO=f"file://localhost{ROOT}")
 
@@ -118,10 +114,10 @@ def run_the_readme_examples(programs, work):
 
 
 @soak_only()
-def test_the_wheel_runs_the_readme_with_the_pip_of_debian_12(tmp_path):
+def test_the_wheel_runs_the_readme_with_pip(tmp_path):
     # Without --wheel, uv builds the wheel from the sdist, which tests both.
     shell(f"uv build --quiet --out-dir {tmp_path}/dist", ROOT)
-    install_with_the_pip_of_debian_12("dist/*.whl", tmp_path)
+    install_with_pip("dist/*.whl", tmp_path)
     run_the_readme_examples(tmp_path / "v/bin", tmp_path)
 
 
@@ -135,10 +131,10 @@ GIT_URLS = {
 @soak_only()
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
 @pytest.mark.parametrize("url", GIT_URLS, ids=["suite", "client", "extras"])
-def test_each_git_url_works_with_the_pip_of_debian_12(tmp_path, url):
+def test_each_git_url_works_with_pip(tmp_path, url):
     page = (ROOT / "docs/getting-started/install.md").read_text()
     assert re.findall(r'(?m)install (".*git\+.*")$', page) == list(GIT_URLS)
-    install_with_the_pip_of_debian_12(url, tmp_path)
+    install_with_pip(url, tmp_path)
     shell(f"v/bin/python -Ic 'import {GIT_URLS[url]}'", tmp_path)
     if "client" not in url:
         run_the_readme_examples(tmp_path / "v/bin", tmp_path)

@@ -390,7 +390,7 @@ def test_permissive_mtls_accepts_plaintext_on_the_port_of_the_application(mesh):
     def plaintext():
         try:
             return get(mesh.app.server_port, "/", "127.0.0.2")[2]
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return "closed"
 
     assert plaintext() == "closed"

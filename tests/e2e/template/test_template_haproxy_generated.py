@@ -56,7 +56,7 @@ class Users:
                 with contextlib.closing(client), response:
                     try:
                         response.read()
-                    except (OSError, IncompleteRead):
+                    except OSError, IncompleteRead:
                         # With shutdown-sessions, any failed check closes connections.
                         balancer.undo_timeouts(balancer.live)
                         now = balancer.live.address_of(path) or address

@@ -6,7 +6,7 @@ import asyncio
 from asyncio import Future
 from collections.abc import Callable
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 from jumping_time import run
@@ -26,7 +26,6 @@ from pyconsul.types.mesh import CARoots, CASignRequest, IssuedCert
 from pyconsul.types.messages import DCSpecificRequest, Reply
 from pyconsul_support.limits import Limit
 
-T = TypeVar("T")
 WEB = LeafKey("web", "dc1", "secret")
 TTL = 72 * HOUR
 
@@ -89,7 +88,7 @@ class Servers:
 def clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing waits for threads, and the wall clock is the loop's."""
 
-    async def at_once(function: Callable[..., T], *args: Any) -> T:
+    async def at_once[T](function: Callable[..., T], *args: Any) -> T:
         return function(*args)
 
     monkeypatch.setattr(asyncio, "to_thread", at_once)

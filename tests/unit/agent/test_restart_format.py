@@ -15,7 +15,7 @@ def contains(new, old):
     if isinstance(old, dict):
         return all(key in new and contains(new[key], old[key]) for key in old)
     if isinstance(old, list):
-        return len(new) == len(old) and all(map(contains, new, old))
+        return len(new) == len(old) and all(map(contains, new, old, strict=False))
     return new == old
 
 

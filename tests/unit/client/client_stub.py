@@ -101,7 +101,7 @@ class StubAgent:
         self.peak = max(self.peak, self.open)
         try:
             await self._talk(reader, writer)
-        except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass
         finally:
             self.open -= 1

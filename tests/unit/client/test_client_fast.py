@@ -45,7 +45,7 @@ async def asked(
                 writer.write(data)
                 if ends:
                     break
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             pass
         finally:
             writer.close()

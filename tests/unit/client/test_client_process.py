@@ -13,7 +13,7 @@ from pathlib import Path
 import anyio
 import polling
 import pytest
-from system_features import is_gone, needs
+from system_features import is_gone
 
 from pyconsul_client.process import Child, Runner, StartError, Tail, run
 
@@ -105,7 +105,6 @@ async def test_who_is_cancelled_by_asyncio_leaves_nobody(tmp_path: Path) -> None
     await gone(pid)
 
 
-@needs("os.waitid")
 async def test_the_number_of_a_child_is_its_own_until_it_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -179,7 +179,7 @@ def test_a_waiter_costs_less_than_a_kilobyte() -> None:
         assert used / 2000 < 1024
         cluster.server.stop()
         await asyncio.gather(*futures)
-        await settle()  # Since Python 3.12, gather() does not yield if all are done.
+        await settle()  # gather() does not yield if all are done.
         assert cluster.waiting() == 0
 
     run(main)

@@ -329,7 +329,7 @@ def test_connections_of_a_client_are_limited() -> None:
             fourth = await room.connect()
             try:
                 status, _ = await fourth.ask("GET /v1/kv/a")
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 continue
 
     run(work, max_conns_per_client=2)

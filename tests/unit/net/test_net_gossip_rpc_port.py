@@ -76,7 +76,7 @@ class Server:
                 reject_hello(writer, self.refusal)
             else:
                 await self.port.accept(hello, reader, writer)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             pass
         finally:
             self.writers.discard(writer)

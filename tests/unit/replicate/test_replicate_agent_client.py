@@ -31,7 +31,7 @@ def serve(answers: list[bytes], work: Work, *, keep: bool = True) -> list[bytes]
                 await writer.drain()
                 if not keep:
                     break
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             pass
         finally:
             writer.close()

@@ -43,20 +43,20 @@ def test_without_a_supported_python_one_line_says_what_to_install(clone):
     done = make(clone)
     [line] = (done.stdout + done.stderr).splitlines()
     assert done.returncode != 0
-    assert "needs Python 3.11 or later" in line
+    assert "needs Python 3.14 or later" in line
     assert not (clone / ".venv").exists()
 
 
 def test_a_newer_python_is_found_and_replaces_an_old_environment(clone):
     install(clone / ".venv/bin/python", is_old=1)
     (clone / ".venv/pyvenv.cfg").touch()
-    newer = install(clone / "bin/python3.13")
+    newer = install(clone / "bin/python3.15")
     assert make(clone).returncode == 0
     assert (clone / ".venv/bin/python").read_text() == newer
 
 
 def test_a_failed_attempt_does_not_defeat_the_next(clone):
-    install(clone / "bin/python3.12", pip_status=1)
+    install(clone / "bin/python3.14", pip_status=1)
     install(clone / "bin/other")
     assert make(clone).returncode != 0
     assert not (clone / ".venv").exists()
@@ -65,7 +65,7 @@ def test_a_failed_attempt_does_not_defeat_the_next(clone):
 
 @pytest.mark.parametrize("venv", ["own", ".venv"])
 def test_a_failed_attempt_keeps_the_users_directory_and_link(clone, venv):
-    install(clone / "bin/python3.12", pip_status=1)
+    install(clone / "bin/python3.14", pip_status=1)
     (clone / "own").mkdir()
     (clone / "own/data").touch()
     (clone / ".venv").symlink_to("own")
@@ -90,7 +90,7 @@ def test_help_lists_the_everyday_targets_first_and_installs_nothing(clone):
 
 
 def test_make_without_a_target_runs_the_tests(clone):
-    install(clone / "bin/python3.12")
+    install(clone / "bin/python3.14")
     env = {"PATH": f"{clone}/bin"}
     text = subprocess.check_output(["make", "-n"], cwd=clone, env=env, text=True)
     assert "tests/run_fast.py" in text

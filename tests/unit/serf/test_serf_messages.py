@@ -55,7 +55,7 @@ def same(ours: Any, theirs: Any) -> bool:
         return gomsgpack.pack(ours) == wire_value(theirs)
     if isinstance(ours, list):
         items = cast(list[Any], ours)
-        return len(items) == len(theirs) and all(map(same, items, theirs))
+        return len(items) == len(theirs) and all(map(same, items, theirs, strict=False))
     return ours == theirs
 
 

@@ -127,7 +127,9 @@ def contains(stored, wanted):
     if isinstance(wanted, dict):
         return all(contains((stored or {}).get(k), one) for k, one in wanted.items())
     if isinstance(wanted, list):
-        return all(map(contains, stored, wanted)) and len(stored) == len(wanted)
+        return all(map(contains, stored, wanted, strict=False)) and len(stored) == len(
+            wanted
+        )
     return stored == wanted
 
 

@@ -24,15 +24,12 @@ sys.stdin.read()
 """
 
 
-@pytest.fixture(params=["native", "without waitid"])
-def start(request, monkeypatch):
-    if request.param != "native":
-        monkeypatch.setattr(processes, "_waitid", None)
-    return lambda script: processes.popen(["sh", "-c", script], stdout=subprocess.PIPE)
+def start(script):
+    return processes.popen(["sh", "-c", script], stdout=subprocess.PIPE)
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_an_exited_childs_group_is_signalled_until_its_release(start, is_released):
+def test_an_exited_childs_group_is_signalled_until_its_release(is_released):
     with start("sleep 60 & echo $!; exit 3") as child:
         orphan = int(child.stdout.readline())
         until(lambda: processes.peek_status(child) == 3, "the child exits")
@@ -47,7 +44,7 @@ def test_an_exited_childs_group_is_signalled_until_its_release(start, is_release
         until(lambda: is_gone(orphan), "the orphan exits")
 
 
-def test_watching_for_a_stop_does_not_lose_the_exit_status(start):
+def test_watching_for_a_stop_does_not_lose_the_exit_status():
     with start("kill -STOP $$; exit 3") as child:
         until(lambda: processes.take_stop_signal(child.pid) == signal.SIGSTOP, "a stop")
         assert processes.peek_status(child) is None

@@ -118,7 +118,7 @@ class Cache:
         try:
             sealed = json.loads(read_trusted(self.path, MAX_CACHE) or "")["secrets"]
             return json.loads(decrypt(self._key, sealed, _SECRETS_PURPOSE))
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             return {}
 
     def read_memory(self) -> bytes:
@@ -131,7 +131,7 @@ class Cache:
         try:
             stored = json.loads(self._read_section("results")).items()
             return {queries[q]: _load(each) for q, each in stored if q in queries}
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:
             return {}
 
     def _section(self, name: str, data: bytes) -> str:
@@ -143,7 +143,7 @@ class Cache:
             text = json.loads(read_trusted(self.path, MAX_CACHE) or "")[name]
             key = self._key
             return decrypt(key, text, _SECTION_PURPOSES[name]) if key else text.encode()
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:
             return b""
 
 

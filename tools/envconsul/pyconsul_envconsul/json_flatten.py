@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    Pairs: TypeAlias = list[tuple[str, bytes]]
+    type Pairs = list[tuple[str, bytes]]
     """A list of keys with their values."""
 
 
@@ -26,7 +26,7 @@ def flattened(name: str, value: bytes) -> Pairs:
         root = json.loads(
             value, parse_int=str, parse_float=str, parse_constant=_no_json
         )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [(name, value)]
     pairs: Pairs = []
     # Iterate rather than recurse, because the nesting depth is untrusted.

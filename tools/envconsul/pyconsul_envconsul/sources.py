@@ -13,13 +13,13 @@ from .naming import Format, FormatError, sanitized
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from typing import Any, TypeAlias
+    from typing import Any
 
     from .json_flatten import Pairs
 
-    SourceQuery: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
+    type SourceQuery = tuple[str, tuple[tuple[str, str], ...]]
     """A query to the agent: the unencoded path and the parameters."""
-    QueryResult: TypeAlias = Any
+    type QueryResult = Any
     """A query's result: ``KeyValues`` for a KV query, or a list of JSON objects for a
     service.
     """

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pyconsul_client.advice import OmissionWarnings
 from pyconsul_client.errors import reason_of
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from .sources import QueryResult, Source, SourceQuery
 
     Results = Mapping[SourceQuery, QueryResult]
-
-T = TypeVar("T")
 
 
 class State:
@@ -243,7 +241,7 @@ class State:
         self.config.logger.debug(f"started the child, process {child.pid}")
         return child
 
-    def start(self, program: Program, run: Callable[[Program, Variables], T]) -> T:
+    def start[T](self, program: Program, run: Callable[[Program, Variables], T]) -> T:
         """Call ``run`` with the environment, avoiding a shell that drops names."""
         environment = self.environment()
         dropped = dropped_names(program, environment)

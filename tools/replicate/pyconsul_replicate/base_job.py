@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pyconsul_client.blocking.trust import Trust
 from pyconsul_client.errors import ClientError
@@ -21,8 +21,6 @@ from pyconsul_replicate.store import Listing, Store
 from pyconsul_support.runtime.daemon import background
 from pyconsul_support.runtime.logger import ToolLogger
 from pyconsul_toolkit.watches.debounce import Burst
-
-T = TypeVar("T")
 
 
 class BlockedDeletes(NamedTuple):
@@ -155,7 +153,7 @@ class BaseJob(ABC):
                     await store.optional("/v1/status/leader")
                 counters.unanswered_since = 0.0
 
-    async def debounce(self, updates: asyncio.Queue[T]) -> list[T]:
+    async def debounce[T](self, updates: asyncio.Queue[T]) -> list[T]:
         """Collect watch responses until the quiet period or the maximum delay ends."""
         clock = asyncio.get_running_loop().time
         burst = Burst(*self.settings.settle, clock())

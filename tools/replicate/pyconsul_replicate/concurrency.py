@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def for_each(
+async def for_each[T](
     items: Sequence[T], handle: Callable[[T], Awaitable[None]], workers: int
 ) -> None:
     """Call ``handle`` for each item; the first error cancels the other calls."""

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from pyconsul_client.advice import mentions_denial
 from pyconsul_client.errors import ApiError, ClientError, ProtocolError
-
-T = TypeVar("T")
 
 
 class ReplyError(ProtocolError):
@@ -50,7 +46,7 @@ def write_error(key: str, reason: str) -> ApiError:
     return ApiError(403, f"{key}: {reason}")
 
 
-def decode_reply(decoder: msgspec.json.Decoder[T], body: bytes, path: str) -> T:
+def decode_reply[T](decoder: msgspec.json.Decoder[T], body: bytes, path: str) -> T:
     """Decode the body of a response from the API ``path``; raises ReplyError."""
     try:
         return decoder.decode(body)

@@ -45,7 +45,7 @@ async def _read(store: Store, params: str) -> tuple[_Page, float] | None:
         try:
             now = datetime.fromisoformat(response.headers["x-consul-server-time"])
             return msgspec.json.decode(response.body, type=_Page), now.timestamp()
-        except (KeyError, ValueError, msgspec.MsgspecError):
+        except KeyError, ValueError, msgspec.MsgspecError:
             pass
     return None
 

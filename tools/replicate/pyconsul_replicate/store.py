@@ -403,7 +403,7 @@ def status_of(entry: Entry) -> Status:
     """
     try:
         return _STATUS.decode(b64decode(entry.value or ""))
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return Status()
 
 

@@ -35,7 +35,7 @@ def _parse_host(address: str) -> tuple[str, bool] | None:
             ip = ipaddress.ip_address(address)
     except ValueError:
         return None
-    if ip.version == 6:
+    if isinstance(ip, ipaddress.IPv6Address):
         ip = ip.ipv4_mapped or ip
     # With 0.0.0.0, HAProxy would connect to its own address.
     return None if "%" in address or ip.is_unspecified else (str(ip), True)

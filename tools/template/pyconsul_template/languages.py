@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from pyconsul_support.system.text_file import decoded
 from pyconsul_template.data.compiled import CompiledTemplate
@@ -15,7 +15,7 @@ from pyconsul_template.settings.plans import SYNTAXES, TemplateSource
 if TYPE_CHECKING:
     from pyconsul_template.jinja.for_each import ForEachTemplate
 
-AnyTemplate: TypeAlias = "CompiledTemplate | ForEachTemplate"
+type AnyTemplate = CompiledTemplate | ForEachTemplate
 
 GO_MARKS = re.compile(
     r"-?\s*(?:(?:range|with|if|else|end|define|template|block)\b|[.$]|/\*"

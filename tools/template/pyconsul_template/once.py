@@ -101,7 +101,7 @@ def run_once(settings: Settings, handover: Handover) -> int | None:
     try:
         results = _Results(settings, handover)
         made = copy_context().run(_render, settings.templates[0], results)
-    except (NeedsLoop, ClientError, RunError, TemplateError):
+    except NeedsLoop, ClientError, RunError, TemplateError:
         return None
     if handover.signals:
         return None

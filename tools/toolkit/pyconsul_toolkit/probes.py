@@ -49,7 +49,7 @@ async def probe(block: ProbeBlock) -> str:
         return f"the {kind} probe timed out"
     except OSError as error:
         return f"the {kind} probe failed: {reason_of(error)}"
-    except (ClientError, ValueError):
+    except ClientError, ValueError:
         return f"the {kind} probe got no response"
     return ""
 

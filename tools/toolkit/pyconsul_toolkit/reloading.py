@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_client.errors import ClientError
 from pyconsul_support.runtime.daemon import Daemon, background
@@ -14,8 +14,6 @@ from pyconsul_support.runtime.status import StatusPage
 from pyconsul_support.runtime.status_http import serving
 
 from .common import Common
-
-S = TypeVar("S", bound=Common)
 
 
 class Work(Protocol):
@@ -35,7 +33,7 @@ class Work(Protocol):
         ...
 
 
-async def serve(
+async def serve[S: Common](
     settings: S,
     load: Callable[[], S],
     start: Callable[[S], Work],

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul_client.errors import TransportError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import Options
 from pyconsul_support.runtime.addresses import split_address
 from pyconsul_support.runtime.exits import FAILED, ToolError
-
-T = TypeVar("T")
 
 FETCH_TIMEOUT_S = 5.0
 """Timeout in seconds for fetching a running instance's status."""
@@ -37,7 +34,7 @@ def fetch_status(address: str) -> object:
         raise ToolError(FAILED, f"{address}: {reason.lower()}") from error
 
 
-def format_status(
+def format_status[T](
     address: str,
     kind: type[T],
     overview: Callable[[T], str],

@@ -90,7 +90,7 @@ class Start:
             if not (without_loop(self._acquire()) and self._run_child()):
                 return None
             without_loop(self._claim.release(self.session))
-        except (ClientError, OSError, ValueError):
+        except ClientError, OSError, ValueError:
             return None
         return self._clean_up()
 

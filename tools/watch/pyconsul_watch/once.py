@@ -74,7 +74,7 @@ def _invocation(plan: WatchPlan, reply: Reply, *, diff: bool) -> Invocation | No
     try:
         data = None if is_missing else msgspec.json.decode(body)
         return ChangeFilter(plan.type, diff=diff).process(index, data)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None
 
 

@@ -29,7 +29,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -65,7 +65,6 @@ KILLED = -1
 _ACK_SEEN = b"seen"
 """The value of an ``ack`` key that the sender took over after this node wrote it."""
 
-T = TypeVar("T")
 Commands = Sequence[Sequence[str]]
 
 log = logging.getLogger("agent")
@@ -202,7 +201,7 @@ class RemoteExec:
                 repeated.cancel()
             self._start(state.announcement, state)
 
-    async def wait(
+    async def wait[T](
         self, state: JobState, child: Child, work: Callable[[], Awaitable[T]]
     ) -> T:
         """Wait for a job's command in a way that another process can repeat."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,8 +25,6 @@ from pyconsul_support.formats.host_port import join_host_port, split_host_port
 from pyconsul_support.keepalive import enable_keepalive
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.platform.sockets import HAS_UNIX_SOCKETS, NO_UNIX_SOCKETS
-
-P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 _GO_MESSAGES = {
     errno.ECONNREFUSED: "connect: connection refused",
@@ -165,7 +163,7 @@ def _is_one_address(host: str) -> bool:
         return False
 
 
-async def dial_unix(
+async def dial_unix[P: asyncio.BaseProtocol](
     make: Callable[[], P], path: str, tls: Context | None, server_name: str
 ) -> tuple[asyncio.Transport, P]:
     """Do what ``dial`` does, but for a Unix socket."""
@@ -184,7 +182,7 @@ async def dial_unix(
         raise ValueError(dial_error("unix", path, error)) from None
 
 
-async def _open_directly(
+async def _open_directly[P: asyncio.BaseProtocol](
     make: Callable[[], P], host: str, port: int, tls: ssl.SSLContext | None, name: str
 ) -> tuple[asyncio.Transport, P]:
     create, sni = asyncio.get_running_loop().create_connection, name if tls else None
@@ -197,7 +195,7 @@ async def _open_directly(
     return opened
 
 
-async def dial(
+async def dial[P: asyncio.BaseProtocol](
     make: Callable[[], P],
     host: str,
     port: int,

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
-T = TypeVar("T")
 HEAD_START_S = 0.3
 
 
-async def first_success(
+async def first_success[T](
     attempts: Sequence[Callable[[], Awaitable[T]]],
     discard: Callable[[T], None] = lambda _: None,
 ) -> T:

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
-from pyconsul.agent.checks.dial import ClientTls, Context, P, dial
+from pyconsul.agent.checks.dial import ClientTls, Context, dial
 from pyconsul.agent.checks.http2_client import Http2Request, request_fields
 from pyconsul.agent.checks.http_client import request_bytes, request_once
 from pyconsul.agent.checks.http_proxy import Proxy, basic_authorization
@@ -221,7 +221,7 @@ class HttpProbe(Probe):
                     self._response = response
         return response if response.status else None
 
-    async def _connect(
+    async def _connect[P: asyncio.BaseProtocol](
         self, make: Callable[[], P], hop: _Hop, tls: Context | None
     ) -> tuple[asyncio.Transport, P]:
         if hop.proxy and hop.proxy.is_http and not hop.secure:

@@ -10,7 +10,7 @@ from functools import cache, partial
 from ipaddress import ip_address
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
-from pyconsul.agent.checks.dial import Context, P, dial
+from pyconsul.agent.checks.dial import Context, dial
 from pyconsul.agent.checks.fallback import first_success
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
 from pyconsul.agent.checks.http_response import BLANK_LINE
@@ -41,7 +41,7 @@ class Proxy:
             parts = self._url = urlsplit(url)
             default_port = _PORTS[parts.scheme]
             self._address = parts.hostname or "", parts.port or default_port
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ValueError(
                 "proxyconnect: HTTP_PROXY and HTTPS_PROXY must be HTTP, HTTPS or "
                 "SOCKS5 URLs"
@@ -59,7 +59,9 @@ class Proxy:
         proxy = urlsplit(url).hostname and proxy_for(url, fallbacks=False)
         return cls(proxy, check_tls) if proxy else None
 
-    async def connect(self, make: Callable[[], P]) -> tuple[asyncio.Transport, P]:
+    async def connect[P: asyncio.BaseProtocol](
+        self, make: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         """Connect to the proxy itself; raises ``ValueError``."""
         contexts: list[Context | None] = [None]
         if self._url.scheme == "https":
@@ -71,7 +73,7 @@ class Proxy:
         except ValueError as error:
             raise ValueError(f"proxyconnect tcp: {error}") from None
 
-    async def tunnel(
+    async def tunnel[P: asyncio.BaseProtocol](
         self,
         make: Callable[[], P],
         host: str,

@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def with_tls_name(connect: Callable[[str], Awaitable[T]], host: str) -> T:
+async def with_tls_name[T](connect: Callable[[str], Awaitable[T]], host: str) -> T:
     """Connect with the name for SNI, and add its dot if the server rejects the name."""
     written = host.partition("%")[0]
     name = written.removesuffix(".") or "localhost"

@@ -9,7 +9,6 @@ from typing import Any
 from pyconsul.mesh.server_names import covers
 
 _OLDER_CIPHERS = "ECDHE+AES:kRSA+AES:ECDHE+3DES:kRSA+3DES:!aNULL"
-_OP_LEGACY_SERVER_CONNECT = 0x4  # Python 3.11 lacks the name.
 _HOSTNAME_MISMATCH = 62  # OpenSSL's code
 
 
@@ -22,7 +21,7 @@ def accept_older_servers(context: ssl.SSLContext) -> None:
     preferred = ":".join(cipher["name"] for cipher in context.get_ciphers())
     # Level 1 still rejects certificates that are signed with MD5 or SHA-1.
     context.set_ciphers(f"{preferred}:{_OLDER_CIPHERS}:@SECLEVEL={int(verifies)}")
-    context.options |= _OP_LEGACY_SERVER_CONNECT
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT
     if verifies:
         context.sslobject_class, context.check_hostname = _NameVerifier, False
     else:

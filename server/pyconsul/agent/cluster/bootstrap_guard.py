@@ -228,7 +228,7 @@ async def _announce(config: AgentConfig, host: str) -> str:
             transport, _ = await asyncio.get_running_loop().create_connection(
                 asyncio.Protocol, host, config.ports.server, local_addr=source
             )
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
     with contextlib.closing(transport):
         return (transport.get_extra_info("peername") or ("",))[0]

@@ -58,6 +58,6 @@ def read_applied(directory: Path) -> tuple[int, int]:
     """Return the index and term in ``APPLIED_FILE``, or zeros."""
     try:
         index, term = map(int, (directory / APPLIED_FILE).read_bytes().split())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return 0, 0
     return index, term

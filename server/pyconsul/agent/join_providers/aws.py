@@ -161,5 +161,5 @@ def own_region(metadata: str = METADATA) -> str:
     try:
         token = fetch("PUT", "/latest/api/token", f"{HEADER}-ttl-seconds", "60")
         return fetch("GET", "/latest/meta-data/placement/region", HEADER, token)
-    except (ClientError, ValueError):
+    except ClientError, ValueError:
         return ""

@@ -217,7 +217,7 @@ def _token_request(credentials: _Credentials) -> dict[str, str]:
             "RS256",
             {"kid": credentials.private_key_id},
         )
-    except (jwt.PyJWTError, ValueError, TypeError, AttributeError):
+    except jwt.PyJWTError, ValueError, TypeError, AttributeError:
         text = "discover-gce: private_key in the credentials file is not an RSA key"
         raise DiscoverError(text) from None
     grant = "urn:ietf:params:oauth:grant-type:jwt-bearer"  # RFC 7523

@@ -11,7 +11,6 @@ import os
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import yaml
@@ -23,8 +22,6 @@ from pyconsul_support.formats.host_port import join_host_port
 from pyconsul_support.outbound import tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
 from pyconsul_support.system.memory_certs import secret_file
-
-T = TypeVar("T")
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _DEFAULT_FILE = "~/.kube/config"
@@ -149,7 +146,7 @@ def _select(path: str) -> tuple[_Cluster, _User]:
     return cluster, _required("user", context.user, user)
 
 
-def _required(kind: str, name: str, value: T | None) -> T:
+def _required[T](kind: str, name: str, value: T | None) -> T:
     if value is None:
         raise DiscoverError(f'discover-k8s: the kubeconfig has no {kind} "{name}"')
     return value

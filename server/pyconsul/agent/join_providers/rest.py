@@ -14,7 +14,7 @@ import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import msgspec
@@ -27,8 +27,6 @@ from pyconsul.agent.join_providers import (
 )
 from pyconsul_support.outbound import http_client, tls_context
 from pyconsul_support.redaction import SecretStr, hide_secrets
-
-T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 """The default time limit for one discovery, including all of its requests."""
@@ -69,7 +67,7 @@ class Api:
         """Return an error that names the provider."""
         return DiscoverError(f"{self._prefix}: {text}")
 
-    async def fetch(
+    async def fetch[T](
         self, url: str, kind: type[T], method: str = "GET", **options: Any
     ) -> T:
         """Send a request and decode its JSON response into the type ``kind``.
@@ -94,7 +92,7 @@ class Api:
                         raise DiscoverError(
                             f"{where} returned more than {RESPONSE_BYTES_MAX} bytes"
                         )
-        except (httpx.LocalProtocolError, UnicodeError):
+        except httpx.LocalProtocolError, UnicodeError:
             # The original message would show the header, which contains the token.
             raise DiscoverError(f"{where}: the token has invalid characters") from None
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
@@ -190,7 +188,7 @@ def provider(
     return partial(ApiProvider, name, names, required.split(), environment, insecure)
 
 
-async def paged(read: Callable[[int], Awaitable[list[T]]]) -> AsyncIterator[T]:
+async def paged[T](read: Callable[[int], Awaitable[list[T]]]) -> AsyncIterator[T]:
     """Yield the items of the pages from 1 on, until one is not full."""
     for number in itertools.count(1):
         items = await read(number)
@@ -236,6 +234,6 @@ def _shown(url: str) -> str:
 def _reason(body: bytearray) -> str:
     try:
         reason = msgspec.json.decode(body, type=_Failure).reason()
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return ""
     return f": {' '.join(reason[:_REASON_MAX].split())}" if reason else ""

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
 from pyconsul.agent.join_providers import DiscoverError, Settings, rest
 from pyconsul.lib.ip_addresses import parse_ip
-
-T = TypeVar("T")
 
 
 class _Named(msgspec.Struct):
@@ -44,7 +42,9 @@ class _Session:
         self._api, self._base = api, base
         self._headers = {"vmware-api-session-id": session_id}
 
-    async def call(self, path: str, kind: type[T], action: str = "", **more: Any) -> T:
+    async def call[T](
+        self, path: str, kind: type[T], action: str = "", **more: Any
+    ) -> T:
         url = f"{self._base}/{path}" + (f"?action={action}" if action else "")
         method = "POST" if action else "GET"
         return await self._api.fetch(url, kind, method, headers=self._headers, **more)

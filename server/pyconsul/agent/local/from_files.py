@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,7 +20,6 @@ from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.errors import ConsulError, StartError
 
-D = TypeVar("D", ServiceDefinition, CheckDefinition)
 _SCRIPTS_DISABLED = (
     "Scripts are disabled on this agent; to enable, configure "
     "'enable_script_checks' or 'enable_local_script_checks' to true"
@@ -44,7 +42,7 @@ def validate_definitions(config: AgentConfig) -> None:
             validate_check(check)
 
 
-def with_token(definition: D, token: str) -> D:
+def with_token[D: (ServiceDefinition, CheckDefinition)](definition: D, token: str) -> D:
     """Return a service or check definition with its ACL token defaulted to ``token``.
 
     A definition that already has a token is returned unchanged.

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec import structs
@@ -41,7 +41,6 @@ from pyconsul_support.system.atomic_files import (
 )
 
 log = logging.getLogger("agent")
-T = TypeVar("T")
 MAX_FILE = 1 << 20
 _MD5_DIGITS = 32
 THREADS = 4
@@ -286,7 +285,7 @@ class Persistence:
             state = _record(self._read(path), StoredState)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.MsgspecError, ChecksumError):
+        except OSError, msgspec.MsgspecError, ChecksumError:
             state = StoredState()
         if state.expires <= now:
             self._remove("checks/state", check_id)
@@ -370,7 +369,7 @@ class Persistence:
         elif self._writes:
             self._writes.succeeded(os.path.dirname(path))
 
-    def _rename_consul_files(
+    def _rename_consul_files[T](
         self, kind: str, record: type[T], id_of: Callable[[T], str]
     ) -> None:
         """Rename the service or check files that Consul 1.10 or older left in
@@ -395,7 +394,7 @@ class Persistence:
                 elif id_of(loaded):
                     path.replace(target)
 
-    def _load(self, kind: str, record: type[T]) -> Iterator[T]:
+    def _load[T](self, kind: str, record: type[T]) -> Iterator[T]:
         directory = os.path.join(self._root, kind)
         if not self._root:
             return
@@ -479,7 +478,7 @@ def registered_ids(data_dir: str, kind: str) -> list[str]:
                     ids.append(_record(text, StoredService).service.id)
                 else:
                     ids.append(_record(text, StoredCheck).check.check_id)
-            except (msgspec.MsgspecError, ChecksumError):
+            except msgspec.MsgspecError, ChecksumError:
                 ids.append(path.name)
     return ids
 
@@ -491,7 +490,7 @@ def checks_with_expectations(data_dir: str) -> Iterator[str]:
             yield stored.check.check_id
 
 
-def saved_records(data_dir: str, kind: str, record: type[T]) -> Iterator[T]:
+def saved_records[T](data_dir: str, kind: str, record: type[T]) -> Iterator[T]:
     """Yield the readable ``services`` or ``checks``, and change no file."""
     for path in Path(data_dir, kind).glob("[0-9a-f]" * 64):
         with contextlib.suppress(OSError, msgspec.MsgspecError, ChecksumError):
@@ -506,7 +505,7 @@ def has_both_ports(data_dir: str, stored: StoredService) -> bool:
     try:
         saved = msgspec.json.decode(Path(data_dir, "services", name).read_bytes())
         return bool(saved["Service"].get("Port"))
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return False
 
 
@@ -535,7 +534,7 @@ def unreadable_files(data_dir: str) -> Iterator[str]:
                 yield f"{path} ({getattr(error, 'strerror', error)})"
 
 
-def _read_record(path: str, kind: type[T]) -> T:
+def _read_record[T](path: str, kind: type[T]) -> T:
     with open(path, "rb") as file:
         loaded = _record(file.read(MAX_FILE), kind)
     if isinstance(loaded, StoredService):
@@ -546,7 +545,7 @@ def _read_record(path: str, kind: type[T]) -> T:
     return loaded
 
 
-def _record(text: bytes, kind: type[T]) -> T:
+def _record[T](text: bytes, kind: type[T]) -> T:
     return msgspec.json.decode(verify_checksum(text), type=kind)
 
 

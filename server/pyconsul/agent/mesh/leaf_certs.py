@@ -355,7 +355,7 @@ class LeafCertCache:
         """
         try:
             await self._authorize(key)
-        except (AclNotFoundError, LeafDeniedError):
+        except AclNotFoundError, LeafDeniedError:
             raise
         except ConsulError as error:  # An outage says nothing about the token.
             _log.debug('cannot resolve a token: service=%s error="%s"', key[0], error)

@@ -33,7 +33,7 @@ def process_usage() -> Usage | None:
         return Usage(
             cpu_s, open_files(process), memory.rss, process.create_time(), memory.vms
         )
-    except (OSError, psutil.Error):
+    except OSError, psutil.Error:
         return None
 
 

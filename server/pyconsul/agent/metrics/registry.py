@@ -93,7 +93,7 @@ class Series:
         self._pending = []
         self.count += len(values)
         self.total += sum(values)
-        self.squares += sum(map(mul, values, values))
+        self.squares += sum(map(mul, values, values, strict=False))
         self.low = min(self.low, *values)
         self.high = max(self.high, *values)
         self.kept = (self.kept + values)[-KEPT:]

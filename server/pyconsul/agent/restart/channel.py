@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import TypeVar
 
 import msgspec
 
 from pyconsul.agent.restart.messages import AnyMessage, Failed, Message, Stopped
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.platform.sockets import receive_descriptors, send_descriptors
-
-M = TypeVar("M", bound=Message)
 
 
 class HandoverError(ConsulError):
@@ -62,12 +59,12 @@ class Channel:
         finally:
             loop.remove_reader(self.socket.fileno())
 
-    async def receive(self, kind: type[M]) -> M:
+    async def receive[M: Message](self, kind: type[M]) -> M:
         """Wait for the next message, which must be of this kind."""
         await self.wait()
         return self.read(kind)
 
-    def read(self, kind: type[M], timeout_s: float | None = None) -> M:
+    def read[M: Message](self, kind: type[M], timeout_s: float | None = None) -> M:
         """Block until the next message arrives, which must be of this kind."""
         try:
             self.socket.settimeout(timeout_s)

@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul import __version__
 from pyconsul.agent.restart.bridge_errors import reporting_errors, use_agent_stderr
@@ -29,8 +29,6 @@ from pyconsul.agent.restart.messages import (
 from pyconsul.agent.restart.program import Program
 from pyconsul.config.model import AgentConfig
 from pyconsul_support.platform import processes
-
-T = TypeVar("T")
 
 
 def identity(config: AgentConfig) -> dict[str, str]:
@@ -95,7 +93,7 @@ class Successor:
                 )
         return config
 
-    async def prepare(self, work: Coroutine[Any, Any, T]) -> T:
+    async def prepare[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work``, which can wait for servers, unless the other process ends."""
         working = asyncio.ensure_future(work)
         waiting = asyncio.ensure_future(self.channel.wait())

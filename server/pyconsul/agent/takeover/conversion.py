@@ -79,7 +79,7 @@ class Conversion:
         try:
             with (self.directory / BOLT_FILE).open("rb") as file:
                 return file.read(8) == GUARD[:8]
-        except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+        except FileNotFoundError, IsADirectoryError, NotADirectoryError:
             return False
 
     @property

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextvars import copy_context
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyconsul.agent.listener_options import explain_bind_errors
 from pyconsul.agent.xds.tls_detection import GrpcTls, TlsDetector, TlsMode
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from pyconsul.net.peering.acceptor import PeerAcceptor
     from pyconsul.net.rpc.streaming.grpc_server import BidiMethod
 
-T = TypeVar("T")
 _log = logging.getLogger("agent.envoy")
 _PATH = (
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
@@ -326,7 +325,7 @@ class _Thread:
             except Exception:
                 _log.exception("the xDS server has stopped")
 
-    def _on_agent_loop(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+    def _on_agent_loop[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         result = asyncio.run_coroutine_threadsafe(work, self._agent_loop)
         return asyncio.wrap_future(result)
 

@@ -86,7 +86,7 @@ def _with_zone(since: str) -> str:
         return (
             since if moment.tzinfo and "T" in since else moment.astimezone().isoformat()
         )
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return since
 
 

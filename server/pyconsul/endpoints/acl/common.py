@@ -10,7 +10,7 @@ import uuid
 from asyncio import Future
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -38,8 +38,6 @@ from pyconsul.types.errors import (
     PermissionDeniedError,
 )
 
-R = TypeVar("R", bound=msgspec.Struct)
-N = TypeVar("N", ACLPolicy, ACLRole)
 RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 """The ID prefix of built-in ACL records."""
 REDACTED_SECRET = "<hidden>"
@@ -122,13 +120,17 @@ def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
     return blake2b(msgspec.msgpack.encode(values), digest_size=32).digest()
 
 
-def stub_of(record: msgspec.Struct, stub: type[R], **more: object) -> R:
+def stub_of[R: msgspec.Struct](
+    record: msgspec.Struct, stub: type[R], **more: object
+) -> R:
     """Convert an ACL record to ``stub``, the shorter type that list responses use."""
     names = (name for name in stub.__struct_fields__ if name not in more)
     return stub(**{name: getattr(record, name) for name in names}, **more)
 
 
-def find_by_name(server: Context, kind: Schema[N], name: str) -> N | None:
+def find_by_name[N: (ACLPolicy, ACLRole)](
+    server: Context, kind: Schema[N], name: str
+) -> N | None:
     """Return the policy or role with this name, ignoring case."""
     return next(iter(server.state.table(kind).where("Name", name.lower())), None)
 
@@ -158,7 +160,7 @@ def link_roles(
     return [ACLTokenRoleLink(id=policy) for policy in roles] or None
 
 
-def _linked(
+def _linked[N: (ACLPolicy, ACLRole)](
     server: Context,
     kind: Schema[N],
     links: Iterable[ACLTokenPolicyLink | ACLTokenRoleLink],
@@ -225,7 +227,7 @@ def with_role_names(
     ] or None
 
 
-def _named(
+def _named[N: (ACLPolicy, ACLRole)](
     server: Context, kind: Schema[N], ids: Iterable[str]
 ) -> Iterable[tuple[str, str]]:
     table = server.state.table(kind)
@@ -332,20 +334,24 @@ def _merged_datacenters(
 # -- writes
 
 
-def propose(server: Context, kind: Schema[R], *records: R) -> Future[object]:
+def propose[R: msgspec.Struct](
+    server: Context, kind: Schema[R], *records: R
+) -> Future[object]:
     """Propose a Raft command that stores ACL records."""
     command = acl_write_command(kind, records)
     return server.log.propose(server.older_servers.marked(command))
 
 
-def propose_deletion(
+def propose_deletion[R: msgspec.Struct](
     server: Context, kind: Schema[R], *keys: str, **flags: bool
 ) -> Future[object]:
     """Propose a Raft command that deletes the ACL records with these keys."""
     return server.log.propose(acl_delete_command(kind, keys, **flags))
 
 
-def write_record(server: Context, kind: Schema[R], record: R) -> Future[R]:
+def write_record[R: msgspec.Struct](
+    server: Context, kind: Schema[R], record: R
+) -> Future[R]:
     """Store an ACL record through Raft and return it with its Raft indexes."""
 
     def stored(result: object) -> R:

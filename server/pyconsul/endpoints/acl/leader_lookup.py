@@ -93,7 +93,7 @@ class LeaderTokenLookup:
                     await self._next_change()
         except AclNotFoundError:
             might_exist = False
-        except (ConsulError, TimeoutError):
+        except ConsulError, TimeoutError:
             pass
         if might_exist and not self._resolver.has(token):
             raise NoLeaderError

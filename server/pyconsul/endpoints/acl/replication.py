@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -41,8 +41,6 @@ from pyconsul.types.acl import (
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DCSpecificRequest
 
-R = TypeVar("R", ACLPolicy, ACLRole, ACLToken)
-Named = TypeVar("Named", ACLPolicy, ACLRole)
 BATCH: Final = 200
 """The number of ACL records per RPC read and per Raft write.
 
@@ -59,7 +57,7 @@ class _ListEntry(Protocol):
         ...
 
 
-class _CommandBuilder(msgspec.Struct, Generic[R], frozen=True):
+class _CommandBuilder[R: (ACLPolicy, ACLRole, ACLToken)](msgspec.Struct, frozen=True):
     """Builds the Raft commands that replicate one type of ACL record."""
 
     kind: Schema[R]
@@ -160,7 +158,7 @@ async def _still_needed(
     return needed
 
 
-async def _delete_unneeded(
+async def _delete_unneeded[Named: (ACLPolicy, ACLRole)](
     writer: _CommandBuilder[Named],
     state: StateStore,
     remote: dict[str, _ListEntry],
@@ -335,7 +333,7 @@ def _check_secrets(*, redacted: bool) -> None:
         )
 
 
-def _without_link_names(record: R) -> R:
+def _without_link_names[R: (ACLPolicy, ACLRole, ACLToken)](record: R) -> R:
     """Return a copy of an ACL record whose policy and role links have only IDs.
 
     This is the form in which the state store keeps the record.

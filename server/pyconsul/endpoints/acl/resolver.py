@@ -7,7 +7,7 @@ import time
 from asyncio import Future
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -28,8 +28,6 @@ from pyconsul.types.acl import ACLToken
 from pyconsul.types.errors import AclNotFoundError
 from pyconsul.types.gomsgpack import raw_bytes
 from pyconsul.types.messages import Cell
-
-T = TypeVar("T", bound=Struct)
 
 ANONYMOUS: Final = "anonymous"
 """The secret ID of the anonymous token, used by requests without a token."""
@@ -65,7 +63,7 @@ def token_rules_of(
     those records change.
     """
 
-    def find(kind: Schema[T], key: str) -> T | None:
+    def find[T: Struct](kind: Schema[T], key: str) -> T | None:
         table = state.table(kind)
         if cells is not None:
             cells.append(table.row_cell(key))

@@ -53,7 +53,7 @@ def check_url(field: str, url: str, ca_pem: str) -> None:
     if ca_pem:
         try:
             tls_context(ca_pem)
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             raise ConsulError(
                 f"the CA certificate for {field} is not a valid PEM certificate"
             ) from None
@@ -126,7 +126,7 @@ async def fetch(
                 if len(data) > SIZE_MAX:
                     raise ProviderError(f"{url} returned more than {SIZE_MAX} bytes")
         return response.status_code, bytes(data)
-    except (TimeoutError, httpx.TimeoutException):
+    except TimeoutError, httpx.TimeoutException:
         raise ProviderError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
     except (httpx.HTTPError, httpx.InvalidURL) as error:
         raise ProviderError(f"request to {url} failed: {error}") from None

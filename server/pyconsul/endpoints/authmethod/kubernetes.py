@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -13,7 +13,6 @@ from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-T = TypeVar("T")
 _API: Final = "authentication.k8s.io/v1"
 _NAME: Final = "consul.hashicorp.com/service-name"
 """The service account annotation that overrides the service name."""
@@ -102,7 +101,7 @@ async def identify(config: AccountConfig, token: str) -> IdentityAttributes:
     )
 
 
-def _read(response: dict[str, Any], kind: type[T], url: str) -> T:
+def _read[T](response: dict[str, Any], kind: type[T], url: str) -> T:
     try:
         return msgspec.convert(response, kind)
     except msgspec.ValidationError as error:

@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul.endpoints.connect.ca_vault import DeniedError, ForbiddenError, Vault
 from pyconsul.endpoints.context import Context
@@ -15,7 +14,6 @@ from pyconsul.state import identity
 from pyconsul.types.durations import SECOND
 from pyconsul.types.gotime import time_text
 
-T = TypeVar("T")
 RETRY_S, LOCKOUT_S = 30, 16 * 60
 """The seconds before a rejected login is repeated.
 
@@ -50,7 +48,7 @@ class VaultSession:
                 await self._log_in(vault, vault.auth.path, fields)
             self._latest = vault
 
-    async def run(self, vault: Vault, operation: Callable[[], T]) -> T:
+    async def run[T](self, vault: Vault, operation: Callable[[], T]) -> T:
         """Authenticate ``vault``, and run one of its operations in a thread."""
         await self.authenticate(vault)
         try:

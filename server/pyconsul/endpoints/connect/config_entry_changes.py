@@ -14,7 +14,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from pyconsul.endpoints.context import Context
-from pyconsul.entry_kinds.base import E, Entry
+from pyconsul.entry_kinds.base import Entry
 from pyconsul.entry_kinds.http_route import HTTPRoute
 from pyconsul.entry_kinds.jwt_provider import JWTProvider
 from pyconsul.entry_kinds.registry import decoded
@@ -95,7 +95,7 @@ def with_protocol_field(proxies: ConfigEntry) -> ConfigEntry:
     return replace(proxies, fields=proxies.fields | {"Protocol": protocol})
 
 
-def find_entry(server: Context, kind: type[E], name: str) -> E | None:
+def find_entry[E: Entry](server: Context, kind: type[E], name: str) -> E | None:
     """Return the content of a stored config entry, or ``None``."""
     row = server.state.config_entry(kind.KIND, name).value
     return None if row is None else kind.of(row.record)

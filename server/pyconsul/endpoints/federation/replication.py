@@ -13,7 +13,7 @@ import time
 from asyncio import Future, Task
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ from pyconsul.types.operator import (
 from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("server")
-_Args = TypeVar("_Args", bound=QueryOptions | WriteOptions)
 
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 8.0
 """The bounds in seconds of the exponential backoff after a replication failure.
@@ -386,7 +385,7 @@ class Replication:
         if incomplete is not None:
             raise incomplete
 
-    def _for_primary(self, args: _Args) -> _Args:
+    def _for_primary[Args: QueryOptions | WriteOptions](self, args: Args) -> Args:
         """Return a copy of a request for the primary, with the replication token.
 
         The request does not allow stale reads. With stale reads, a server that is

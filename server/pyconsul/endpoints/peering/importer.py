@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -40,7 +40,6 @@ _COMMANDS_IN_FLIGHT = 64
 """Raft applies a batch without interruption, which stalls the event loop."""
 _SMALL_RESOURCE_FIELDS_MAX = 1024
 
-R = TypeVar("R", Node, NodeService, HealthCheck)
 Acknowledge = Callable[[Resource, str], None]
 _Command = tuple[str, bytes]
 """A Raft command, after the ID of the resource that it belongs to."""
@@ -399,7 +398,9 @@ def _addresses_write(peering: Peering, body: bytes) -> PeeringWrite | None:
     return PeeringWrite(peering=replace(peering, peer_server_addresses=addresses))
 
 
-def _is_same(stored: R | None, imported: R) -> bool:
+def _is_same[R: (Node, NodeService, HealthCheck)](
+    stored: R | None, imported: R
+) -> bool:
     """Return whether two records differ only in what this cluster adds to them."""
     if stored is None:
         return False

@@ -23,7 +23,7 @@ import re
 from collections.abc import Callable, Mapping
 from copy import copy
 from datetime import UTC, datetime
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 import msgspec
 
@@ -31,8 +31,6 @@ from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError
 from pyconsul_support.formats.gobase64 import decode as decode_base64
 from pyconsul_support.limits import Limit
-
-T = TypeVar("T")
 
 Kind = Callable[[Any, str], Any]
 """A validator: a function that checks and converts one JSON value.
@@ -566,7 +564,7 @@ def _decoded(body: bytes, kind: Kind, prefix: str, empty: Any) -> Any:
         raise BadRequestError(prefix + str(error)) from None
 
 
-def decode_as(
+def decode_as[T](
     body: bytes, kind: Kind, record: type[T], prefix: str = "Request decode failed: "
 ) -> T:
     """Decode a JSON request body into an instance of the msgspec type ``record``.
@@ -576,7 +574,9 @@ def decode_as(
     return build(decode(body, kind, prefix), record, prefix)
 
 
-def build(fields: Any, record: type[T], prefix: str = "Request decode failed: ") -> T:
+def build[T](
+    fields: Any, record: type[T], prefix: str = "Request decode failed: "
+) -> T:
     """Convert a dict of validated fields to an instance of the type ``record``.
 
     Raise ``BadRequestError`` if the conversion fails.

@@ -12,7 +12,7 @@ array from rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -38,7 +38,6 @@ from pyconsul.types.records import (
 )
 
 _encode = msgspec.json.Encoder().encode
-V = TypeVar("V")
 
 TRUE = b"true"
 FALSE = b"false"
@@ -191,7 +190,7 @@ def node_json(node: Node) -> bytes:
     return encode(node_dict(node))
 
 
-def sorted_map(value: Mapping[str, V] | None) -> dict[str, V] | None:
+def sorted_map[V](value: Mapping[str, V] | None) -> dict[str, V] | None:
     """Return a copy of a map, sorted by key as in Go's JSON output.
 
     Return ``None`` if ``value`` is ``None``.

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul.http.bodies.encoding import encode, indented, wants_pretty
 from pyconsul.http.compression import GZIP_MIN, accepts_gzip, gzip_chunks
@@ -20,8 +20,6 @@ from pyconsul.http.routing import JSON, HandlerResult, Request, Response, Stream
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import SlicedWork, await_sliced, run_sliced
-
-T = TypeVar("T")
 
 MAX_SINGLE_BODY = 2 << 20
 """Maximum size in bytes of a response that is sent as a single body."""
@@ -39,7 +37,7 @@ _NOT_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
 _Style = tuple[bool, bool]  # (indented, compressed)
 
 
-class JsonStream(Generic[T]):
+class JsonStream[T]:
     """A JSON array or object that is encoded in batches, to keep the event loop free.
 
     The constructor takes the ``items`` to encode, and the ``opening`` and ``closing``
@@ -189,7 +187,7 @@ class JsonStream(Generic[T]):
         yield self._closing
 
 
-def array_stream(
+def array_stream[T](
     found: Sequence[T],
     convert: Callable[[T], Any],
     opening: bytes = b"[",
@@ -209,7 +207,7 @@ def array_stream(
     return JsonStream(found, write, opening, closing, batch)
 
 
-def object_stream(
+def object_stream[T](
     found: Mapping[str, T],
     convert: Callable[[T], Any],
     opening: bytes = b"{",

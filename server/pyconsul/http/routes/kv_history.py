@@ -157,7 +157,7 @@ def parse_point(text: str, name: str) -> Point:
         else:
             # A query string turns the plus sign of a time zone into a space.
             point = Point(time=TIME(text.replace(" ", "+"), name))
-    except (DecodeError, NumberError):
+    except DecodeError, NumberError:
         point = Point()
     if not 0 < point.index + point.time <= _INT_MAX:
         raise BadRequestError(

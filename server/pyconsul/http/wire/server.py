@@ -11,7 +11,6 @@ import contextlib
 import os
 import socket
 import ssl
-import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -35,10 +34,8 @@ from pyconsul_support.system.listen import (
 BACKLOG_S = 5.0
 """Seconds after a pause during which the waiting connections can exceed the limits."""
 _STEP_S = 0.02
-# Since 3.13, a server would delete its socket file whenever it pauses.
-_KEEP_FILE: dict[str, Any] = (
-    {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-)
+# A server would delete its socket file whenever it pauses. The stubs lack this option.
+_KEEP_FILE: dict[str, Any] = {"cleanup_socket": False}
 
 
 class _AlpnSelector(asyncio.Protocol):
@@ -269,7 +266,7 @@ class HttpServer(ServerContext):
             server.close()
         for connection in list(self._connections):
             connection.abort()
-        # Since Python 3.12, asyncio also waits for a client that it has just accepted.
+        # asyncio also waits for a client that it has just accepted.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1):
                 for server in self._servers:

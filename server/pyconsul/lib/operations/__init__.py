@@ -16,13 +16,12 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextvars import ContextVar
-from typing import Literal, TypeVar
+from typing import Literal
 
 from pyconsul.lib.operations.redaction import hide_credentials, hide_uuids
 from pyconsul.types.errors import ConsulError
 from pyconsul_support.limits import Limit
 
-T = TypeVar("T")
 Errors = type[Exception] | tuple[type[Exception], ...]
 RETRYABLE = (ConsulError, OSError)
 """The errors that must not end a loop. Even an import can run out of descriptors."""
@@ -230,7 +229,7 @@ class Operation:
         else:
             self.succeeded()
 
-    async def retry(
+    async def retry[T](
         self,
         work: Callable[[], Awaitable[T]],
         delay_s: Callable[[int], float],

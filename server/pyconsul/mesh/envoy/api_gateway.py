@@ -234,7 +234,7 @@ def _is_reported(route: Route, service: str) -> bool:
 def _might_be_valid(inputs: Inputs, port: _Port, service: str) -> bool:
     try:
         return _chain(inputs, port, service) is not None
-    except (MissingError, InputUnavailableError):
+    except MissingError, InputUnavailableError:
         return True
 
 

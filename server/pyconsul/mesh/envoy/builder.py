@@ -226,7 +226,7 @@ class ConfigBuilder:
             parts = with_proxy_options(inputs, proxy, parts, self._encode)
             parts = with_access_logs(inputs, proxy, parts)
             parts = with_extensions(inputs, proxy, parts)
-        except (MissingError, InputUnavailableError):
+        except MissingError, InputUnavailableError:
             parts, is_complete = [], False  # They might lack their extensions.
         except KeyError:
             inputs.report(f"service {proxy.service.id} is not a proxy")
@@ -249,7 +249,7 @@ class ConfigBuilder:
                 before = latest or built
                 old = {one.version: one for one in (before.resources if before else ())}
                 resources = tuple(map(partial(self._with_fallbacks, inputs, old), made))
-        except (MissingError, InputUnavailableError):
+        except MissingError, InputUnavailableError:
             is_complete = False
         except ValueError as error:
             inputs.report(str(error))

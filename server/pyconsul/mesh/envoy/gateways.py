@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -77,7 +77,6 @@ from pyconsul.types.records import CheckServiceNode
 from pyconsul.types.tagged_addresses import ASSIGNED_VIRTUAL
 from pyconsul.types.wire_fields import is_zero
 
-S = TypeVar("S", IngressService, LinkedService)
 _CERTIFICATES_AT_ONCE = 50
 """Limits a terminating gateway's share of the CA's queue to a second by default."""
 _DESTINATION = "destination"
@@ -140,7 +139,9 @@ def _listener_settings(entry: IngressGateway, port: int) -> IngressListener:
     return by_port.get(port) or IngressListener()
 
 
-def _service_settings(listed: list[S] | None, name: str) -> S | None:
+def _service_settings[S: (IngressService, LinkedService)](
+    listed: list[S] | None, name: str
+) -> S | None:
     """Return a service's item of a gateway's ``Services``, or the wildcard's item."""
     by_key = {service_key(service.name): service for service in listed or ()}
     return by_key.get(service_key(name)) or by_key.get(service_key("*"))

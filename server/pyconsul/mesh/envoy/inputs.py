@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import cached_property
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from pyconsul.entry_kinds.base import E
+from pyconsul.entry_kinds.base import Entry
 from pyconsul.mesh.chain_records import CompiledDiscoveryChain
 from pyconsul.mesh.proxy_keys import normalized
 from pyconsul.types.catalog_keys import LOCAL, Scope, ScopedName
@@ -28,8 +28,6 @@ from pyconsul_client.mesh.names import ServiceName
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
 Plain = dict[str, Any]
-T = TypeVar("T")
-P = ParamSpec("P")
 ADS: Plain = {"ads": {}, "resource_api_version": "V3"}
 """The config source for resources that arrive on the proxy's own xDS stream."""
 
@@ -93,7 +91,7 @@ def with_fallbacks(versions: list[Plain]) -> Plain:
     return first | {FALLBACK: with_fallbacks(others)} if others else first
 
 
-def unless_unavailable(read: Callable[[], T]) -> T | None:
+def unless_unavailable[T](read: Callable[[], T]) -> T | None:
     """Return the result of ``read``, or ``None`` if its data could not be fetched."""
     try:
         return read()
@@ -101,7 +99,7 @@ def unless_unavailable(read: Callable[[], T]) -> T | None:
         return None
 
 
-def none_if_denied(make: Callable[P, list[Plain]]) -> Callable[P, list[Plain]]:
+def none_if_denied[**P](make: Callable[P, list[Plain]]) -> Callable[P, list[Plain]]:
     """Give a fragment for one upstream no resources if the token may not read it.
 
     Envoy would otherwise keep them from an earlier stream, with frozen endpoints.
@@ -308,12 +306,12 @@ class Inputs:
         """Return the destinations that a service's transparent proxy may connect to."""
         return self._get(InputKey("destinations", service, token=self._token))
 
-    def entry(self, kind: type[E], name: str = "") -> E:
+    def entry[E: Entry](self, kind: type[E], name: str = "") -> E:
         """Return a config entry, which has only zero values if it does not exist."""
         name = kind.FIXED_NAME or name
         return self._get(InputKey("entry", name, "", (kind,), self._token))
 
-    def entries(self, kind: type[E]) -> dict[str, E]:
+    def entries[E: Entry](self, kind: type[E]) -> dict[str, E]:
         """Return all config entries of a kind, by their names in lower case."""
         return self._get(InputKey("entries", kind.KIND, "", (kind,), self._token))
 

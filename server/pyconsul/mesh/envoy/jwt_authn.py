@@ -194,7 +194,7 @@ def _inline_key_set(encoded: str) -> str:
     text = decode_base64(encoded).decode()
     try:
         jwt.PyJWKSet.from_dict(json.loads(text))
-    except (jwt.PyJWTError, AttributeError, TypeError, ValueError, RecursionError):
+    except jwt.PyJWTError, AttributeError, TypeError, ValueError, RecursionError:
         raise ValueError("its JWKS is not a key set with a usable key") from None
     return text
 

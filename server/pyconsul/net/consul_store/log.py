@@ -76,7 +76,7 @@ def bolt_entries(file: BinaryIO, first: int) -> Iterator[Entry]:
             )
             numbers = fields[b"Index"], fields[b"Term"], fields[b"Type"]
             data, extensions = fields[b"Data"], fields.get(b"Extensions")
-        except (ValueError, TypeError, KeyError, msgpack.exceptions.UnpackException):
+        except ValueError, TypeError, KeyError, msgpack.exceptions.UnpackException:
             raise DamagedError(f"entry {index} cannot be decoded") from None
         if (
             numbers[0] != index

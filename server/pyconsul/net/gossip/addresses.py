@@ -85,7 +85,7 @@ async def resolve(text: str, default_port: int) -> list[JoinTarget]:
             )
     except TimeoutError:
         raise AddressError(f"lookup {target.host}: i/o timeout") from None
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise AddressError(f"lookup {target.host}: no such host") from None
     hosts = dict.fromkeys(str(entry[4][0]) for entry in infos)
     return [

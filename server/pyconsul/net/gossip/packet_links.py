@@ -12,7 +12,6 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
-from typing import Generic, TypeVar
 
 from pyconsul.gossip.stream import StreamError
 from pyconsul.net.gossip.sockets import Receive, close_stream
@@ -42,7 +41,6 @@ QUEUED_PACKETS_MAX = 256
 """Number of packets queued while a server is dialed; the oldest are dropped first."""
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-K = TypeVar("K", bound=Hashable)
 
 
 def framed(data: bytes) -> bytes:
@@ -62,7 +60,7 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(size)
 
 
-class PacketLinks(Generic[K]):
+class PacketLinks[K: Hashable]:
     """A pool's packet connections. ``connect`` opens the one to a destination."""
 
     def __init__(self, connect: Callable[[K], Awaitable[Streams]]) -> None:

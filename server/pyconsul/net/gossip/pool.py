@@ -15,7 +15,7 @@ import math
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul.gossip.keyring import Keyring, KeyringError
 from pyconsul.gossip.messages import (
@@ -61,7 +61,6 @@ from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError, multi_error
 from pyconsul_support.meters import NO_METERS
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 _LEAVE_SLACK_S = 5.0
 
@@ -439,7 +438,7 @@ class GossipPool:
         )
         return await self._outcome(self._keys, key_id)
 
-    async def _outcome(self, waiting: dict[int, asyncio.Future[T]], key: int) -> T:
+    async def _outcome[T](self, waiting: dict[int, asyncio.Future[T]], key: int) -> T:
         """Run an operation that the core has just started, and wait for its result."""
         done = waiting[key] = self._loop.create_future()
         self._process_outputs()

@@ -122,7 +122,7 @@ class RpcPortTransport:
                 verdict = msgspec.msgpack.decode(response, type=HelloResponse)
                 if verdict.error:
                     raise StreamError(verdict.error)
-            except (EOFError, ConnectionResetError, msgspec.MsgspecError):
+            except EOFError, ConnectionResetError, msgspec.MsgspecError:
                 writer.close()
                 raise StreamError(NO_AREAS) from None
             except BaseException:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from pyconsul.gossip.codec import encode_ping
 from pyconsul.gossip.core import ack_in
@@ -34,8 +34,6 @@ _SMALL_BYTES = 1024
 """A message up to this size, such as a ping or a new agent's join, is not queued behind
 the push/pulls of large pools.
 """
-
-T = TypeVar("T")
 
 
 class StreamExchanges:
@@ -163,7 +161,7 @@ class StreamExchanges:
                     self._sent.add(len(reply))
                     writer.write(reply)
                     await writer.drain()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass  # The peer disconnected, timed out or was refused.
         except asyncio.CancelledError:
             if not self.stopped:
@@ -226,7 +224,7 @@ class StreamExchanges:
             if not transport.is_closing():
                 transport.resume_reading()
 
-    async def _process(self, message: bytes, work: SlicedWork[T]) -> T:
+    async def _process[T](self, message: bytes, work: SlicedWork[T]) -> T:
         """Run the generator ``work`` to process ``message``, and return its result.
 
         The generator runs in short steps, so that it does not block the event loop.

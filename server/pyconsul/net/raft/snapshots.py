@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import msgspec
 
@@ -40,7 +40,6 @@ _log = logging.getLogger(__name__)
 SLICE_SECONDS = 0.003
 """The longest time that applying entries or serializing a snapshot blocks the loop."""
 _WRITE_PIECE = 1 << 20
-T = TypeVar("T")
 
 
 class FsmSnapshot(Protocol):
@@ -488,7 +487,7 @@ class RaftSnapshots:
             raise
 
 
-async def _with_retry(step: Callable[[], T]) -> T:
+async def _with_retry[T](step: Callable[[], T]) -> T:
     """Run a disk operation in a thread, retrying it after temporary errors."""
     loading = Operation(
         "raft-snapshot-load",

@@ -95,7 +95,7 @@ class Listener:
         for _ in range(_ACCEPTS_PER_ITERATION):
             try:
                 accepted, _ = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._accepts.failed(error)

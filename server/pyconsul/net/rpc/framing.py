@@ -122,7 +122,7 @@ class MessageReader:
                     header, body = _split_pair(b"\x92" + data)
                     if len(data) - len(body) <= self._max_header:
                         return header, bytes(body)
-                except (ValueError, RecursionError, msgspec.MsgspecError):
+                except ValueError, RecursionError, msgspec.MsgspecError:
                     pass
             self._unpacker, self._offset = new_unpacker(self._limit, array_items=0), 0
         try:

@@ -211,8 +211,7 @@ class RpcPool:
         ``RpcConnectionError``; cancelling it cancels the call at the server.
         """
         link = self._by_address.get(address)
-        # Before Python 3.12, ``get_running_loop`` makes a system call.
-        loop = asyncio.get_running_loop() if link is None else link.loop
+        loop = asyncio.get_running_loop()
         codec = self._methods.get(method)
         if codec is None:
             return _failed(loop, ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}"))

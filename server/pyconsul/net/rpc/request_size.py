@@ -40,5 +40,5 @@ def find_token(body: Body) -> str:
     """Return a request's ACL token without decoding its other fields, or ``""``."""
     try:
         return _decode_token(body).token if len(body) <= _TOKEN_SEARCH_BYTES else ""
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         return ""

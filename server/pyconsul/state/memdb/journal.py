@@ -23,7 +23,7 @@ RecordChange = tuple[str, Any, Any]
 
 The node name is set only for service instances, and is otherwise empty.
 """
-Discarded = list[Any] | dict[str, Any] | Generator[None, None, None]
+Discarded = list[Any] | dict[str, Any] | Generator[None]
 MARKS_MAX = 20_000
 """The number of changed items whose indexes are kept, in about 2 MiB."""
 

@@ -10,15 +10,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterator
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 CHUNK = 1024
 _LAST = chr(0x10FFFF)
 
 
-class Chunk(Generic[V]):
+class Chunk[V]:
     """One segment of an ``OrderedTable``, with consecutive keys and their values."""
 
     __slots__ = ("keys", "max_index", "size", "values")
@@ -34,7 +31,7 @@ class Chunk(Generic[V]):
         """The highest Raft index of the values, or ``None`` if it is outdated."""
 
 
-class OrderedTable(Generic[V]):
+class OrderedTable[V]:
     """A map with sorted string keys that tracks the highest Raft index of its values.
 
     ``index_of`` is a function that returns a value's Raft modify index. If
@@ -222,7 +219,7 @@ class OrderedTable(Generic[V]):
         self._first_keys[at:at] = [chunk.keys[0] for chunk in removed]
         self._count += sum(len(chunk.keys) for chunk in removed)
 
-    def sweep(self, up_to: int) -> Generator[None, None, None]:
+    def sweep(self, up_to: int) -> Generator[None]:
         """Remove the values whose Raft index is at most ``up_to``.
 
         The generator pauses after each chunk of keys. The table can be read and written
@@ -373,7 +370,7 @@ def finish_truncated_list(
 
 def _truncate_keys(
     names: list[str], keys: list[str], start: int, separator: str
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Append ``keys`` to the list ``names``, each cut off after a ``separator``.
 
     The search for the separator begins at the character position ``start``.

@@ -8,7 +8,7 @@ code.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec import Struct
@@ -19,9 +19,6 @@ from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, pack, to_plain
 from pyconsul.types.messages import Row
 
-R = TypeVar("R")
-S = TypeVar("S", bound=Struct)
-
 TRANSIENT_INDEX_PREFIX = "\0"
 """A name prefix that keeps a table's Raft index out of snapshots."""
 
@@ -30,7 +27,7 @@ def _default_write(record: Any) -> Plain:
     return to_plain(record)
 
 
-class Schema(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
+class Schema[R](msgspec.Struct, frozen=True, kw_only=True):
     """The description of a record type, from which a ``Table`` is built."""
 
     name: str
@@ -91,7 +88,7 @@ class Schema(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     """
 
 
-def struct_reader(kind: type[S]) -> Callable[[Any], S]:
+def struct_reader[S: Struct](kind: type[S]) -> Callable[[Any], S]:
     """Return a function that decodes a msgpack map into the struct type ``kind``.
 
     A table's ``Schema`` uses such a function to read its records from a snapshot.
@@ -99,7 +96,7 @@ def struct_reader(kind: type[S]) -> Callable[[Any], S]:
     return lambda body: from_plain(body, kind)
 
 
-class Table(Generic[R]):
+class Table[R]:
     """A state store table that holds the records of one ``Schema``.
 
     Every write can be rolled back.
@@ -338,7 +335,7 @@ class Table(Generic[R]):
                 rows.popitem()
 
 
-def with_default_indexes(record: R, index: int) -> R:
+def with_default_indexes[R](record: R, index: int) -> R:
     """Return a record from a snapshot, with its Raft indexes filled in.
 
     A record that has a modify index is returned unchanged. Otherwise ``index`` becomes

@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
 import msgspec
@@ -75,8 +75,6 @@ DOWNSTREAMS_CELL_PREFIX = TRANSIENT_INDEX_PREFIX + "callers "
 Such a cell fires when a proxy that has the service as an upstream changes.
 """
 
-R = TypeVar("R", Node, NodeService, HealthCheck)
-T = TypeVar("T")
 _CHANGED_NAMES_MAX = 256
 _Groups = dict[ServiceKey, InstanceGroup]
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
@@ -623,7 +621,7 @@ class Catalog:
             journal.set_index(self.scope.prefix + EXTINCTION, index)
         journal.watch.touch(journal.watch.services, service)
 
-    def _with_undo(
+    def _with_undo[T](
         self, do: Callable[[T], None], undo: Callable[[T], None], row: T
     ) -> None:
         if self.journal.undo is not None:
@@ -902,7 +900,7 @@ class Catalog:
             instance.invalidate_checks()
             self._bump_instances(index, (instance,))
 
-    def _in_scope(self, record: R) -> R:
+    def _in_scope[R: (Node, NodeService, HealthCheck)](self, record: R) -> R:
         """Return a record with the peer name of this catalog."""
         peer = self.scope.peer
         if record.peer_name == peer:
@@ -928,7 +926,9 @@ class Catalog:
             return with_ignored_ports(new, old, is_marked=self.journal.is_marked)
         return new
 
-    def _is_unchanged(self, old: R, new: R) -> bool:
+    def _is_unchanged[R: (Node, NodeService, HealthCheck)](
+        self, old: R, new: R
+    ) -> bool:
         """Return whether two records are equal apart from their Raft indexes."""
         if self.journal.as_consul:
             new = with_ignored_fields(new, old)

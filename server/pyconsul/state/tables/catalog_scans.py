@@ -7,16 +7,12 @@ catalog lets each unfinished dump copy what it needs of that node.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from pyconsul.lib.timeslice import SlicedWork, for_each
 from pyconsul.state.tables.catalog_rows import Instance, NodeEntry
 
-S = TypeVar("S", NodeEntry, Instance)
-T = TypeVar("T")
 
-
-class Scan(Generic[S, T]):
+class Scan[S: (NodeEntry, Instance), T]:
     """Describes nodes or instances as they were when this object was created.
 
     ``subjects_on`` returns the subjects that a write to a node can change.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from pyconsul.entry_kinds.base import E, Role
+from pyconsul.entry_kinds.base import Entry, Role
 from pyconsul.entry_kinds.exported_services import ExportedServices
 from pyconsul.entry_kinds.registry import KINDS, kinds_with
 from pyconsul.entry_kinds.sameness_group import SamenessGroup, referenced_groups
@@ -205,7 +205,7 @@ class _ChainProtocols:
         except ChainError as error:
             raise CommandError(str(error)) from None
 
-    def find(self, kind: type[E], name: str) -> E | None:
+    def find[E: Entry](self, kind: type[E], name: str) -> E | None:
         """Return a config entry, taking the proposed change into account."""
         key = entry_key(kind.KIND, name)
         if key == self._proposed_key:

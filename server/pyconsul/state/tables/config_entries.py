@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
-from pyconsul.entry_kinds.base import E, Role
+from pyconsul.entry_kinds.base import Entry, Role
 from pyconsul.entry_kinds.ingress_gateway import IngressGateway
 from pyconsul.entry_kinds.proxy_defaults import ProxyDefaults
 from pyconsul.entry_kinds.registry import KINDS, decoded, kind_named, kinds_with
@@ -118,7 +118,7 @@ _KINDS_WITH_STATUS = ("api-gateway", "http-route", "tcp-route")
 """The kinds whose ``Status`` only the leader's ``_WITH_STATUS`` operation changes."""
 
 
-def _entry_in(
+def _entry_in[E: Entry](
     rows: dict[tuple[str, str], Row],
     default_groups: Mapping[Any, Collection[Any]],
     kind: type[E],

@@ -7,7 +7,7 @@ that write these tables use Consul's format and are applied in ``apply_acl_mesh.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 from msgspec import Struct
 from msgspec.structs import fields, replace
@@ -35,8 +35,6 @@ from pyconsul.types.mesh import (
     FederationState,
 )
 
-S = TypeVar("S", bound=Struct)
-
 _IDENTIFYING_FIELDS: Final = frozenset(
     ("ID", "AccessorID", "SecretID", "Name", "AuthMethod", "ClusterID")
 )
@@ -63,7 +61,7 @@ class _UndecodableRecord:
         raise MsgpackError(self._message)
 
 
-def _record_schema(
+def _record_schema[S: Struct](
     kind: type[S],
     name: str,
     number: int,

@@ -361,7 +361,7 @@ class KVTable:
         records = [row.record for chunk in removed for row in chunk.values]
         return [(entry.session, entry.key) for entry in records if entry.session]
 
-    def reap(self, up_to: int) -> Generator[None, None, None]:
+    def reap(self, up_to: int) -> Generator[None]:
         """Remove the KV tombstones whose Raft index is at most ``up_to``.
 
         Reads ignore these tombstones immediately. The returned generator frees them in

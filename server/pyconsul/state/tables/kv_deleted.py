@@ -44,7 +44,7 @@ class DeletedEntries(Sequence[DirEntry]):
         else:
             self.add_part([entry])
 
-    def drop_rows(self) -> Generator[None, None, None]:
+    def drop_rows(self) -> Generator[None]:
         """Replace the rows by their entries, which frees their cached encodings."""
         for at in range(len(self.parts)):
             self.parts[at] = _entries(self.parts[at])

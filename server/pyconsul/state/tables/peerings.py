@@ -8,7 +8,7 @@ data that a peer exports is in the catalog of that peer's ``Scope``.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,13 +36,11 @@ from pyconsul.types.peering.records import (
     TrustBundle,
 )
 
-S = TypeVar("S", bound=Struct)
-
 BY_ID = "ID"
 """The name of the index that finds a peering by its ID."""
 
 
-def _reader(kind: type[S]) -> Callable[[Any], S]:
+def _reader[S: Struct](kind: type[S]) -> Callable[[Any], S]:
     def read(body: Any) -> S:
         if not isinstance(body, str | bytes):
             raise MsgpackError(f"a {kind.__name__} record is not a raw value")

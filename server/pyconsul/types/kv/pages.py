@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import TypeVar
 
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import Row
 from pyconsul_support.limits import Limit
-
-T = TypeVar("T", Row, str)
 
 PAGE_KEYS = Limit(10_000, "kv_page_keys")
 """The `limit` of a page of keys; a larger one gets status 400."""
@@ -22,7 +19,9 @@ def check_limit(limit: int) -> None:
         raise BadRequestError(f"Invalid limit: it must be from 1 to {PAGE_KEYS}")
 
 
-def cut_page(items: Sequence[T], after: str, limit: int) -> tuple[Sequence[T], str]:
+def cut_page[T: (Row, str)](
+    items: Sequence[T], after: str, limit: int
+) -> tuple[Sequence[T], str]:
     """Return a page of a server's result, and the next page's cursor or ``""``.
 
     Consul and pyconsul 0.2 ignore the limit and the cursor, and return all keys.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul.http.routes.kv import public_key
 from pyconsul.types.durations import format_duration, parse_duration
@@ -28,8 +28,6 @@ from pyconsul_toolkit.rollout.shared.ledger import Shared, shared_keys
 from pyconsul_toolkit.rollout.shared.overview import Overview, may_be_halted
 from pyconsul_toolkit.rollout.shared.records import USUAL_PREFIX, prefixes_of
 from pyconsul_toolkit.rollout.shared.stamps import KeySource
-
-T = TypeVar("T")
 
 LISTED = 100
 """The number of rollouts that a page reads."""
@@ -120,7 +118,7 @@ class PageBackend:
         found = await self._visit.read_or(list[Session](), "Session.List", follow=False)
         return [(session.name, session.node) for session in found]
 
-    async def compute(self, job: Callable[[], T]) -> T:
+    async def compute[T](self, job: Callable[[], T]) -> T:
         """Run a function in the UI's worker thread."""
         return await in_thread(job)
 

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import mul
 from statistics import fmean, median
-from typing import TypeVar
 
 from pyconsul.types.coordinates import Coord, Coordinate, estimate_rtt
 from pyconsul.ui.filters import rank
@@ -24,8 +23,6 @@ MAX_DOTS = 400
 _MARGIN = 44
 _GROUPS = ("zone", "az", "availability-zone", "availability_zone", "rack", "region")
 _STEPS = (1, 2, 5)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,9 +196,15 @@ def _project(
         first = [-part for part in first]
     if sum(second) < 0:
         second = [-part for part in second]
-    x, y = sum(map(mul, origin, first)), sum(map(mul, origin, second))
+    x, y = (
+        sum(map(mul, origin, first, strict=False)),
+        sum(map(mul, origin, second, strict=False)),
+    )
     return {
-        name: (sum(map(mul, vector, first)) - x, sum(map(mul, vector, second)) - y)
+        name: (
+            sum(map(mul, vector, first, strict=False)) - x,
+            sum(map(mul, vector, second, strict=False)) - y,
+        )
         for name, vector in vectors.items()
     }
 
@@ -216,17 +219,20 @@ def _principal_component(
     """
     size = len(rows[0])
     columns = list(zip(*rows, strict=True))
-    spread = [[sum(map(mul, column, other)) for other in columns] for column in columns]
+    spread = [
+        [sum(map(mul, column, other, strict=False)) for other in columns]
+        for column in columns
+    ]
     axis = [1.0 / (1 + place) for place in range(size)]
     for _ in range(60):
         if without:
-            along = sum(map(mul, axis, without))
+            along = sum(map(mul, axis, without, strict=False))
             axis = [a - along * b for a, b in zip(axis, without, strict=True)]
         length = math.hypot(*axis)
         if length < 1e-15:
             break
         axis = [part / length for part in axis]
-        axis = [sum(map(mul, row, axis)) for row in spread]
+        axis = [sum(map(mul, row, axis, strict=False)) for row in spread]
     length = math.hypot(*axis) or 1.0
     return [part / length for part in axis]
 

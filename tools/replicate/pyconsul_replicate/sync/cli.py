@@ -186,7 +186,7 @@ def _run(flags: Flags) -> int:
         return asyncio.run(_run_job(flags))
     except ClientError as error:
         _print_error(f"Error: {error}")
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         pass
     return 1
 

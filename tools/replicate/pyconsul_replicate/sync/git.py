@@ -180,7 +180,7 @@ class Checkout:
             return False
         try:
             return not self._git("symbolic-ref", "--quiet", "HEAD")
-        except (_NoGitError, ValueError):
+        except _NoGitError, ValueError:
             return True
 
     def _list_index(self) -> None:

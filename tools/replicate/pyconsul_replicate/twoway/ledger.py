@@ -346,7 +346,7 @@ def _decode_state(stored: Listing) -> LedgerState:
     for entry in stored.entries:
         try:
             return _KEY.decode(b64decode(entry.value or "")).two_way
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             break
     return LedgerState()
 

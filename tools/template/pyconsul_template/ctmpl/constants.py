@@ -58,7 +58,7 @@ def number_value(text: str) -> float | complex | str:
             return f"integer overflow: {text!r}"
         else:
             value = int(digits)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return bad
     value *= sign
     if not INT_MIN <= value <= INT_MAX:

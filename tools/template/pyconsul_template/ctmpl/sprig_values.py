@@ -248,7 +248,7 @@ def date_modify(span: str, moment: Any) -> datetime:
     """Add a Go duration to a time; an invalid duration leaves the time unchanged."""
     try:
         return must_date_modify(span, moment)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return to_datetime(moment)
 
 

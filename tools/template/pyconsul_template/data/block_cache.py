@@ -39,7 +39,7 @@ class _Block(Struct, frozen=True):
     def is_current(self) -> bool:
         entries = self.entries
         return (
-            all(map(is_, map(_DATA, entries), self.results))
+            all(map(is_, map(_DATA, entries), self.results, strict=False))
             and all(map(_IS_READY, entries))
             and all(map(_IS_LIVE, entries))
         )

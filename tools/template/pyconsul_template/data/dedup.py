@@ -99,7 +99,7 @@ def unpack(values: Mapping[str, bytes]) -> dict[Key, _Shared] | None:
         reader = zlib.decompressobj()
         data = reader.decompress(packed, DATA_BYTES_MAX)
         shared = msgspec.json.decode(data, type=list[_Shared])
-    except (KeyError, zlib.error, msgspec.MsgspecError):
+    except KeyError, zlib.error, msgspec.MsgspecError:
         return None
     return {(result.path, result.params): result for result in shared}
 

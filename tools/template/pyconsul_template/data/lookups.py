@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -41,8 +41,6 @@ from pyconsul_template.data.source import (
     whole_pair,
 )
 from pyconsul_template.errors import CallError, TemplateError
-
-T = TypeVar("T")
 
 USES_MAX = 16_384
 """Maximum number of cached ``service`` argument combinations; a full cache is
@@ -202,10 +200,10 @@ class QueryTracker:
         self._waiting.add(entry)
         return False
 
-    def _read(self, entry: Entry, convert: Callable[[Any], T]) -> T | Any:
+    def _read[T](self, entry: Entry, convert: Callable[[Any], T]) -> T | Any:
         return entry.converted(convert) if self._is_ready(entry) else PENDING
 
-    def _fetch(self, query: Query, convert: Callable[[Any], T]) -> T | Any:
+    def _fetch[T](self, query: Query, convert: Callable[[Any], T]) -> T | Any:
         return self._read(self._source.entry(query), convert)
 
     def _absent(self, entry: Entry) -> Any:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
 from pyconsul_support.limits import Limit
 from pyconsul_template.data.source import Entry
 from pyconsul_template.settings.plans import TemplatePlan
-
-Q = TypeVar("Q", bound=Hashable)
 
 NO_VARIABLES: Mapping[str, Any] = {}
 OUTPUT_BYTES_MAX = Limit(256 * 1024 * 1024, "template_output_bytes")
@@ -44,7 +42,7 @@ class Rendered(Struct, frozen=True):
     """The ``writeToFile`` calls, which are applied together with the output."""
 
 
-class Outcome(Struct, Generic[Q], frozen=True):
+class Outcome[Q: Hashable](Struct, frozen=True):
     """The queries that one render used, and whether the render was complete."""
 
     used: frozenset[Q]

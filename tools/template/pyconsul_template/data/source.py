@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 
@@ -44,8 +44,6 @@ from pyconsul_template.data.records import (
     ServiceName,
     Weights,
 )
-
-T = TypeVar("T")
 
 
 class QueryResult(Protocol):
@@ -142,7 +140,7 @@ class Entry:
         """The functions through which templates have read the data."""
         return set(self._cache)
 
-    def converted(self, convert: Callable[[Any], T]) -> T:
+    def converted[T](self, convert: Callable[[Any], T]) -> T:
         """Return the data converted by ``convert``, cached until the data changes."""
         data = self.view.data
         cached = self._cache.get(convert)

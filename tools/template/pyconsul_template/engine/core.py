@@ -22,12 +22,11 @@ to the number of templates that use the query.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Generic
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from msgspec import Struct, field
 
-from pyconsul_template.data.result import Outcome, Q
+from pyconsul_template.data.result import Outcome
 from pyconsul_template.settings.plans import Wait
 from pyconsul_toolkit.watches.debounce import Burst
 
@@ -40,7 +39,7 @@ CAUSES_MAX = 8
 """Maximum number of changed queries to list in a render's log line."""
 
 
-class _Template(Struct, Generic[Q]):
+class _Template[Q: Hashable](Struct):
     wait: Wait | None
     used: frozenset[Q] = frozenset()
     pinned: frozenset[Q] = frozenset()
@@ -66,7 +65,7 @@ class _Template(Struct, Generic[Q]):
         return self.burst.ends_at() if self.burst and self.is_rendered else 0.0
 
 
-class Engine(Generic[Q]):
+class Engine[Q: Hashable]:
     """Decides when to render each template, based on changes to its query results.
 
     Templates are identified by their index in the configuration.

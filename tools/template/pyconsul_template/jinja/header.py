@@ -52,7 +52,7 @@ def _value(name: str, word: str) -> object:
         return word == "true"
     try:
         value = ast.literal_eval(word)
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         value = None
     if not (value and isinstance(value, str)):
         raise ValueError(f"{PREFIX} {name} must be a quoted string that is not empty")

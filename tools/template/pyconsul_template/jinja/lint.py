@@ -8,7 +8,6 @@ do not exist. It needs no data and covers every branch. It tracks types through 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
 
 from jinja2 import nodes
 from msgspec import Struct
@@ -48,9 +47,9 @@ class Function(Struct, frozen=True):
     is_macro: bool = False
 
 
-Kind: TypeAlias = RecordType | Function | None
+type Kind = RecordType | Function | None
 """The static type of an expression, or ``None`` if it is unknown."""
-Scope: TypeAlias = dict[str, Kind]
+type Scope = dict[str, Kind]
 
 
 def find_errors(

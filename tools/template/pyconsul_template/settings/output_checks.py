@@ -67,6 +67,6 @@ def check_encoding(name: str) -> bool:
     """Return whether ``name`` is a known text encoding."""
     try:
         "".encode(name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
     return True

@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Set
 from random import Random
-from typing import Generic
 
 from .host.admission import Admission
 from .host.census import VALID_S, Census
@@ -31,14 +30,14 @@ from .messages import Fetch, Recall, Remember, Request, Start, Verify, Watch, Wr
 from .rules import GRANT_S, Rules
 from .shared.ledger import Shared
 from .shared.records import HostRecord
-from .shared.stamps import Candidate, Inputs, Marks, T, grouped
+from .shared.stamps import Candidate, Inputs, Marks, grouped
 from .tool import Tool
 
 TURNS_MAX = 4
 """About how many restarts can follow each other within the default ``max_delay``."""
 
 
-class Host(Generic[T]):
+class Host[T]:
     """Decides when one host applies its data, which it never looks at."""
 
     def __init__(

@@ -10,7 +10,7 @@ from msgspec import Struct
 from .shared.groups import is_group, overlaps
 from .shared.ledger import Failure, Shared, Trial, differ
 from .shared.records import WaitsFor
-from .shared.stamps import ABSENT, TEMPLATES, Candidate, Inputs, Mark, Marks, T
+from .shared.stamps import ABSENT, TEMPLATES, Candidate, Inputs, Mark, Marks
 
 UNNUMBERED = Mark("#")
 """Stands for a new value of a secret without a version, until it has its number."""
@@ -31,7 +31,7 @@ class Decision(Struct, frozen=True):
         return self.action in ("keep", "apply")
 
 
-def decide(
+def decide[T](
     shared: Shared,
     candidate: Candidate[T],
     accepted: Inputs | None,
@@ -70,7 +70,7 @@ def decide(
     return Decision("try", unproven)
 
 
-def still_written(
+def still_written[T](
     shared: Shared,
     failures: Iterable[Failure],
     candidate: Candidate[T],
@@ -96,14 +96,16 @@ def still_written(
     return None
 
 
-def first_readings(candidate: Candidate[T], marks: dict[str, Mark]) -> dict[str, Mark]:
+def first_readings[T](
+    candidate: Candidate[T], marks: dict[str, Mark]
+) -> dict[str, Mark]:
     """Return the marks of new sources, except absent ones that the tool waits for."""
     if not candidate.is_incomplete:
         return marks
     return {name: mark for name, mark in marks.items() if mark.stamp != ABSENT}
 
 
-def vouched(shared: Shared, accepted: Candidate[T], wanted: Candidate[T]) -> Shared:
+def vouched[T](shared: Shared, accepted: Candidate[T], wanted: Candidate[T]) -> Shared:
     """Return the record with what a running host releases without a trial."""
     ledger, marks = shared.ledger, accepted.marks
     unreleased = ledger.unreleased(marks)

@@ -82,7 +82,7 @@ async def _prometheus(block: FleetProbeBlock) -> str:
         # The URL's own parameters can hold a secret.
         cause = str(error).replace(f"?{query}", "")
         raise NoResultError(f"cannot query Prometheus: {cause}") from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise NoResultError("cannot query Prometheus") from None
     if response.status != 200:
         raise NoResultError(f"Prometheus returned status {response.status}")
@@ -114,7 +114,7 @@ def _values(body: bytes) -> list[float]:
             result = [{"value": result}]
         series = msgspec.convert(result, list[_Series])
         values = [float(each.value[1]) for each in series]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise NoResultError("the query returned no instant vector or scalar") from None
     # Prometheus 2 also lists its advice on the style of a query as warnings.
     is_advice = all(each.startswith("PromQL info") for each in response.warnings or ())

@@ -147,7 +147,7 @@ class Health:
                 "GET", target, within=CHECK_TIMEOUT_S
             )
             found = _INSTANCES.decode(response.body)
-        except (ClientError, msgspec.MsgspecError):
+        except ClientError, msgspec.MsgspecError:
             return False  # Without evidence, the host is a canary like any other.
         instances = found if isinstance(found, list) else [found]
         return any(each.aggregated_status == "maintenance" for each in instances)

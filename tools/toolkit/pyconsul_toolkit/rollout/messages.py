@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Generic
+from typing import Any
 
 from msgspec import Struct
 
 from pyconsul_client.records import KVPair
 
 from .shared.ledger import Shared
-from .shared.stamps import Candidate, Inputs, Marks, T
+from .shared.stamps import Candidate, Inputs, Marks
 
 
-class Start(Struct, Generic[T], frozen=True):
+class Start[T](Struct, frozen=True):
     """Action: a start or a reload proceeds with ``candidate``."""
 
     candidate: Candidate[T]
@@ -22,7 +22,7 @@ class Start(Struct, Generic[T], frozen=True):
     """What the host rolls back to if ``candidate``, which had no trial, cannot run."""
 
 
-class Apply(Struct, Generic[T], frozen=True):
+class Apply[T](Struct, frozen=True):
     """Action: put ``candidate`` and any pending refresh into effect; call ``applied``.
 
     It replaces any ``Apply`` that is still in progress, and starts a waiting tool.
@@ -33,7 +33,7 @@ class Apply(Struct, Generic[T], frozen=True):
     """Whether a failure leads to a rollback, and must therefore not end the tool."""
 
 
-class Accept(Struct, Generic[T], frozen=True):
+class Accept[T](Struct, frozen=True):
     """Action: keep ``candidate``, which has passed or has the accepted content."""
 
     candidate: Candidate[T]
@@ -49,7 +49,7 @@ class Stop(Struct, frozen=True):
     reason: str
 
 
-Action = Start[T] | Apply[T] | Accept[T] | Remember | Stop
+type Action[T] = Start[T] | Apply[T] | Accept[T] | Remember | Stop
 
 
 class Fetch(Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, Protocol
 
 from .messages import Recalled
-from .shared.stamps import Candidate, Inputs, Memory, T
+from .shared.stamps import Candidate, Inputs, Memory
 
 
 class Progress(NamedTuple):
@@ -18,7 +18,7 @@ class Progress(NamedTuple):
     """What has failed. It is published, so it quotes no data."""
 
 
-class HeldData(Protocol[T]):
+class HeldData[T](Protocol):
     """The data that reaches a tool's output only through the rollout."""
 
     memory: Memory
@@ -53,7 +53,7 @@ class HeldData(Protocol[T]):
         ...
 
 
-class Tool(Protocol[T]):
+class Tool[T](Protocol):
     """The inputs and the output of envconsul or pyconsul-template."""
 
     while_waiting: str

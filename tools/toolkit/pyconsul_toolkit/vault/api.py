@@ -209,7 +209,7 @@ class Api:
             result = await send(other)
         except InvalidTokenError:
             raise invalid_token(other) from None
-        except (MissingSecretError, RejectedError):
+        except MissingSecretError, RejectedError:
             self._tokens.confirm(other)
             raise
         self._tokens.confirm(other)

@@ -230,7 +230,7 @@ def _open(settings: VaultSettings, size: int) -> httpx.AsyncClient:
     client.headers.update(headers)
     try:
         client.base_url = url
-    except (httpx.InvalidURL, ValueError):
+    except httpx.InvalidURL, ValueError:
         raise RejectedError(f"{ADDRESS} is invalid") from None
     return client
 

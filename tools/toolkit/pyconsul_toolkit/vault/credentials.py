@@ -182,7 +182,7 @@ def _token(settings: VaultSettings, setting: str, text: str) -> Credential:
         try:
             fields = json.loads(text)
             text = str(fields.get("token") or fields["auth"]["client_token"])
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             raise RejectedError(f'{setting}: expected JSON with "token"') from None
     if not re.fullmatch(r"[!-~]+", text):
         raise RejectedError(f"{setting}: the token contains invalid characters")

@@ -59,7 +59,7 @@ def decode(reply: Reply, method: str, path: str, private: Mapping[str, str]) -> 
             warnings = [scrub(text, private.items()) for text in secret.warnings or ()]
             return msgspec.structs.replace(secret, warnings=warnings or None)
         error = _error(reply, path, private)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         error = not_from_vault(path, reply.status)
         if b"HTTPS server" in reply.body[:99]:
             error = RejectedError(str(error).replace(";", ", which expects https://;"))

@@ -134,7 +134,7 @@ class Broadcast:
 
         try:
             await collector.run(expected())
-        except (ClientError, asyncio.CancelledError):
+        except ClientError, asyncio.CancelledError:
             # Any expected node might have started without being seen.
             _name_unknown(
                 results.acked.union(collector.expected or ()) - results.exited

@@ -197,7 +197,7 @@ class Collector:
             try:
                 async with asyncio.timeout(RENEW_S):
                     exists = await self._session.renew()
-            except (ClientError, TimeoutError):
+            except ClientError, TimeoutError:
                 delay_s = RETRY_S
                 self._disturbed()
             else:

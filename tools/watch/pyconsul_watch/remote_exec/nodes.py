@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -13,7 +13,6 @@ from pyconsul_client.errors import ClientError
 from pyconsul_support.formats.goregex import Regex
 from pyconsul_support.formats.leases import KEPT_OUTPUT
 
-T = TypeVar("T")
 SERVICE_HINT = (
     "-service matches instance IDs. To select a service by name, use -service-name."
 )
@@ -140,7 +139,7 @@ async def matching_nodes(
     return Matching(visible, visible & alive)
 
 
-async def _read(client: Client, path: str, kind: type[T]) -> T:
+async def _read[T](client: Client, path: str, kind: type[T]) -> T:
     """Read from the agent's own datacenter, whichever one the client is set to."""
     response = await client.transport.request("GET", path)
     return decode(msgspec.json.Decoder(kind), response)

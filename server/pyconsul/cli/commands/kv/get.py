@@ -6,7 +6,6 @@ Avoid slow imports here, because this command's startup time is benchmarked.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul.cli.agent_client import AgentClient, AgentResponse, Record
 from pyconsul.cli.base import command, optional_argument, wants_json
@@ -17,7 +16,6 @@ from pyconsul_support.system.terminal import hint, write
 
 QUERY_ERROR = "Error querying Consul agent"
 _FIELD_WIDTH = 17
-T = TypeVar("T")
 
 
 @command(
@@ -102,7 +100,7 @@ def _get_earlier(client: AgentClient, key: str, flags: Flags) -> int:
     return 0
 
 
-def _listing(
+def _listing[T](
     client: AgentClient,
     prefix: str,
     query: dict[str, str],

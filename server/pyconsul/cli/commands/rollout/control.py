@@ -9,7 +9,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -51,8 +50,6 @@ from pyconsul_toolkit.rollout.shared.revert import (
     plan_revert,
     revert_command,
 )
-
-T = TypeVar("T")
 
 _COMMANDS_SHOWN = 20
 """Repeating a rejected revert shows the commands for the next keys."""
@@ -321,7 +318,7 @@ def _check(flags: Flags, label: str) -> None:
     check_version(flags.text("version"), label)
 
 
-def _control(
+def _control[T](
     flags: Flags, overview: Overview, use: Callable[[Control, Client], Awaitable[T]]
 ) -> T:
     return run_with_client(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -21,7 +20,6 @@ from . import envoy_state
 from .diagnosis import Facts, Intention, Registration
 from .envoy_state import ProxyState, Target
 
-T = TypeVar("T")
 RESPONSE_BYTES_MAX = 64 << 20
 """The limit for one admin response. An upstream adds about 6 kB to the largest."""
 TIMEOUT_S = 30.0
@@ -223,18 +221,18 @@ class Catalog:
         except CommandError:
             return ""  # A service's token usually lacks peering:read.
 
-    def _get(self, path: str, kind: type[T], query: dict[str, str]) -> T:
+    def _get[T](self, path: str, kind: type[T], query: dict[str, str]) -> T:
         return _decode(self._client.get(path, query, failing="HTTP API").body, kind)
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
+def _decode[T](body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise CommandError(f"unexpected response from the HTTP API: {error}") from None
 
 
-def _or_error(read: Callable[[Target], T], target: Target) -> T | str:
+def _or_error[T](read: Callable[[Target], T], target: Target) -> T | str:
     try:
         return read(target)
     except CommandError as error:

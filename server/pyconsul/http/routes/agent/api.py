@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
@@ -36,7 +36,6 @@ from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 
-T = TypeVar("T")
 Done = asyncio.Future[None]
 Unsubscribe = Callable[[], None]
 Authorize = Callable[[], None]
@@ -363,7 +362,7 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
     return resolve_token
 
 
-def call_authorized(
+def call_authorized[T](
     handler: Callable[[Request, Authorizer], T],
     request: Request,
     token: str,

@@ -5,17 +5,14 @@ from __future__ import annotations
 from asyncio import Future
 from collections.abc import Mapping
 from operator import itemgetter
-from typing import TypeVar
 
 from pyconsul.filter import compile_filter
 from pyconsul.filter.schema import HEALTH_CHECK, NODE_SERVICE
 from pyconsul.http.routing import Request
 from pyconsul.lib.timeslice import SlicedWork, mapped, run_eagerly
 
-T = TypeVar("T")
 
-
-def filtered(
+def filtered[T](
     request: Request, found: Mapping[str, T], noun: str
 ) -> Mapping[str, T] | Future[Mapping[str, T]]:
     """Return the entries of ``found`` that match the request's ``?filter`` expression.

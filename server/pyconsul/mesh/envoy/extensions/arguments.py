@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -17,7 +17,6 @@ from pyconsul.entry_kinds.proxies import UINT32_MAX
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.wire_fields import Field, Plain, wire_fields
 
-S = TypeVar("S", bound=msgspec.Struct)
 _DURATION_MAX = (1 << 63) - 1
 _NOT_UTF8 = re.compile(r"[\ud800-\udfff]")
 _EXPECTED = {
@@ -28,7 +27,7 @@ _EXPECTED = {
 }
 
 
-def decode(struct: type[S], given: Any, unknown: list[str]) -> S:
+def decode[S: msgspec.Struct](struct: type[S], given: Any, unknown: list[str]) -> S:
     """Return the arguments as a struct; raises ``ValueError`` for an invalid value.
 
     The paths of unknown keys are appended to ``unknown``.

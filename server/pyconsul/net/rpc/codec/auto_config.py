@@ -7,7 +7,7 @@ earlier use msgpack maps. A reply has the format of its request.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -30,7 +30,6 @@ from pyconsul.types.gomsgpack import MsgpackError, from_plain, to_plain
 from pyconsul.types.gotime import read_time, write_time
 from pyconsul.types.messages import Reply
 
-S = TypeVar("S", bound=msgspec.Struct)
 _REQUEST_FIELDS_MAX = 64
 _REPLY_FIELDS_MAX = 10_000
 _EXPECTS_MAP = "msgpack decode error: AutoConfigRequest: str for map"
@@ -93,7 +92,7 @@ def reply_from_plain(plain: Any, args: AutoConfigRequest) -> Reply:
     )
 
 
-def _decode(plain: str | bytes, kind: type[S], max_fields: int) -> S:
+def _decode[S: msgspec.Struct](plain: str | bytes, kind: type[S], max_fields: int) -> S:
     data = plain.encode("utf-8", "surrogateescape") if isinstance(plain, str) else plain
     try:
         return decode_untrusted(data, kind, max_fields)

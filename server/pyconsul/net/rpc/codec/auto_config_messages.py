@@ -6,7 +6,7 @@ They differ from the CA's records in their nested indexes.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -16,7 +16,6 @@ from pyconsul.types.mesh import CARoot, CARoots, IssuedCert
 from pyconsul.types.records import Record
 from pyconsul_support.redaction import SecretStr, hide_secrets
 
-S = TypeVar("S", bound=msgspec.Struct)
 _YEAR_1 = Time(-62_135_596_800 * 1_000_000_000)
 """Go's zero time, which Consul sends explicitly."""
 
@@ -89,7 +88,9 @@ class ResponseMessage(Record, frozen=True, kw_only=True):
     )
 
 
-def _copied(kind: type[S], *sources: msgspec.Struct, **values: Any) -> S:
+def _copied[S: msgspec.Struct](
+    kind: type[S], *sources: msgspec.Struct, **values: Any
+) -> S:
     """Create a struct from ``values`` and the sources' fields of the same names."""
     for source in sources:
         values = msgspec.structs.asdict(source) | values

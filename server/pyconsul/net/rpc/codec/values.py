@@ -8,7 +8,7 @@ invalid input.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -40,8 +40,6 @@ from pyconsul.types.records import (
     Weights,
 )
 
-T = TypeVar("T")
-S = TypeVar("S", bound=msgspec.Struct)
 Read = Callable[[Any], Any]
 
 RAW_LIMIT = 64 << 20
@@ -143,7 +141,7 @@ def tags_by_name(value: Any) -> dict[str, list[str]]:
     }
 
 
-def items(value: Any, what: str, read: Callable[[Any], T]) -> list[T]:
+def items[T](value: Any, what: str, read: Callable[[Any], T]) -> list[T]:
     """Decode each item of the msgpack list ``value`` with ``read``, skipping nil items.
 
     ``what`` names the field in error messages.
@@ -151,7 +149,7 @@ def items(value: Any, what: str, read: Callable[[Any], T]) -> list[T]:
     return [read(item) for item in as_list(value, what) if item is not None]
 
 
-def records(what: str, kind: type[S]) -> Callable[[Any], list[S]]:
+def records[S: msgspec.Struct](what: str, kind: type[S]) -> Callable[[Any], list[S]]:
     """Return a decoder for a list of records of type ``kind``.
 
     ``what`` names the list's field in error messages.

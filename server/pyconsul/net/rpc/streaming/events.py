@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import msgspec
+
 from pyconsul.calls.views.view import Change, ViewKey
 from pyconsul.lib.protobuf import DecodeError, fields, message, number, text
 from pyconsul.lib.timeslice import SlicedWork
@@ -12,7 +14,6 @@ from pyconsul.net.rpc.streaming import messages
 from pyconsul.net.rpc.streaming.record_fields import (
     EXTENSION,
     FIELDS,
-    S,
     Wire,
     read_extension,
 )
@@ -111,7 +112,9 @@ def _change(data: bytes) -> Change:
     return Change(instance, is_removed, len(data), digest)
 
 
-def _record(data: bytes, kind: type[S], *, is_exact: bool = True) -> S:
+def _record[S: msgspec.Struct](
+    data: bytes, kind: type[S], *, is_exact: bool = True
+) -> S:
     """Decode the protobuf message ``data`` into a struct of type ``kind``.
 
     If ``is_exact`` is true, raise ``IncompleteError`` when the struct cannot be

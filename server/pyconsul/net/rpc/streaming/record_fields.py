@@ -12,7 +12,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,8 +29,6 @@ from pyconsul.types.records import (
 
 EXTENSION = 1000
 """The number of the protobuf field that only pyconsul uses."""
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class Wire(Enum):
@@ -150,7 +148,7 @@ def extension(record: msgspec.Struct) -> bytes:
     return message(EXTENSION, pack(values))
 
 
-def read_extension(data: bytes, kind: type[S]) -> dict[str, Any]:
+def read_extension[S: msgspec.Struct](data: bytes, kind: type[S]) -> dict[str, Any]:
     """Decode the record values that pyconsul sends in the protobuf field ``EXTENSION``.
 
     Return a dict from attribute names of the struct type ``kind`` to their values.

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from pyconsul.types.records import HealthCheck, Node, NodeService
 
-R = TypeVar("R", Node, NodeService, HealthCheck)
 
-
-def with_ignored_fields(new: R, old: R) -> R:
+def with_ignored_fields[R: (Node, NodeService, HealthCheck)](new: R, old: R) -> R:
     """Return ``new`` with the values of ``old`` in the fields that Consul ignores."""
     if isinstance(old, NodeService):
         return replace(new, locality=old.locality, socket_path=old.socket_path)

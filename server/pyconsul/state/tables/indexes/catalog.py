@@ -7,18 +7,15 @@ reads them.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from pyconsul.lib.ip_addresses import canonical_address
 from pyconsul.state.tables.catalog_rows import Instance, NodeEntry
 from pyconsul.types.catalog_keys import ServiceKey
 from pyconsul.types.records import NodeService
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V", NodeEntry, Instance)
 
-
-class _MultiMap(Generic[K, V]):
+class _MultiMap[K: Hashable, V: (NodeEntry, Instance)]:
     """Maps a key to a set of rows. Most keys have one row, which needs no container."""
 
     __slots__ = ("rows",)
@@ -126,7 +123,7 @@ class CatalogIndex:
         return [cast("dict[object, object]", one.rows) for one in maps]
 
 
-def _add(counts: dict[K, int], key: K, change: int) -> int:
+def _add[K: Hashable](counts: dict[K, int], key: K, change: int) -> int:
     if count := counts.get(key, 0) + change:
         counts[key] = count
     else:

@@ -63,5 +63,5 @@ def _read(local: list[Path]) -> bytes | None:
         if size > BYTES_MAX or not all(file.is_file() for file in local):
             return None
         return b"\n".join(file.read_bytes() for file in local)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -181,7 +181,7 @@ def nthhost(value: Any, query: int | str) -> str | bool:
     """Return the address with an index in a network."""
     try:
         return str(_network(value)[int(query)])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return False
 
 

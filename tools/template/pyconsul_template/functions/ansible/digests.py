@@ -83,7 +83,7 @@ def _sha_crypt(
 ) -> bytes:
     """Follow Drepper's "Unix crypt using SHA-256 and SHA-512".
 
-    Python 3.13 has no ``crypt`` module, and passlib is not maintained.
+    Python has no ``crypt`` module, and passlib is not maintained.
     """
 
     def stretched(data: bytes, like: bytes) -> bytes:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import anyio
 from msgspec import Struct
@@ -23,10 +22,8 @@ from pyconsul_template.actions.haproxy.verification import process_of
 from pyconsul_template.output.haproxy.reloads import Scheduler, purpose_of
 from pyconsul_template.settings.plans import TemplatePlan
 
-T = TypeVar("T")
 
-
-class _Reload(Struct, Generic[T]):
+class _Reload[T](Struct):
     plan: TemplatePlan
     process: tuple[str, str]
     """The HAProxy process that the reload must replace."""
@@ -35,7 +32,7 @@ class _Reload(Struct, Generic[T]):
     """The update that replaces the reload if necessary."""
 
 
-class PreferredReloads(Generic[T]):
+class PreferredReloads[T]:
     """The preferred reloads that have been scheduled, by their files."""
 
     def __init__(self, scheduler: Scheduler) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 from dataclasses import dataclass
-from typing import Generic
 
 from msgspec.structs import replace
 
@@ -12,7 +11,7 @@ from ..decision import Decision, decide, first_readings
 from ..messages import Fetch, Recall, Start, Stop, Write
 from ..rules import Rules
 from ..shared.ledger import Shared
-from ..shared.stamps import Candidate, Inputs, Mark, Marks, T, is_recallable, key_source
+from ..shared.stamps import Candidate, Inputs, Mark, Marks, is_recallable, key_source
 from .numbering import Numbering
 
 _NO_VERSION = 2**63
@@ -20,7 +19,7 @@ _NO_VERSION = 2**63
 
 
 @dataclass(eq=False, repr=False)
-class Admission(Generic[T]):
+class Admission[T]:
     """A start or a reload that is not decided yet."""
 
     _rules: Rules

@@ -8,11 +8,10 @@ finish the version that is on trial, although they have read a newer one.
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import Generic
 
 from ..decision import changes, is_same_change
 from ..shared.ledger import Shared
-from ..shared.stamps import Candidate, Marks, T
+from ..shared.stamps import Candidate, Marks
 
 REPLACEMENTS = 3
 """How many trials in a row one key can replace."""
@@ -20,7 +19,7 @@ VERSIONS = 16
 """How many versions a host keeps, because it learns of a trial or a release late."""
 
 
-class Backlog(Generic[T]):
+class Backlog[T]:
     """The versions that one host has read since the one that it has accepted."""
 
     def __init__(self, newest: Candidate[T]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from ..shared.ledger import Shared
-from ..shared.stamps import T
 from .turn import Turn
 
 REPLACEMENTS = 5
@@ -32,7 +31,7 @@ def departed(shared: Shared, key: str, *, has_returned: bool = False) -> Shared:
     return shared.with_member(key, None)
 
 
-def with_progress(
+def with_progress[T](
     shared: Shared, key: str, session: str, turn: Turn[T] | None, *, has_finished: bool
 ) -> Shared:
     """Return the record with what the member ``key`` reports about itself.
@@ -60,7 +59,7 @@ def with_progress(
     return shared if member == trial.members[key] else shared.with_member(key, member)
 
 
-def with_stopped(shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
+def with_stopped[T](shared: Shared, key: str, turn: Turn[T] | None) -> Shared:
     """Return the record after the tool of the member ``key`` has stopped."""
     trial = shared.trial
     assert trial is not None

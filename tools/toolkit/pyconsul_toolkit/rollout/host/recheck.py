@@ -8,19 +8,18 @@ failed again, with a new process and while another host is healthy.
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic
 
 from msgspec.structs import replace
 
 from ..shared.ledger import Shared, is_part
 from ..shared.records import FAILED_VERSIONS, RECHECK
-from ..shared.stamps import Candidate, Mark, Marks, T, secrets_among
+from ..shared.stamps import Candidate, Mark, Marks, secrets_among
 from .census import Census
 from .turn import Purpose, Turn, tag_of_change
 from .workload import Workload
 
 
-class Recheck(Generic[T]):
+class Recheck[T]:
     """Decides whether one host still needs the failed change that it runs early."""
 
     def __init__(self, own: Workload[T]) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Generic
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,7 +15,7 @@ from pyconsul_client.backoff import backoff_delay
 
 from ..decision import Decision, decide, still_written
 from ..shared.ledger import Shared, differ
-from ..shared.stamps import Candidate, T
+from ..shared.stamps import Candidate
 from .backlog import REPLACEMENTS
 from .census import Census
 from .condition import CONFIRM_S
@@ -39,7 +38,7 @@ RECHECK_RIVALS = 30
 """Bounds the wait of a recheck for its census, because few hosts might need one."""
 
 
-class Attempt(Struct, Generic[T], frozen=True):
+class Attempt[T](Struct, frozen=True):
     """A version to try, and what the host must wait for."""
 
     turn: Turn[T]
@@ -48,7 +47,7 @@ class Attempt(Struct, Generic[T], frozen=True):
     """Whether the host takes a slot even if none is free."""
 
 
-class _Failing(Struct, Generic[T], frozen=True):
+class _Failing[T](Struct, frozen=True):
     now: float
     shared: Shared
     turn: Turn[T]
@@ -64,7 +63,7 @@ class _Tried(Struct, frozen=True):
     begun_at: float = -math.inf
 
 
-class Recovery(Generic[T]):
+class Recovery[T]:
     """One host's attempts to run a version early. They pass or fail no change."""
 
     def __init__(self, own: Workload[T]) -> None:
@@ -366,7 +365,7 @@ class Recovery(Generic[T]):
         return self._is_repair(shared, turn) or _is_on_trial(shared, turn, passed=True)
 
 
-def _is_on_trial(shared: Shared, turn: Turn[T], *, passed: bool) -> bool:
+def _is_on_trial[T](shared: Shared, turn: Turn[T], *, passed: bool) -> bool:
     """Return whether a canary that has or has not ``passed`` runs the same version."""
     trial = shared.trial
     return (
@@ -378,11 +377,11 @@ def _is_on_trial(shared: Shared, turn: Turn[T], *, passed: bool) -> bool:
     )
 
 
-def _is_unseen(turn: Turn[T]) -> bool:
+def _is_unseen[T](turn: Turn[T]) -> bool:
     """Return whether an attempt without a slot fails. All hosts might be making it."""
     return bool(turn.attempt) and not turn.session and turn.failing_s >= CONFIRM_S
 
 
-def _key_of(turn: Turn[T], *, works: bool) -> int:
+def _key_of[T](turn: Turn[T], *, works: bool) -> int:
     """Identify a version. It counts as untried again once it works on another host."""
     return hash((works, *(each.digest for each in turn.candidate.inputs.values())))

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from ..shared.ledger import Failure, Shared
 from ..shared.records import Slot
-from ..shared.stamps import T
 from .members import BOOT_S, with_progress, with_stopped
 from .recheck import failed_among
 from .turn import Turn, tag_of_change
@@ -18,7 +17,7 @@ STOPS = 2
 """Hosts that must be stopped while unhealthy before a released change fails."""
 
 
-def with_results(
+def with_results[T](
     shared: Shared, own: Workload[T], session: str, holding: set[str]
 ) -> Shared:
     """Return the record with the host's results, and without its unused slots.
@@ -49,7 +48,7 @@ def _with_failure(shared: Shared, trial_id: int, failure: Failure) -> Shared:
     return shared if is_known or shared.is_forced(changed) else shared.failed(failure)
 
 
-def _with_outcome(shared: Shared, own: Workload[T], session: str) -> Shared:
+def _with_outcome[T](shared: Shared, own: Workload[T], session: str) -> Shared:
     """Return the record with a member's progress, or with a turn that has ended."""
     done = own.finished
     if shared.trial and own.key in shared.trial.members:
@@ -67,7 +66,7 @@ def _with_outcome(shared: Shared, own: Workload[T], session: str) -> Shared:
     return shared.with_ledger(repair=(tag_of_change(done.changed), shared.index))
 
 
-def _with_slot(shared: Shared, turn: Turn[T], *, is_alone: bool) -> Shared:
+def _with_slot[T](shared: Shared, turn: Turn[T], *, is_alone: bool) -> Shared:
     """Give up the slot of a healthy member, or else keep its description current."""
     is_healthy_member = turn.trial and turn.has_passed and turn.deadline == -math.inf
     # A lone canary keeps its slot, which holds older hosts back.
@@ -83,7 +82,7 @@ def _with_slot(shared: Shared, turn: Turn[T], *, is_alone: bool) -> Shared:
     return shared.with_state(shared.state.with_slot(turn.session, kept))
 
 
-def after_stop(
+def after_stop[T](
     shared: Shared, own: Workload[T], session: str, holding: set[str]
 ) -> Shared:
     """Return the record as the host leaves it when the tool stops."""

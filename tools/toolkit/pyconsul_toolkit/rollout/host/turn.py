@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from enum import Enum, auto
-from typing import Final, Generic, Literal
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -16,7 +16,7 @@ from ..rules import Rules
 from ..shared.ledger import Shared
 from ..shared.records import RECHECK
 from ..shared.releases import tag_of
-from ..shared.stamps import Candidate, Mark, Marks, T
+from ..shared.stamps import Candidate, Mark, Marks
 
 BAKE_FAILURES = 3
 """Consecutive failed probes that end a trial after the host has become healthy."""
@@ -80,7 +80,7 @@ def tag_of_change(changed: Marks) -> str:
     return tag_of("", Mark("".join(tags)))
 
 
-class Turn(Struct, Generic[T], eq=False):
+class Turn[T](Struct, eq=False):
     """What a host is applying. Its four flags can change in any phase."""
 
     purpose: Final[Purpose]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_client.advice import is_unknown_method
 from pyconsul_client.api.kv_history import KVChange
@@ -14,8 +14,6 @@ from pyconsul_client.records import KVPair
 
 from .ledger import Shared
 from .stamps import KeySource, Mark, stamp_of_pairs
-
-T = TypeVar("T")
 
 
 class Backend(Protocol):
@@ -41,7 +39,7 @@ class Backend(Protocol):
         """Return the name and the node of each session that the token can read."""
         ...
 
-    async def compute(self, job: Callable[[], T]) -> T:
+    async def compute[T](self, job: Callable[[], T]) -> T:
         """Run a function whose time grows with the fleet or its keys."""
         ...
 
@@ -103,7 +101,7 @@ class ClientBackend:
         """Return the name and the node of each session that the token can read."""
         return [(each.name, each.node) for each in (await self._session.list()).value]
 
-    async def compute(self, job: Callable[[], T]) -> T:
+    async def compute[T](self, job: Callable[[], T]) -> T:
         """Run the function directly, because a command has no other work."""
         return job()
 

@@ -17,7 +17,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from hashlib import blake2b, scrypt
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -25,9 +25,6 @@ from msgspec import Struct
 from pyconsul_client.records import KVPair
 
 from .groups import groups_of
-
-T = TypeVar("T")
-"""The data of a tool, which the protocol never looks at."""
 
 TEMPLATES = "templates"
 SECRET = "secret:"
@@ -67,7 +64,7 @@ Marks = Mapping[str, Mark]
 Inputs = dict[str, Input]
 
 
-class Candidate(Struct, Generic[T], eq=False):
+class Candidate[T](Struct, eq=False):
     """A host's data, and the inputs from which the tool has built it."""
 
     data: T
@@ -259,7 +256,7 @@ def is_remote(name: str) -> bool:
     return (source := key_source(name)) is not None and bool(source.datacenter)
 
 
-def secrets_among(sources: Mapping[str, T]) -> dict[str, T]:
+def secrets_among[T](sources: Mapping[str, T]) -> dict[str, T]:
     """Return the entries of secrets and of their groups."""
     return {name: each for name, each in sources.items() if name.startswith(SECRETS)}
 
@@ -343,7 +340,7 @@ def secret_input(fields: Mapping[str, Any] | None, memory: Memory) -> Input:
         return Input(Mark(ABSENT), ABSENT)
     try:
         data, metadata = fields["data"], msgspec.convert(fields["metadata"], _Metadata)
-    except (KeyError, msgspec.ValidationError):
+    except KeyError, msgspec.ValidationError:
         return Input(None, memory.digest(fields))
     # Versions start at 1 again after the secret's metadata was deleted.
     stamp = _short(f"{metadata.version} {metadata.created_time}".encode())
