@@ -21,7 +21,8 @@ VERSION: str = _VERSIONS["__version__"]
 CONSUL_VERSION: str = _VERSIONS["CONSUL_VERSION"]
 
 PREFIX = "/opt/pyconsul"
-PYTHON = "3.12"
+PYTHON = "3.14"
+"""The single-file programs need libpython, which conda-forge lacks for 3.15."""
 STDLIB = f"lib/python{PYTHON}"
 SITE_PACKAGES = f"{STDLIB}/site-packages"
 GLIBC_MINOR = 28

@@ -33,6 +33,7 @@ LIBRARIES = {
     "libffi": ["libffi.so.8"],
     "libgcc": ["libgcc_s.so.1"],
     "liblzma": ["liblzma.so.5"],
+    "libmpdec": ["libmpdec.so.4"],
     "libstdcxx": ["libstdc++.so.6"],
     "libzlib": ["libz.so.1"],
     "openssl": ["libcrypto.so.3", "libssl.so.3"],
@@ -49,7 +50,6 @@ NOTICES = {
     # These components embed the library.
     "cffi": "libffi",
     "google-re2": "pybind11",
-    "python": "libmpdec",
     "pyyaml": "yaml",
     "uvloop": "libuv",
 }

@@ -12,10 +12,11 @@ from .common import PYTHON, SITE_PACKAGES, STDLIB, copy, remove, run
 
 _UNUSED_MODULES = """
     **/__pycache__ *.orig _sysconfigdata_*conda* config-* curses dbm ensurepip idlelib
-    lib2to3 pydoc_data site-packages sqlite3 test tkinter turtle* venv
+    pydoc_data site-packages sqlite3 test tkinter turtle* venv
 """
 _UNUSED_EXTENSIONS = """
-    *test* _crypt _curses* _sqlite3 _tkinter _uuid _xx* nis ossaudiodev readline xx*
+    *test* _curses* _remote_debugging _sqlite3 _tkinter _uuid _xx* _zstd
+    readline xx*
 """
 _UNUSED_IN_WHEELS = "bin **/*.c **/*.pxd **/*.pxi **/*.pyi **/*.pyx"
 _HOST_ZONES = "/usr/share/zoneinfo:/usr/lib/zoneinfo:/usr/share/lib/zoneinfo"

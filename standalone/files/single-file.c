@@ -94,7 +94,7 @@ static void check(PyStatus status) {
     if (PY(PyStatus_Exception)(status)) PY(Py_ExitStatusException)(status);
 }
 
-static void initialize_core(int argc, char **argv) {
+static void initialize_core(PyConfig *config, int argc, char **argv) {
     PyPreConfig preconfig;
     PY(PyPreConfig_InitPythonConfig)(&preconfig);
     preconfig.isolated = 1;
@@ -102,20 +102,19 @@ static void initialize_core(int argc, char **argv) {
     preconfig.coerce_c_locale = 0; /* Children would inherit its LC_CTYPE. */
     check(PY(Py_PreInitialize)(&preconfig));
 
-    PyConfig config;
-    PY(PyConfig_InitPythonConfig)(&config);
-    config.isolated = 1;
-    config.parse_argv = 0;
-    config.site_import = 0;
-    config.module_search_paths_set = 1;
-    config._init_main = 0; /* The rest of the initialization needs the importer. */
-    check(PY(PyConfig_SetBytesArgv)(&config, argc, argv));
+    PY(PyConfig_InitPythonConfig)(config);
+    config->isolated = 1;
+    config->parse_argv = 0;
+    config->site_import = 0;
+    config->module_search_paths_set = 1;
+    config->_init_main = 0; /* The rest of the initialization needs the importer. */
+    check(PY(PyConfig_SetBytesArgv)(config, argc, argv));
     /* With a home, CPython reads neither a pyvenv.cfg nor a ._pth file. */
-    check(PY(PyConfig_SetBytesString)(&config, &config.home, SELF));
-    check(PY(PyConfig_SetBytesString)(&config, &config.executable, SELF));
-    check(PY(PyConfig_SetBytesString)(&config, &config.run_command,
+    check(PY(PyConfig_SetBytesString)(config, &config->home, SELF));
+    check(PY(PyConfig_SetBytesString)(config, &config->executable, SELF));
+    check(PY(PyConfig_SetBytesString)(config, &config->run_command,
                                       "import " PACKAGE ".main as m; m.run()"));
-    check(PY(Py_InitializeFromConfig)(&config));
+    check(PY(Py_InitializeFromConfig)(config));
 }
 
 static void install_importer(off_t offset, off_t size) {
@@ -153,8 +152,10 @@ int main(int argc, char **argv) {
     if (!path) fail_to_load(strerror(errno));
     if (!(python = dlopen(path, RTLD_NOW | RTLD_GLOBAL))) fail_to_load(dlerror());
 
-    initialize_core(argc, argv);
+    PyConfig config;
+    initialize_core(&config, argc, argv);
     install_importer(importer, importer_size);
-    check(PY(_Py_InitializeMain)());
+    config._init_main = 1; /* A second call keeps the core, and completes the rest. */
+    check(PY(Py_InitializeFromConfig)(&config));
     return PY(Py_RunMain)();
 }

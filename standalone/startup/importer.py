@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from importlib.metadata import Distribution, DistributionFinder
     from types import CodeType, ModuleType
-    from typing import Any, TypeAlias
+    from typing import Any
 
     from .resources import Reader
 
-    File: TypeAlias = tuple[int, int, tuple[str, ...]]
+    type File = tuple[int, int, tuple[str, ...]]
     """The offset, the size, and the names of the included libraries that it needs."""
-    Directory: TypeAlias = dict[str, "Directory | File"]
+    type Directory = dict[str, "Directory | File"]
 
     def copy_to_memory(name: str, offset: int, size: int, /) -> str:
         """Return the path of a new file in memory. ``single-file.c`` defines this."""
@@ -43,8 +43,8 @@ _SUFFIXES = (*_imp.extension_suffixes(), ".pyc")
 _PATCHED = ("botocore.loaders", "certifi.core")
 
 _descriptor = -1
-_index: "Directory" = {}
-_copies: "dict[str, str]" = {}
+_index: Directory = {}
+_copies: dict[str, str] = {}
 
 
 def install(descriptor: int, index_offset: int) -> None:
@@ -58,7 +58,7 @@ def install(descriptor: int, index_offset: int) -> None:
     sys.meta_path.append(Finder)
 
 
-def lookup(path: str) -> "Directory | File | None":
+def lookup(path: str) -> Directory | File | None:
     """Return the entry of a file or directory, if the program contains it."""
     if not f"{path}/".startswith(f"{ROOT}/"):
         return None
@@ -68,7 +68,7 @@ def lookup(path: str) -> "Directory | File | None":
     return entry
 
 
-def _file(path: str) -> "File":
+def _file(path: str) -> File:
     if not isinstance(entry := lookup(path), tuple):
         raise FileNotFoundError(2, posix.strerror(2), path)
     return entry
@@ -101,14 +101,14 @@ class Loader:
     def __init__(self, path: str) -> None:
         self._path = path
 
-    def create_module(self, spec: "ModuleSpec") -> "ModuleType | None":
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         """Create a compiled module. Python creates the other kinds itself."""
         if not self._path.endswith(".so"):
             return None
         copy = ModuleSpec(spec.name, spec.loader, origin=real_path(self._path))
         return _imp.create_dynamic(copy)
 
-    def exec_module(self, module: "ModuleType") -> None:
+    def exec_module(self, module: ModuleType) -> None:
         """Run the module's code."""
         name = module.__name__
         if self._path.endswith(".so"):
@@ -120,7 +120,7 @@ class Loader:
 
             getattr(patches, name.replace(".", "_"))(module)
 
-    def get_code(self, name: str) -> "CodeType":
+    def get_code(self, name: str) -> CodeType:
         """Return the module's bytecode."""
         return marshal.loads(memoryview(read(self._path))[_BYTECODE_HEADER_BYTES:])
 
@@ -128,7 +128,7 @@ class Loader:
         """Return a file's contents to ``pkgutil``."""
         return read(path)
 
-    def get_resource_reader(self, name: str) -> "Reader":
+    def get_resource_reader(self, name: str) -> Reader:
         """Return the module's directory to ``importlib.resources``."""
         from .resources import Reader
 
@@ -144,7 +144,7 @@ class Finder:
             raise ImportError(f"{directory} is not a part of the program")
         self._entries = entries
 
-    def iter_modules(self, prefix: str = "") -> "Iterator[tuple[str, bool]]":
+    def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
         """Yield the name of each module, and whether it is a package."""
         for name, entry in sorted(self._entries.items()):
             if isinstance(entry, dict):
@@ -155,8 +155,8 @@ class Finder:
 
     @staticmethod
     def find_spec(
-        name: str, path: "Sequence[str] | None", target: object = None, /
-    ) -> "ModuleSpec | None":
+        name: str, path: Sequence[str] | None, target: object = None, /
+    ) -> ModuleSpec | None:
         """Find a module. Directories outside the program are never searched."""
         for directory in path or [ROOT]:
             base = f"{directory}/{name.rpartition('.')[2]}"
@@ -172,8 +172,8 @@ class Finder:
 
     @staticmethod
     def find_distributions(
-        context: "DistributionFinder.Context",
-    ) -> "Iterator[Distribution]":
+        context: DistributionFinder.Context,
+    ) -> Iterator[Distribution]:
         """Yield the included packages to ``importlib.metadata``."""
         from .resources import distributions
 

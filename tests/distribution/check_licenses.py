@@ -33,7 +33,7 @@ NOTICES = {
     "google-re2": "Wenzel Jakob",
     "httptools": "Fedor Indutny",
     "libgcc": "GNU GENERAL PUBLIC LICENSE",
-    "python": "Stefan Krah",
+    "libmpdec": "Stefan Krah",
     "uvloop": "libuv project contributors",
     "watchfiles": "package_name: inotify",
 }

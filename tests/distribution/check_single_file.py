@@ -186,17 +186,17 @@ def run_python(root, contents, code, prefix=""):
 
 
 def test_no_module_comes_from_the_host(root, contents):
-    root.path("app/lib/python3.12/extra.py").touch()
-    root.path("app/bin/python._pth").write_text("/app/lib/python3.12\nimport site\n")
+    root.path("app/lib/python3.14/extra.py").touch()
+    root.path("app/bin/python._pth").write_text("/app/lib/python3.14\nimport site\n")
     root.path("app/pyvenv.cfg").write_text("home = /app/bin\n")
     variables = """
-        PYTHONPATH=/app/lib/python3.12 PYTHONHOME=/app PYTHONEXECUTABLE=/app/bin/python
+        PYTHONPATH=/app/lib/python3.14 PYTHONHOME=/app PYTHONEXECUTABLE=/app/bin/python
     """
     code = """
 import importlib.util, sys
 assert (sys.path, sys.executable) == ([], "/proc/self/exe"), sys.path
 assert "site" not in sys.modules
-sys.path.append("/app/lib/python3.12")
+sys.path.append("/app/lib/python3.14")
 assert importlib.util.find_spec("extra") is None
 """
     run_python(root, contents, code, variables.strip())
