@@ -19,6 +19,7 @@ _UNUSED_EXTENSIONS = """
     readline xx*
 """
 _UNUSED_IN_WHEELS = "bin **/*.c **/*.pxd **/*.pxi **/*.pyi **/*.pyx"
+_SYSCONFIG_PATH = "os.environ.get('_PYTHON_SYSCONFIGDATA_PATH')"
 _HOST_ZONES = "/usr/share/zoneinfo:/usr/lib/zoneinfo:/usr/share/lib/zoneinfo"
 
 
@@ -57,6 +58,10 @@ def _copy_python(conda: Path, runtime: Path) -> None:
         remove(stdlib.glob(pattern))
     for pattern in _UNUSED_EXTENSIONS.split():
         remove(stdlib.glob(f"lib-dynload/{pattern}.*"))
+    # Even in isolated mode, this variable would name a directory with code to run.
+    source = stdlib / "sysconfig/__init__.py"
+    before, after = source.read_text().split(_SYSCONFIG_PATH)
+    source.write_text(f"{before}None{after}")
     # conda's Python looks for time zones only in its own prefix.
     (settings,) = stdlib.glob("_sysconfigdata_*.py")
     with settings.open("a") as file:

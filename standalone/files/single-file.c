@@ -109,7 +109,7 @@ static void initialize_core(PyConfig *config, int argc, char **argv) {
     config->module_search_paths_set = 1;
     config->_init_main = 0; /* The rest of the initialization needs the importer. */
     check(PY(PyConfig_SetBytesArgv)(config, argc, argv));
-    /* With a home, CPython reads neither a pyvenv.cfg nor a ._pth file. */
+    /* With a home, CPython reads no ._pth file. */
     check(PY(PyConfig_SetBytesString)(config, &config->home, SELF));
     check(PY(PyConfig_SetBytesString)(config, &config->executable, SELF));
     check(PY(PyConfig_SetBytesString)(config, &config->run_command,
@@ -134,6 +134,18 @@ static void install_importer(off_t offset, off_t size) {
     }
 }
 
+static void initialize_rest(PyConfig *config) {
+    /* CPython would read a pyvenv.cfg next to the program in one of these variables.
+     * The importer has already loaded posix, so os.environ keeps them. */
+    const char *names[] = {"PYTHONEXECUTABLE", "__PYVENV_LAUNCHER__"};
+    const char *values[] = {getenv(names[0]), getenv(names[1])};
+    for (int i = 0; i < 2; i++) unsetenv(names[i]);
+    config->_init_main = 1; /* A second call keeps the core, and completes the rest. */
+    check(PY(Py_InitializeFromConfig)(config));
+    for (int i = 0; i < 2; i++)
+        if (values[i]) setenv(names[i], values[i], 1);
+}
+
 int main(int argc, char **argv) {
     /* This variable names a module to import. glibc removes its own such variables. */
     if (getauxval(AT_SECURE)) unsetenv("_PYTHON_SYSCONFIGDATA_NAME");
@@ -155,7 +167,6 @@ int main(int argc, char **argv) {
     PyConfig config;
     initialize_core(&config, argc, argv);
     install_importer(importer, importer_size);
-    config._init_main = 1; /* A second call keeps the core, and completes the rest. */
-    check(PY(Py_InitializeFromConfig)(&config));
+    initialize_rest(&config);
     return PY(Py_RunMain)();
 }

@@ -14,7 +14,6 @@ def run() -> None:
     sys.meta_path[sys.meta_path.index(Finder) + 1 :] = []
     sys.path_hooks[:] = [Finder]  # pyright: ignore[reportCallIssue, reportArgumentType]
     sys.path_importer_cache.clear()
-    sys.executable = ROOT  # CPython prefers PYTHONEXECUTABLE even in isolated mode.
 
     # ``watchdog.command`` passes these arguments. No other script can be named.
     if sys.argv[1:4] == ["-I", "-S", _WATCHDOG]:

@@ -114,6 +114,14 @@ def test_the_hosts_time_zones_override_the_bundled_ones(root, tree):
     assert output == "09:00 09:00 05:30"
 
 
+def test_no_variable_names_code_for_sysconfig(root, tree):
+    (settings,) = (tree / "runtimes/current").glob("lib/*/_sysconfigdata_*.py")
+    root.path(f"app/{settings.name}").write_text("raise SystemExit(9)")
+    root.path("in.ctmpl").write_text('{{ sprig_dateInZone "15:04" 0 "Asia/Tokyo" }}')
+    command = "pyconsul-template -once -template=/in.ctmpl:out; cat out"
+    assert root.run(f"_PYTHON_SYSCONFIGDATA_PATH=/app {command}") == "09:00"
+
+
 LOCALES = [
     {},
     {"LC_CTYPE": "POSIX"},

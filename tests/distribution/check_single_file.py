@@ -195,7 +195,7 @@ def test_no_module_comes_from_the_host(root, contents):
     code = """
 import importlib.util, sys
 assert (sys.path, sys.executable) == ([], "/proc/self/exe"), sys.path
-assert "site" not in sys.modules
+assert "site" not in sys.modules and sys.prefix != "/app"
 sys.path.append("/app/lib/python3.14")
 assert importlib.util.find_spec("extra") is None
 """
