@@ -602,12 +602,12 @@ def _gossip_parsers() -> dict[str, Parser]:
             largest=[
                 partial(inputs.compressed_noise, 80_000),
                 partial(inputs.alive_messages, 300),
+                lambda: b"\0\x81\xa1x" + b"\x91" * 60_000 + b"\xc0",
             ],
             beyond=[
                 (partial(inputs.compressed_noise, 96 * KIB), packet_limit),
                 (partial(inputs.alive_messages, 385), packet_limit),
                 (inputs.nested_compression, packet_limit),
-                (lambda: b"\0\x81\xa1x" + b"\x91" * 60_000 + b"\xc0", "too deeply"),
             ],
             listener="serf_udp",
         ),

@@ -16,6 +16,8 @@ def remove_names(module):
             vars(module).pop(name, None)
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
+    if module is os:
+        os.process_cpu_count = os.cpu_count  # Linux's version needs sched_getaffinity.
 
 
 def disable_linux_calls(ctypes):
